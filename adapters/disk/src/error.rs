@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use crate::format::VERSION;
 use crate::options::{Identity, SnapshotId};
 
 /// Error of a [`Log`](crate::Log). The message says what to do next.
@@ -115,8 +116,8 @@ impl fmt::Display for Error {
             ),
             Self::Version { file, found } => write!(
                 f,
-                "cannot read {}: this release does not support format version {found}; use the release that \
-                 wrote it",
+                "cannot read {}: it has format version {found}, and this build reads version {VERSION}; use \
+                 the build that wrote it",
                 file.display()
             ),
             Self::Corrupt { file, offset, evidence } => write!(

@@ -5,10 +5,8 @@ use crc32fast::Hasher;
 
 use crate::options::Identity;
 
-/// Format of high-water marks, of snapshots of group 0, and of segments without groups.
-pub(crate) const VERSION_1: u32 = 1;
-/// Format of segments, and of snapshots of other groups.
-pub(crate) const VERSION_2: u32 = 2;
+/// Version of the format of all files.
+pub(crate) const VERSION: u32 = 1;
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"qrt-log\0";
 pub(crate) const MARK_MAGIC: [u8; 8] = *b"qrt-mark";
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"qrt-snap";
@@ -41,14 +39,9 @@ pub(crate) enum HeaderError {
 }
 
 /// Encodes a file header: magic, version, their checksum, identity, `fields`, and the checksum of all of it.
-pub(crate) fn encode_header<const N: usize>(
-    magic: [u8; 8],
-    version: u32,
-    identity: Identity,
-    fields: [u64; N],
-) -> Vec<u8> {
+pub(crate) fn encode_header<const N: usize>(magic: [u8; 8], identity: Identity, fields: [u64; N]) -> Vec<u8> {
     let mut bytes = magic.to_vec();
-    bytes.extend(version.to_le_bytes());
+    bytes.extend(VERSION.to_le_bytes());
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     for field in [identity.cluster, identity.node].iter().chain(&fields) {
         bytes.extend(field.to_le_bytes());
@@ -62,16 +55,18 @@ pub(crate) const fn header_bytes(fields: usize) -> usize {
     8 + 4 + 4 + 16 + 8 * fields + 4
 }
 
-/// Decodes the version of a file header. The first 16 bytes are the same in all versions.
-pub(crate) fn version_of(magic: [u8; 8], bytes: &[u8]) -> Result<u32, HeaderError> {
+/// Decodes the identity and the fields of a file header. The first 16 bytes are the same in all versions.
+pub(crate) fn decode_header<const N: usize>(
+    magic: [u8; 8],
+    bytes: &[u8],
+) -> Result<(Identity, [u64; N]), HeaderError> {
     if bytes.len() < 16 || bytes[..8] != magic || u32_at(bytes, 12) != crc32fast::hash(&bytes[..12]) {
         return Err(HeaderError::Damaged);
     }
-    Ok(u32_at(bytes, 8))
-}
-
-/// Decodes the identity and the fields of a file header. The caller has checked its version.
-pub(crate) fn decode_header<const N: usize>(bytes: &[u8]) -> Result<(Identity, [u64; N]), HeaderError> {
+    let version = u32_at(bytes, 8);
+    if version != VERSION {
+        return Err(HeaderError::Version(version));
+    }
     let end = header_bytes(N) - 4;
     if bytes.len() < end + 4 || u32_at(bytes, end) != crc32fast::hash(&bytes[..end]) {
         return Err(HeaderError::Damaged);
@@ -83,8 +78,6 @@ pub(crate) fn decode_header<const N: usize>(bytes: &[u8]) -> Result<(Identity, [
 /// Header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// In version 1, all records belong to group 0.
-    pub(crate) version: u32,
     pub(crate) identity: Identity,
     /// Number of the segment, also in its file name.
     pub(crate) number: u64,
@@ -101,16 +94,13 @@ pub(crate) const SEGMENT_FIELDS: usize = 4;
 impl SegmentHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let fields = [self.number, self.base, self.first_batch, self.salt];
-        encode_header(SEGMENT_MAGIC, self.version, self.identity, fields)
+        encode_header(SEGMENT_MAGIC, self.identity, fields)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let version = version_of(SEGMENT_MAGIC, bytes)?;
-        if !(VERSION_1..=VERSION_2).contains(&version) {
-            return Err(HeaderError::Version(version));
-        }
-        let (identity, [number, base, first_batch, salt]) = decode_header::<SEGMENT_FIELDS>(bytes)?;
-        Ok(Self { version, identity, number, base, first_batch, salt })
+        let (identity, [number, base, first_batch, salt]) =
+            decode_header::<SEGMENT_FIELDS>(SEGMENT_MAGIC, bytes)?;
+        Ok(Self { identity, number, base, first_batch, salt })
     }
 
     /// Initial value of the checksum of each batch, so that batches of other segments are invalid in this
@@ -216,23 +206,17 @@ impl RecordHeader {
     }
 }
 
-/// Splits the base from the body of a batch. Version 1 has none.
-pub(crate) fn split_base(version: u32, body: &[u8]) -> Option<(Option<u64>, &[u8])> {
-    if version == VERSION_1 {
-        return Some((None, body));
-    }
+/// Splits the base from the body of a batch.
+pub(crate) fn split_base(body: &[u8]) -> Option<(u64, &[u8])> {
     let (base, rest) = body.split_first_chunk()?;
-    Some((Some(u64::from_le_bytes(*base)), rest))
+    Some((u64::from_le_bytes(*base), rest))
 }
 
 /// Splits the first record from the rest of a body. Returns `None` if the record is incomplete.
-pub(crate) fn split_record(version: u32, body: &[u8]) -> Option<(DecodedRecord<'_>, &[u8])> {
+pub(crate) fn split_record(body: &[u8]) -> Option<(DecodedRecord<'_>, &[u8])> {
     let (length, rest) = body.split_first_chunk()?;
     let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    let (header, record) = match version {
-        VERSION_1 => (RecordHeader { group: 0, is_checkpoint: false }, bytes),
-        _ => RecordHeader::decode(bytes)?,
-    };
+    let (header, record) = RecordHeader::decode(bytes)?;
     Some((DecodedRecord { header, bytes: record }, rest))
 }
 

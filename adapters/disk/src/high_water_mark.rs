@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
-use crate::format::{
-    HeaderError, MARK_MAGIC, VERSION_1, decode_header, encode_header, header_bytes, version_of,
-};
+use crate::format::{HeaderError, MARK_MAGIC, decode_header, encode_header, header_bytes};
 use crate::names;
 use crate::options::Identity;
 
@@ -32,11 +30,7 @@ impl HighWaterMark {
         let file = directory.open(names::HIGH_WATER_MARK).map_err(io)?;
         let mut bytes = [0; header_bytes(MARK_FIELDS)];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
-        let header = version_of(MARK_MAGIC, &bytes[..read]).and_then(|version| match version {
-            VERSION_1 => decode_header::<MARK_FIELDS>(&bytes[..read]),
-            _ => Err(HeaderError::Version(version)),
-        });
-        let batch = match header {
+        let batch = match decode_header::<MARK_FIELDS>(MARK_MAGIC, &bytes[..read]) {
             Ok((found, _)) if found != identity => {
                 return Err(Error::IdentityMismatch { file: path, found, expected: identity });
             }
@@ -61,7 +55,7 @@ impl HighWaterMark {
 
     /// Writes the number of the last durable batch.
     pub(crate) fn write(&self, batch: u64) -> Result<(), Error> {
-        let bytes = encode_header::<MARK_FIELDS>(MARK_MAGIC, VERSION_1, self.identity, [batch]);
+        let bytes = encode_header::<MARK_FIELDS>(MARK_MAGIC, self.identity, [batch]);
         self.file.write_at(&bytes, 0).map_err(|source| Error::io(&self.path, source))
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::batch::{Batch, BatchFrame, FrameTarget, RetentionStart};
 use crate::error::Error;
 use crate::files::{Directory, RealDirectory};
-use crate::format::{LENGTH_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, VERSION_2};
+use crate::format::{LENGTH_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::high_water_mark::HighWaterMark;
 use crate::incoming::IncomingSnapshots;
 use crate::names;
@@ -297,7 +297,7 @@ impl Log {
     ) -> Result<u64, Error> {
         let (identity, salt) = (self.identity, self.directory.random());
         let first_batch = self.next_batch;
-        let header = SegmentHeader { version: VERSION_2, identity, number, base, first_batch, salt };
+        let header = SegmentHeader { identity, number, base, first_batch, salt };
         let bytes = frame.seal(header.seed(), SEGMENT_HEADER_BYTES, first_batch, base);
         self.tail = create_segment(&*self.directory, preallocated, header, bytes)?;
         self.tail_end = SEGMENT_HEADER_BYTES + bytes.len() as u64;

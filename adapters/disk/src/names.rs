@@ -90,18 +90,16 @@ pub(crate) fn unfinished(kind: &str, number: u64) -> String {
     format!("{kind}-{number:016x}.unfinished")
 }
 
-/// The name of a snapshot without its extension. It omits group 0.
+/// The name of a snapshot without its extension.
 fn stem(id: SnapshotId) -> String {
     let SnapshotId { group, term, index, size } = id;
-    let snapshot = format!("{term:016x}-{index:016x}-{size:016x}");
-    if group == 0 { snapshot } else { format!("{group:016x}-{snapshot}") }
+    format!("{group:016x}-{term:016x}-{index:016x}-{size:016x}")
 }
 
 fn snapshot_id(stem: &str) -> Option<SnapshotId> {
     let numbers = stem.split('-').map(number).collect::<Option<Vec<_>>>()?;
     match numbers[..] {
-        [term, index, size] => Some(SnapshotId { group: 0, term, index, size }),
-        [group, term, index, size] if group > 0 => Some(SnapshotId { group, term, index, size }),
+        [group, term, index, size] => Some(SnapshotId { group, term, index, size }),
         _ => None,
     }
 }
@@ -131,16 +129,9 @@ mod tests {
         ] {
             assert_eq!(FileName::parse(&text), name);
         }
-        let zero = format!("{:016x}-{}", 0, snapshot(id));
-        for other in [
-            &zero,
-            "1.log",
-            "+000000000000001.log",
-            "000000000000000G.log",
-            "notes.txt",
-            ".log",
-            "a-b-c.snapshot",
-        ] {
+        for other in
+            ["1.log", "+000000000000001.log", "000000000000000G.log", "notes.txt", ".log", "a-b-c.snapshot"]
+        {
             assert_eq!(FileName::parse(other), FileName::Other, "{other}");
         }
     }

@@ -58,8 +58,7 @@ impl<'a> Records<'a> {
                     self.open_segment()?;
                 }
             }
-            let (version, rest) = (self.version(), &self.body[self.body_offset..]);
-            let Some((entry, left)) = split_record(version, rest) else {
+            let Some((entry, left)) = split_record(&self.body[self.body_offset..]) else {
                 return Err(self.changed_since_open());
             };
             let (ordinal, group) = (self.ordinal, entry.header.group);
@@ -69,10 +68,6 @@ impl<'a> Records<'a> {
                 return Ok(Some((group, entry.bytes.to_vec())));
             }
         }
-    }
-
-    fn version(&self) -> u32 {
-        self.segment.as_ref().unwrap_or(self.log.tail).header.version
     }
 
     fn open_segment(&mut self) -> Result<(), Error> {
@@ -93,7 +88,7 @@ impl<'a> Records<'a> {
         (self.body_offset, self.ordinal) = (0, 0);
         match segment.read_batch(self.position, self.batch, &mut self.body)? {
             BatchRead::Batch { end, .. } => {
-                let Some((_, rest)) = split_base(segment.header.version, &self.body) else {
+                let Some((_, rest)) = split_base(&self.body) else {
                     return Err(self.changed_since_open());
                 };
                 self.body_offset = self.body.len() - rest.len();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::batch::{Batch, RetentionStart};
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
-use crate::format::{SEGMENT_HEADER_BYTES, SegmentHeader, VERSION_2, split_base, split_record};
+use crate::format::{SEGMENT_HEADER_BYTES, SegmentHeader, split_base, split_record};
 use crate::high_water_mark::HighWaterMark;
 use crate::incoming::{IncomingSnapshots, PartialSnapshot};
 use crate::log::Log;
@@ -277,16 +277,15 @@ fn read_segment(extent: &mut LogExtent, body: &mut Vec<u8>) -> Result<Option<u64
 
 /// Updates which records each group needs.
 fn retain_records(extent: &mut LogExtent, body: &[u8]) {
-    let SegmentHeader { version, number, .. } = extent.tail.header;
-    let mut rest = split_base(version, body).map_or(body, |(_, rest)| rest);
+    let mut rest = split_base(body).map_or(body, |(_, rest)| rest);
     let (mut retention_starts, mut ordinal) = (Vec::new(), 0);
-    while let Some((entry, left)) = split_record(version, rest) {
+    while let Some((entry, left)) = split_record(rest) {
         if extent.retention.on_append(entry.header, rest.len() - left.len()) {
             retention_starts.push(RetentionStart { header: entry.header, ordinal });
         }
         (rest, ordinal) = (left, ordinal + 1);
     }
-    extent.retention.on_write(&retention_starts, number);
+    extent.retention.on_write(&retention_starts, extent.tail.header.number);
     extent.retention.on_durable(&retention_starts, extent.next_batch);
 }
 
@@ -426,14 +425,7 @@ fn begin_log(
     preallocated: &Arc<Preallocation>,
 ) -> Result<LogExtent, Error> {
     let file = preallocated.allocate(Purpose::Checkpoint, SEGMENT_HEADER_BYTES)?;
-    let header = SegmentHeader {
-        version: VERSION_2,
-        identity,
-        number: 1,
-        base: 1,
-        first_batch: 1,
-        salt: directory.random(),
-    };
+    let header = SegmentHeader { identity, number: 1, base: 1, first_batch: 1, salt: directory.random() };
     let tail = create_segment(directory, &file.name, header, &[])?;
     let (retention, end) = (Retention::default(), SEGMENT_HEADER_BYTES);
     Ok(LogExtent {

@@ -8,10 +8,7 @@ use std::io;
 use crc32fast::Hasher;
 
 use crate::files::DataFile;
-use crate::format::{
-    HeaderError, SNAPSHOT_MAGIC, VERSION_1, VERSION_2, decode_header, encode_header, header_bytes, u32_at,
-    version_of,
-};
+use crate::format::{HeaderError, SNAPSHOT_MAGIC, decode_header, encode_header, header_bytes, u32_at};
 use crate::options::{Identity, SnapshotId};
 
 const SECTOR_BYTES: usize = 512;
@@ -19,8 +16,8 @@ const SECTOR_BYTES: usize = 512;
 const DATA_BYTES: usize = SECTOR_BYTES - 8;
 /// Sectors read at once.
 const CHUNK_SECTORS: usize = 128;
-/// Fields of the longest header, that of version 2.
-const MAX_HEADER_FIELDS: usize = 4;
+/// Term, index, size and group.
+const HEADER_FIELDS: usize = 4;
 
 /// Appends to a snapshot file.
 pub(crate) struct Sectors {
@@ -91,35 +88,21 @@ impl Sectors {
     }
 }
 
-/// Writes the header. Version 1, for group 0, does not contain the group.
+/// Writes the header.
 pub(crate) fn write_header(file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<()> {
     let SnapshotId { group, term, index, size } = id;
-    let header = match group {
-        0 => encode_header(SNAPSHOT_MAGIC, VERSION_1, identity, [term, index, size]),
-        group => encode_header(SNAPSHOT_MAGIC, VERSION_2, identity, [term, index, size, group]),
-    };
-    file.write_at(&header, 0)
+    file.write_at(&encode_header(SNAPSHOT_MAGIC, identity, [term, index, size, group]), 0)
 }
 
 /// Reads the owner and the ID of a snapshot.
 pub(crate) fn read_header(file: &dyn DataFile) -> io::Result<Result<(Identity, SnapshotId), HeaderError>> {
-    let mut bytes = [0; header_bytes(MAX_HEADER_FIELDS)];
+    let mut bytes = [0; header_bytes(HEADER_FIELDS)];
     let read = file.read_at(&mut bytes, 0)?;
     Ok(decode_snapshot_header(&bytes[..read]))
 }
 
 fn decode_snapshot_header(bytes: &[u8]) -> Result<(Identity, SnapshotId), HeaderError> {
-    let (identity, [term, index, size], group) = match version_of(SNAPSHOT_MAGIC, bytes)? {
-        VERSION_1 => {
-            let (identity, fields) = decode_header::<3>(bytes)?;
-            (identity, fields, 0)
-        }
-        VERSION_2 => {
-            let (identity, [term, index, size, group]) = decode_header::<MAX_HEADER_FIELDS>(bytes)?;
-            (identity, [term, index, size], group)
-        }
-        version => return Err(HeaderError::Version(version)),
-    };
+    let (identity, [term, index, size, group]) = decode_header::<HEADER_FIELDS>(SNAPSHOT_MAGIC, bytes)?;
     Ok((identity, SnapshotId { group, term, index, size }))
 }
 
@@ -170,11 +153,8 @@ fn position(sector: u64) -> u64 {
 /// Initial value of the checksum of each sector, so that sectors of other snapshots are invalid in this one.
 fn seed(identity: Identity, group: u64, term: u64, index: u64) -> u32 {
     let mut hasher = Hasher::new();
-    for field in [identity.cluster, identity.node, term, index] {
+    for field in [identity.cluster, identity.node, term, index, group] {
         hasher.update(&field.to_le_bytes());
-    }
-    if group != 0 {
-        hasher.update(&group.to_le_bytes());
     }
     hasher.finalize()
 }
@@ -211,21 +191,14 @@ mod tests {
     fn snapshot_header_encoding_is_stable() {
         let disk = crate::memory::MemoryDisk::new();
         let identity = Identity { cluster: 1, node: 2 };
-        let id = SnapshotId { group: 0, term: 3, index: 4, size: 5 };
-        for (name, of, version, bytes) in [
-            ("one", id, 1, 8 + 4 + 4 + 16 + 24 + 4),
-            ("other", SnapshotId { group: 0x66, ..id }, 2, 8 + 4 + 4 + 16 + 32 + 4),
-        ] {
-            let file = disk.create(name).unwrap();
-            write_header(&*file, identity, of).unwrap();
-            let written = disk.read(name);
-            assert_eq!((u32_at(&written, 8), written.len()), (version, bytes));
-            let fields: Vec<_> = [1, 2, 3, 4, 5, of.group].into_iter().flat_map(u64::to_le_bytes).collect();
-            let end = bytes - 4;
-            assert_eq!((&written[..8], &written[16..end]), (&b"qrt-snap"[..], &fields[..end - 16]));
-            assert_eq!(u32_at(&written, end), crc32fast::hash(&written[..end]));
-            assert_eq!(decode_snapshot_header(&written), Ok((identity, of)));
-        }
+        let id = SnapshotId { group: 6, term: 3, index: 4, size: 5 };
+        write_header(&*disk.create("file").unwrap(), identity, id).unwrap();
+        let written = disk.read("file");
+        let fields = [1, 2, 3, 4, 5, 6].map(u64::to_le_bytes).concat();
+        assert_eq!((&written[..8], u32_at(&written, 8)), (&b"qrt-snap"[..], 1));
+        assert_eq!(written[16..64], fields);
+        assert_eq!(written[64..], crc32fast::hash(&written[..64]).to_le_bytes());
+        assert_eq!(decode_snapshot_header(&written), Ok((identity, id)));
     }
 
     #[test]
@@ -233,7 +206,7 @@ mod tests {
         let sector = encode_sector(seed(Identity { cluster: 1, node: 2 }, 0, 3, 4), 5, b"piece");
         assert_eq!(&sector[..5], b"piece");
         assert!(sector[5..504].iter().all(|byte| *byte == 0));
-        assert_eq!(sector[504..], [5, 0, 0, 0, 0xE9, 0x32, 0x51, 0xED]);
+        assert_eq!(sector[504..], [5, 0, 0, 0, 0xF2, 0xAF, 0x07, 0x8E]);
         let of_another = encode_sector(seed(Identity { cluster: 1, node: 2 }, 6, 3, 4), 5, b"piece");
         assert_eq!(of_another[504..], [5, 0, 0, 0, 0x5D, 0x57, 0xF6, 0x3D]);
     }

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::format::{
     ALIGNMENT, FRAME_HEADER_BYTES, FrameHeader, HeaderError, SEGMENT_FIELDS, SEGMENT_HEADER_BYTES,
-    SegmentHeader, VERSION_2, header_bytes, split_base, split_record, u64_at,
+    SegmentHeader, header_bytes, split_base, split_record, u64_at,
 };
 use crate::names;
 use crate::options::Identity;
@@ -87,26 +87,18 @@ impl Segment {
         let read =
             self.file.read_at(body, position + FRAME_HEADER_BYTES).map_err(|source| self.io(source))?;
         let is_valid = read == body.len() && crc32fast::hash(body) == header.body_checksum;
-        let base = self.check_body(body, header.records);
-        match base.filter(|_| is_valid && end <= self.length_bytes) {
-            Some(base) => Ok(BatchRead::Batch { end, base }),
-            None => Ok(BatchRead::Torn { bytes: header.frame_bytes() }),
+        if !is_valid || end > self.length_bytes {
+            return Ok(BatchRead::Torn { bytes: header.frame_bytes() });
         }
+        // The batch was written completely, so it must not be truncated like a torn one.
+        let base = check_body(body, header.records)
+            .ok_or_else(|| self.corrupt(position, "a batch has valid checksums, but another format"))?;
+        Ok(BatchRead::Batch { end, base })
     }
 
-    /// Returns the base of a body, or `None` if the body does not consist of `records` complete records.
-    fn check_body(&self, body: &[u8], records: u32) -> Option<u64> {
-        let version = self.header.version;
-        let (base, mut rest) = split_base(version, body)?;
-        for _ in 0..records {
-            (_, rest) = split_record(version, rest)?;
-        }
-        rest.is_empty().then_some(base.unwrap_or(self.header.base))
-    }
-
-    /// Free bytes after `end`. A segment of an older version has none, because it cannot hold new batches.
+    /// Free bytes after `end`.
     pub(crate) fn free_bytes(&self, end: u64) -> u64 {
-        if self.header.version == VERSION_2 { self.length_bytes.saturating_sub(end) } else { 0 }
+        self.length_bytes.saturating_sub(end)
     }
 
     /// Searches for the header of a batch newer than `batch`, from `position` to the end of the file.
@@ -169,4 +161,13 @@ pub(crate) fn create_segment(
     directory.sync().map_err(io)?;
     let length_bytes = file.len().map_err(io)?;
     Ok(Segment { seed: header.seed(), header, path, file, length_bytes })
+}
+
+/// Returns the base of a body, or `None` if the body does not consist of `records` complete records.
+fn check_body(body: &[u8], records: u32) -> Option<u64> {
+    let (base, mut rest) = split_base(body)?;
+    for _ in 0..records {
+        (_, rest) = split_record(rest)?;
+    }
+    rest.is_empty().then_some(base)
 }

@@ -1,17 +1,16 @@
 //! Golden bytes of the file formats. A change needs a new format version.
 
-use super::{IDENTITY, all_records, open};
+use super::{IDENTITY, open};
 use crate::error::Error;
 use crate::format::{
-    DecodedRecord, FrameHeader, HeaderError, RecordHeader, SegmentHeader, VERSION_1, VERSION_2,
-    decode_header, encode_header, split_record, version_of,
+    DecodedRecord, FrameHeader, HeaderError, RecordHeader, SegmentHeader, decode_header, encode_header,
+    split_record,
 };
 use crate::memory::MemoryDisk;
 use crate::names;
 use crate::options::Identity;
 
 const HEADER: SegmentHeader = SegmentHeader {
-    version: VERSION_2,
     identity: IDENTITY,
     number: 3,
     base: 2,
@@ -27,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
 fn segment_header_encoding_is_stable() {
     let expected = concat!(
         "7172742d6c6f6700", // qrt-log
-        "0200000041de2aab", // version, checksum so far
+        "01000000af719fb9", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0300000000000000", // number
@@ -80,7 +79,7 @@ fn batch_and_high_water_mark_encoding_is_stable() {
 }
 
 #[test]
-fn newer_version_is_distinguished_from_damage() {
+fn other_version_is_distinguished_from_damage() {
     let mut header = HEADER.encode();
     header[8] = 3;
     assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Damaged));
@@ -110,10 +109,9 @@ fn any_flipped_bit_damages_a_header() {
 #[test]
 fn header_of_another_file_kind_is_rejected() {
     let identity = Identity { cluster: 1, node: 2 };
-    let header = encode_header(*b"qrt-mark", VERSION_1, identity, [5]);
-    assert_eq!(version_of(*b"qrt-mark", &header), Ok(VERSION_1));
-    assert_eq!(decode_header::<1>(&header), Ok((identity, [5])));
-    assert_eq!(version_of(*b"qrt-snap", &header), Err(HeaderError::Damaged));
+    let header = encode_header(*b"qrt-mark", identity, [5]);
+    assert_eq!(decode_header::<1>(*b"qrt-mark", &header), Ok((identity, [5])));
+    assert_eq!(decode_header::<1>(*b"qrt-snap", &header), Err(HeaderError::Damaged));
 }
 
 #[test]
@@ -128,7 +126,7 @@ fn record_headers_round_trip_in_one_encoding() {
             framed.extend(&bytes);
             framed.push(7);
             let entry = DecodedRecord { header, bytes: &[7] };
-            assert_eq!(split_record(VERSION_2, &framed), Some((entry, &[][..])));
+            assert_eq!(split_record(&framed), Some((entry, &[][..])));
         }
     }
     // Empty, incomplete and needlessly long headers, and groups of more than 64 bits.
@@ -137,55 +135,22 @@ fn record_headers_round_trip_in_one_encoding() {
     for bytes in [&[][..], &[0x80], &[0x80, 0x00], &[0x82, 0x80, 0x00], &too_long, &too_many] {
         let mut framed = (bytes.len() as u32).to_le_bytes().to_vec();
         framed.extend(bytes);
-        assert_eq!(split_record(VERSION_2, &framed), None, "{bytes:?}");
+        assert_eq!(split_record(&framed), None, "{bytes:?}");
     }
-}
-
-/// A segment of version 1, with one batch.
-fn version_1_segment() -> Vec<u8> {
-    let header = SegmentHeader { version: VERSION_1, number: 1, base: 1, first_batch: 1, ..HEADER };
-    let mut bytes = header.encode();
-    bytes.resize(4096, 0);
-    let mut body = Vec::new();
-    for record in [&b"one"[..], b"two!"] {
-        body.extend((record.len() as u32).to_le_bytes());
-        body.extend(record);
-    }
-    let frame = FrameHeader {
-        body_checksum: crc32fast::hash(&body),
-        body_bytes: body.len() as u32,
-        records: 2,
-        batch: 1,
-    };
-    bytes.extend(frame.encode(header.seed(), 4096));
-    bytes.extend(body);
-    bytes.resize(4096 + 2560, 0);
-    bytes
 }
 
 #[test]
-fn version_1_log_is_read_as_group_0_and_upgraded() {
-    let first = "0000000000000001.log";
+fn complete_batch_of_another_format_is_not_truncated() {
+    let (name, body) = ("0000000000000001.log", b"neither a base nor records");
     let disk = MemoryDisk::new();
-    drop(open(&disk).unwrap());
-    disk.tamper(first, |bytes| *bytes = version_1_segment());
-    disk.tamper(names::HIGH_WATER_MARK, |bytes| {
-        *bytes = encode_header(*b"qrt-mark", VERSION_1, IDENTITY, [1])
-    });
-    let (one, two) = ((0, b"one".to_vec()), (0, b"two!".to_vec()));
-    let three = (5, b"three".to_vec());
-    let (mut log, recovered) = open(&disk).unwrap();
-    assert_eq!((recovered.records, all_records(&log)), (2, vec![one.clone(), two.clone()]));
-    log.append(5, b"three").unwrap();
-    log.sync().unwrap();
-    assert_eq!(disk.read(first), version_1_segment(), "a version 1 segment is not extended");
-    let (mut log, _) = open(&disk.after_process_death()).unwrap();
-    assert_eq!(all_records(&log), [one, two, three.clone()]);
-    log.checkpoint(0, b"checkpoint", None).unwrap();
-    log.sync().unwrap();
-    assert_eq!(all_records(&log), [three, (0, b"checkpoint".to_vec())]);
-    drop(log);
-    // Damage in a version 1 segment is detected as well.
-    disk.tamper(first, |bytes| bytes[4096 + 28] ^= 1);
-    assert!(matches!(open(&disk.after_process_death()), Err(Error::Corrupt { offset: 4096, .. })));
+    let seed = open(&disk).unwrap().0.tail.seed;
+    let frame = FrameHeader {
+        body_checksum: crc32fast::hash(body),
+        body_bytes: body.len() as u32,
+        records: 1,
+        batch: 1,
+    };
+    let batch = [&frame.encode(seed, 4096)[..], body].concat();
+    disk.tamper(name, |bytes| bytes[4096..][..batch.len()].copy_from_slice(&batch));
+    assert!(matches!(open(&disk), Err(Error::Corrupt { offset: 4096, .. })));
 }

@@ -119,7 +119,7 @@ fn damage_fails_complete_and_shortens_partial_snapshots() {
         let (log, _) = open(&damaged).unwrap();
         damaged.tamper(&names::snapshot(SNAPSHOT), |bytes| bytes[at] ^= 4);
         let read = log.read_snapshot(SNAPSHOT, 0, 3000);
-        let used = !(60..512).contains(&at);
+        let used = !(68..512).contains(&at);
         assert_eq!(read.is_err(), used, "at {at}");
         drop(log);
         assert_eq!(open(&damaged).is_err(), used, "at {at}");
