@@ -16,7 +16,7 @@ use crate::sync::Arc;
 const MAGIC: &[u8; 7] = b"quorate";
 
 /// Version of the handshake. Frames and messages have their own, `codec::VERSION`.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 1;
 
 /// Magic, version, cluster, sender and receiver. Every version has this length.
 const HELLO_BYTES: usize = 7 + 1 + 3 * 8;
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn hello_encoding_is_stable() {
-        let mut golden = *b"quorate\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        let mut golden = *b"quorate\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         (golden[8], golden[16], golden[24]) = (7, 1, 2);
         assert_eq!(HELLO.encode(), golden);
         assert_eq!(Hello::decode(&golden).ok(), Some(HELLO));

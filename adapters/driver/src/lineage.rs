@@ -93,7 +93,7 @@ pub struct Addresses {
     pub peers: String,
     /// Address for clients.
     pub clients: String,
-    /// Highest version of the application's commands that the node can read. 0 if its release does not tell it.
+    /// Highest version of the application's commands that the node can read. 0 if they have no versions.
     pub version: u8,
 }
 
@@ -112,8 +112,7 @@ struct LineageRecord {
     data_lost: Option<NodeId>,
     /// The last incarnation of each peer whose messages this node handled.
     peers: BTreeMap<NodeId, Incarnation>,
-    /// The cluster. Provisional until the node joins; 0 in directories of earlier versions.
-    #[serde(default)]
+    /// The cluster. Provisional until the node joins.
     cluster: ClusterKey,
 }
 
@@ -223,9 +222,9 @@ impl LineageRecord {
 impl Lineage {
     /// Begins an incarnation of a node with these peers.
     ///
-    /// `has_records` tells whether the log holds records. A node with records but without this file ran an
-    /// older version, or starts a cluster from the data of another, so it has already joined. `joins` is the cluster of
-    /// a node that does not start a new one.
+    /// `has_records` tells whether the log holds records. A node with records but without this file starts
+    /// a cluster from the data of another, so it has already joined. `joins` is the cluster of a node that does
+    /// not start a new one.
     ///
     /// # Errors
     /// The file cannot be read or written, or is damaged.

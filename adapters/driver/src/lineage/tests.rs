@@ -378,7 +378,7 @@ fn cluster_started_from_old_data_ignores_the_old_nodes() {
 }
 
 #[test]
-fn data_of_a_version_without_incarnations_has_joined() {
+fn node_with_records_and_without_incarnations_has_joined() {
     let disk = MemoryDisk::default();
     let lineage =
         Lineage::begin(disk.open().lineage(), [NodeId::new(2)], true, None).expect("the disk works");
