@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub const INTERVAL: u64 = 4096;
 
 /// Increases when the digest of the same state changes.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 1;
 
 /// The digest of a part of the state before an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

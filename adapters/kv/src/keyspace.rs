@@ -70,10 +70,7 @@ pub use limits::OperationError;
 pub use optimistic::OptimisticTransaction;
 pub use participant::{AbortReason, WriteSet};
 pub use split::{ReplyMerge, Split};
-pub use store::VERSION_KEY;
 pub use value::{Value, ValueKind};
-
-pub(crate) use collection::has_groups;
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -88,6 +85,10 @@ use quorate::lock_manager::Mode;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Timestamp};
 use snapshot::FrozenKeyspace;
 use store::{StoreView, ValueStore};
+
+/// Key with the [version](crate::VERSION) of the commands that the cluster uses, if that is not the first one.
+/// Each group has one of its own, so its log tells from which entry on a version applies.
+pub const VERSION_KEY: &str = "quorate:version";
 
 /// Keys and their values, of at most `BYTES` in total, as counted by [`Stats::bytes`].
 #[derive(Clone, Debug, Default)]
@@ -186,10 +187,11 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
     }
 
-    /// The number at [`VERSION_KEY`], or 0.
+    /// The [version](crate::VERSION) of the commands that the cluster uses, as far as this group knows.
     #[must_use]
     pub fn version(&self) -> u8 {
-        self.store.version()
+        let text = self.store.get(VERSION_KEY.as_bytes()).and_then(|item| item.value.string());
+        text.and_then(|text| str::from_utf8(text).ok()?.parse().ok()).unwrap_or(1)
     }
 
     /// The digest of a part of the state. The parts take turns with `round`.
@@ -274,9 +276,7 @@ impl<I: StoreView> Executor<'_, I> {
                 Operation::Query(_) if is_full => OperationReply::Error(OperationError::ReplyTooLarge),
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
-            if let Operation::Write(WriteOperation::Collection { command, .. }) = operation
-                && self.store.version() >= 4
-            {
+            if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
                 searched_bytes += collection::removal_bytes(*command, &reply);
             }
             // Rule keyspace.reply: A write that takes effect returns what it has removed, since this exists nowhere else.
@@ -285,7 +285,7 @@ impl<I: StoreView> Executor<'_, I> {
                 && returns_removed(write, &reply)
             {
                 // They take memory until the transaction ends.
-                searched_bytes += if self.store.version() < 4 { 0 } else { reply_bytes(&reply) };
+                searched_bytes += reply_bytes(&reply);
                 return reply;
             }
             let reply = cap_reply_bytes(reply, &mut room);
@@ -297,18 +297,12 @@ impl<I: StoreView> Executor<'_, I> {
 
     /// Bytes of collections that an operation may go through.
     fn searched_bytes(&self, operation: &Operation) -> usize {
-        let value = |key: &Blob| self.store.get(key).map(|item| &item.value);
         match operation {
             Operation::Write(WriteOperation::Collection { key, command, arguments })
-            | Operation::Query(Query::Collection { key, command, arguments }) => {
-                value(key).map_or(0, |value| match self.store.version() {
-                    ..4 => value.len(),
-                    4.. => collection::searched_bytes(*command, arguments, value),
-                })
-            }
-            Operation::Write(WriteOperation::Move(ListMove { from, to, .. })) if self.store.version() < 4 => {
-                [from, to].into_iter().filter_map(value).map(Value::len).sum()
-            }
+            | Operation::Query(Query::Collection { key, command, arguments }) => self
+                .store
+                .get(key)
+                .map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value)),
             Operation::Write(_) | Operation::Query(_) => 0,
         }
     }
@@ -380,7 +374,7 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
         Query::Kind { key } => OperationReply::Value(get(key).map(|item| item.value.kind().name().into())),
         Query::Collection { key, command, arguments } => {
             let stored = get(key).map(|item| &item.value);
-            match collection::execute(*command, stored, arguments, store.version()) {
+            match collection::execute(*command, stored, arguments) {
                 Ok((_, reply)) => reply,
                 Err(error) => OperationReply::Error(error),
             }

@@ -11,7 +11,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
-use quorate::lock_service::{Limit, Terms, Totals, Ttl};
+use quorate::lock_service::{Terms, Totals};
 use quorate::space::Heap;
 use quorate::transaction::Transactional;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
@@ -19,9 +19,6 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of open lock sessions in a group.
 pub const SESSIONS: usize = 16_384;
-/// Maximum number of open sessions with which [`LockCommand::Open`] opens another one. It is the limit of version 1, whose
-/// nodes have to agree with later ones. [`Command::OpenSession`] has no such limit.
-pub const SESSIONS_OF_VERSION_1: usize = 4096;
 /// Maximum number of locks that are held at a time in a group.
 pub const LOCKS: usize = 4096;
 /// Maximum number of sessions that wait for locks in a group, over all its locks.
@@ -50,9 +47,8 @@ pub type SagaQueryReply = saga::QueryReply<Blob, SAGA_LENGTH>;
 
 /// A keyspace, a lock table and a saga table as one application.
 ///
-/// A snapshot has the keyspace, the lock table, and the length of the keyspace as a little-endian `u64`. The
-/// length comes last because a snapshot is written in one pass. If there are sagas, their table and the length of
-/// the lock table come before it, and its highest byte is 1. Earlier releases can read snapshots without sagas.
+/// A snapshot has the keyspace, the lock table and the saga table, and then the lengths of the lock table and
+/// of the keyspace as little-endian `u64`s. The lengths come last because a snapshot is written in one pass.
 ///
 /// ```
 /// use quorate::lock_service::{self, Ttl};
@@ -99,13 +95,6 @@ pub enum Command {
     Report(DigestReport),
     /// Changes sagas. In a box, because most commands are smaller.
     Saga(Box<SagaCommand>),
-    /// Opens a lock session as [`LockCommand::Open`] does, also beyond [`SESSIONS_OF_VERSION_1`].
-    OpenSession {
-        /// Random number chosen by the client.
-        client: u64,
-        /// Lease duration.
-        ttl: Ttl,
-    },
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -165,7 +154,6 @@ impl quorate::Command for Command {
             Self::Lock(command) => command.size_bytes(),
             Self::Report(_) => size_of::<DigestReport>(),
             Self::Saga(command) => command.size_bytes(),
-            Self::OpenSession { .. } => size_of::<(u64, Ttl)>(),
         }
     }
 }
@@ -187,29 +175,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         digester.number(self.keyspace.prepared_count() as u64).number(rows).digest()
     }
 
-    /// Writes the lock table. If there are sagas, writes their table too, and the length of the first.
+    /// Writes the lock table, the saga table, and the length of the first.
     fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.locks.write_snapshot(sink))?;
-        if !self.has_sagas() {
-            return Ok(());
-        }
         self.sagas.write_snapshot(sink)?;
         sink.put(&length.to_le_bytes())
     }
-
-    /// Returns true if nodes of version 1 have no room for the session that a command opens.
-    fn is_beyond_version_1(&self, command: &LockCommand) -> bool {
-        matches!(*command, LockCommand::Open { client, .. }
-            if self.locks.totals().sessions as usize >= SESSIONS_OF_VERSION_1 && self.locks.session(client).is_none())
-    }
-
-    fn has_sagas(&self) -> bool {
-        self.sagas.sagas().next().is_some()
-    }
 }
-
-/// Added to the last length in a snapshot if there are sagas.
-const WITH_SAGAS: u64 = 1 << 56;
 
 /// Rows of the lock table and the saga table for each digest.
 const DIGEST_ROWS: u64 = 256;
@@ -236,13 +208,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
             Command::Keyspace(command) => Reply::Keyspace(self.keyspace.apply(now, command)),
-            Command::Lock(command) if self.is_beyond_version_1(command) => {
-                Reply::Lock(lock_service::Reply::Full(Limit::Sessions))
-            }
             Command::Lock(command) => Reply::Lock(self.locks.apply(now, command)),
-            Command::OpenSession { client, ttl } => {
-                Reply::Lock(self.locks.apply(now, &LockCommand::Open { client: *client, ttl: *ttl }))
-            }
             Command::Report(report) => {
                 self.report = Some(*report);
                 Reply::Reported
@@ -274,7 +240,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.keyspace.write_snapshot(sink))?;
         self.write_tables(sink)?;
-        write_length(length, self.has_sagas(), sink)
+        sink.put(&length.to_le_bytes())
     }
 
     fn freeze(&self) -> Option<FrozenSnapshot> {
@@ -282,25 +248,15 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         // The tables are small.
         let mut tables = Vec::new();
         self.write_tables(&mut tables).ok()?;
-        Some(Box::new(FrozenService { keyspace, tables, has_sagas: self.has_sagas() }))
+        Some(Box::new(FrozenService { keyspace, tables }))
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let (parts, length) = split_length(bytes)?;
-        let (keyspace, tables) = split_at(parts, length % WITH_SAGAS)?;
-        let (locks, sagas) = match length / WITH_SAGAS {
-            0 => (tables, None),
-            1 => {
-                let (tables, length) = split_length(tables)?;
-                let (locks, sagas) = split_at(tables, length)?;
-                (locks, Some(sagas))
-            }
-            format => return Err(Malformed::Version(format as u8)),
-        };
+        let (keyspace, tables) = split_parts(bytes)?;
         self.keyspace.load_snapshot(keyspace)?;
+        let (locks, sagas) = split_parts(tables)?;
         self.locks.load_snapshot(locks)?;
-        self.sagas = SagaTable::default();
-        sagas.map_or(Ok(()), |sagas| self.sagas.load_snapshot(sagas))
+        self.sagas.load_snapshot(sagas)
     }
 }
 
@@ -322,7 +278,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn command_keys(command: &Command, visit: &mut dyn FnMut(&[u8], Mode)) {
         match command {
             Command::Keyspace(command) => Keyspace::<BYTES>::command_keys(command, visit),
-            Command::Lock(_) | Command::Report(_) | Command::Saga(_) | Command::OpenSession { .. } => (),
+            Command::Lock(_) | Command::Report(_) | Command::Saga(_) => (),
         }
     }
 
@@ -360,29 +316,21 @@ struct FrozenService {
     keyspace: FrozenSnapshot,
     /// The encoded lock table and saga table.
     tables: Vec<u8>,
-    has_sagas: bool,
 }
 
 impl Snapshot for FrozenService {
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.keyspace.write(sink))?;
         sink.put(&self.tables)?;
-        write_length(length, self.has_sagas, sink)
+        sink.put(&length.to_le_bytes())
     }
 }
 
-fn split_length(bytes: &[u8]) -> Result<(&[u8], u64), Malformed> {
-    let (rest, length) = bytes.split_last_chunk().ok_or(Malformed::Content)?;
-    Ok((rest, u64::from_le_bytes(*length)))
-}
-
-fn split_at(bytes: &[u8], length: u64) -> Result<(&[u8], &[u8]), Malformed> {
-    let length = usize::try_from(length).map_err(|_| Malformed::Content)?;
-    bytes.split_at_checked(length).ok_or(Malformed::Content)
-}
-
-fn write_length(keyspace: u64, has_sagas: bool, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    sink.put(&(keyspace + if has_sagas { WITH_SAGAS } else { 0 }).to_le_bytes())
+/// Splits two parts that are followed by the length of the first.
+fn split_parts(bytes: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
+    let (parts, length) = bytes.split_last_chunk().ok_or(Malformed::Content)?;
+    let length = usize::try_from(u64::from_le_bytes(*length)).map_err(|_| Malformed::Content)?;
+    parts.split_at_checked(length).ok_or(Malformed::Content)
 }
 
 /// Returns the number of bytes that `write` passes to the sink.

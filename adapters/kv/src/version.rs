@@ -1,17 +1,14 @@
 //! Versions of the commands in the log, by which nodes of several releases run together.
 //!
-//! A release reads the commands up to its [`VERSION`]. A command that earlier releases cannot read gets a new version here,
-//! and is used once all nodes can read it. The same holds for what such a command leaves in a snapshot.
+//! A release reads the commands up to its [`VERSION`]. A command that earlier releases cannot read gets a new
+//! version here, and is used once all nodes can read it. The same holds for what such a command leaves in a
+//! snapshot. The matches name each variant, so that the compiler asks for the version of a new one.
 
-use crate::keyspace::{
-    self, CollectionCommand, HashCommand, ListCommand, Operation, Query, SetCommand, SortedSetCommand,
-    StreamCommand, Transaction, ValueKind, WriteOperation, has_groups,
-};
+use crate::keyspace::{self, Operation, Query, Transaction, WriteOperation};
 use crate::service::{Command, LockCommand};
 
-/// The latest version. Releases that read version 1 only do not tell it. From version 4 on, a collection can be larger than
-/// [`VALUE_BYTES`](keyspace::limits::VALUE_BYTES).
-pub const VERSION: u8 = 4;
+/// The latest version.
+pub const VERSION: u8 = 1;
 
 impl Command {
     /// The first version that has this command.
@@ -22,7 +19,6 @@ impl Command {
             Self::Keyspace(keyspace::Command::Transaction(transaction)) => transaction.version(),
             Self::Lock(command) => lock_version(command),
             Self::Report(_) | Self::Saga(_) => 1,
-            Self::OpenSession { .. } => 3,
         }
     }
 }
@@ -39,7 +35,7 @@ impl Transaction {
     }
 }
 
-fn write_version(write: &WriteOperation) -> u8 {
+const fn write_version(write: &WriteOperation) -> u8 {
     match write {
         WriteOperation::Set { .. }
         | WriteOperation::Delete { .. }
@@ -51,12 +47,12 @@ fn write_version(write: &WriteOperation) -> u8 {
         | WriteOperation::CreateAll { .. }
         | WriteOperation::CompareOrCreate { .. }
         | WriteOperation::SetAll { .. }
-        | WriteOperation::ExpireIf { .. } => 1,
-        WriteOperation::Restore { kind: ValueKind::Stream, value, .. } if has_groups(value) => 3,
-        WriteOperation::Publish(_) | WriteOperation::Restore { .. } => 2,
-        WriteOperation::Collection { command, .. } => collection_version(*command),
-        WriteOperation::Move(_) => 3,
-        WriteOperation::Copy { .. } => 4,
+        | WriteOperation::ExpireIf { .. }
+        | WriteOperation::Publish(_)
+        | WriteOperation::Restore { .. }
+        | WriteOperation::Collection { .. }
+        | WriteOperation::Move(_)
+        | WriteOperation::Copy { .. } => 1,
     }
 }
 
@@ -71,29 +67,9 @@ const fn query_version(query: &Query) -> u8 {
         | Query::FencingToken { .. }
         | Query::Stats
         | Query::Item { .. }
-        | Query::Scan { .. } => 1,
-        Query::Kind { .. } => 2,
-        Query::Collection { command, .. } => collection_version(*command),
-    }
-}
-
-const fn collection_version(command: CollectionCommand) -> u8 {
-    match command {
-        CollectionCommand::Hash(HashCommand::Scan)
-        | CollectionCommand::Set(SetCommand::Scan)
-        | CollectionCommand::SortedSet(SortedSetCommand::Scan) => 4,
-        CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast)
-        | CollectionCommand::Stream(
-            StreamCommand::ReadAfter
-            | StreamCommand::LastId
-            | StreamCommand::Describe
-            | StreamCommand::Groups(_),
-        ) => 3,
-        CollectionCommand::Hash(_)
-        | CollectionCommand::List(_)
-        | CollectionCommand::Set(_)
-        | CollectionCommand::SortedSet(_)
-        | CollectionCommand::Stream(_) => 2,
+        | Query::Scan { .. }
+        | Query::Kind { .. }
+        | Query::Collection { .. } => 1,
     }
 }
 
@@ -104,7 +80,8 @@ const fn lock_version(command: &LockCommand) -> u8 {
         | LockCommand::Close { .. }
         | LockCommand::Acquire { .. }
         | LockCommand::Release { .. }
-        | LockCommand::Cancel { .. } => 1,
-        LockCommand::AcquireWith { .. } | LockCommand::Update { .. } => 2,
+        | LockCommand::Cancel { .. }
+        | LockCommand::AcquireWith { .. }
+        | LockCommand::Update { .. } => 1,
     }
 }

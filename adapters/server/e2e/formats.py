@@ -1,9 +1,9 @@
-"""Claims about formats: a node reads the data directories and backups of earlier releases.
+"""Claims about formats: a node reads the golden data directories and backups, and refuses another version.
 
 Each file in `golden` has data of all kinds, one half in snapshots and the other one in the log. The JSON file beside it has
-requests and their replies. This writes the files of a release:
+requests and their replies. This writes the files of a version:
 
-    python3 adapters/server/e2e/formats.py target/release/quorate NAME
+    python3 adapters/server/e2e/formats.py target/release/quorate version-1
 """
 
 import contextlib
@@ -90,6 +90,14 @@ def formats(claims, binary, directory):
         if file.suffix != ".json":
             with claims.claim(f"a node starts with {file.name}"), running(open_node(binary, file, directory)) as node:
                 check_golden(node, file.name.removesuffix(".backup").removesuffix(".tar.gz"))
+    with claims.claim("a node does not start on data of another version, says so, and changes nothing"):
+        (directory / "other").mkdir()
+        node = open_node(binary, GOLDEN / "version-1.tar.gz", directory / "other")
+        (node.data / "groups").write_text("2 groups, version 200\n")
+        before = {file.name: file.read_bytes() for file in node.data.iterdir()}
+        refused = subprocess.run(node.command, capture_output=True, text=True, timeout=TIMEOUT)
+        assert refused.returncode == 1 and "has version 200 of the commands" in refused.stderr, refused
+        equal([file.name for file in node.data.iterdir() if file.read_bytes() != before.get(file.name)], [])
 
 
 def fill(node, part):
@@ -102,7 +110,6 @@ def fill(node, part):
     client.incrby(f"{part}:counter", 42)
     client.hset(f"{part}:hash", mapping={"text": "größer", "number": -7, "bytes": b"\xff\x00"})
     client.rpush(f"{part}:list", "a", "b", 300)
-    client.rpush(f"{part}:long", *["x" * 20_000] * 30)  # longer than any string
     client.sadd(f"{part}:set", "a", 1, 2)
     client.zadd(f"{part}:sorted", {"a": 1.5, "b": -1})
     client.xadd(f"{part}:stream", {"field": "value"}, id="1-2")
@@ -133,7 +140,6 @@ def fill(node, part):
         ["HMGET", f"{part}:hash", "text", "number", "bytes"],
         ["HGET", f"{part}:copy", "text"],
         ["LRANGE", f"{part}:list", 0, -1],
-        ["LLEN", f"{part}:long"],
         ["SMISMEMBER", f"{part}:set", "a", 1, 2, 3],
         ["ZRANGE", f"{part}:sorted", 0, -1, "WITHSCORES"],
         ["XRANGE", f"{part}:stream", "-", "+"],
@@ -156,7 +162,7 @@ def fill(node, part):
 
 
 def freeze(binary, name, directory):
-    """Writes the golden files of a release."""
+    """Writes the golden files of a version."""
     port, peer_port = free_ports(2)
     first = Node(1, binary, "", port, directory)
     addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]

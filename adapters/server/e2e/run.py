@@ -37,6 +37,7 @@ from config import config
 from dev import dev
 from elections import elections
 from fencing import fencing
+from formats import formats
 from founding import founding
 from full_disk import full_disk
 from healing import healing
@@ -51,7 +52,6 @@ from sagas import barrier, sagas
 from security import security
 from service import service
 from stores import stores
-from upgrade import upgrade, versions
 
 # Time limit of the whole run.
 LIMIT_SECONDS = 900
@@ -792,7 +792,7 @@ def main():
         "recover": recover,
         "backup": backup,
         "config": config,
-        "versions": versions,
+        "formats": formats,
         "full-disk": full_disk,
         "replies": replies,
         "libraries": libraries,
@@ -815,17 +815,12 @@ def main():
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
     only += " `late-writes` is a long `fencing`, `page` needs chromium, and `client-libraries` what `.ci/deep` installs"
-    parser.add_argument("--only", choices=[*parts, "upgrade", "service"], help=only)
+    parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
-    parser.add_argument("--predecessor", type=pathlib.Path, help="the binary of an earlier release, for `upgrade`")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
     parser.add_argument("--system", type=pathlib.Path, help="a directory with Debian and systemd, for `service`")
     arguments = parser.parse_args()
     binary = str(arguments.binary.resolve())
-    if arguments.only == "upgrade" and not arguments.predecessor:
-        parser.error("`upgrade` needs --predecessor")
-    if arguments.predecessor:
-        parts["upgrade"] = functools.partial(upgrade, predecessor=str(arguments.predecessor.resolve()))
     if arguments.only == "service" and not (arguments.package and arguments.system):
         parser.error("`service` needs --package and --system")
     if arguments.package:

@@ -181,19 +181,22 @@ impl<R: Read> BackupReader<R> {
     /// Reads the header.
     ///
     /// # Errors
-    /// This is no backup, or one of a later release.
+    /// This is no backup, or one of a version that this build does not read.
     pub fn new(mut blocks: R) -> io::Result<Self> {
         let mut bytes = Vec::new();
         read_block(&mut blocks, &mut bytes)?;
         let not_a_backup = |_| io::Error::new(ErrorKind::InvalidData, "this is no backup of quorate");
         let header: serde_json::Value = serde_json::from_slice(&bytes).map_err(not_a_backup)?;
         // Before the other fields, which may differ.
-        let is_later = |name, known| header[name].as_u64().is_some_and(|version| version > known);
-        if is_later("format", FORMAT.into()) || is_later("version", VERSION.into()) {
-            return Err(io::Error::new(
-                ErrorKind::Unsupported,
-                format!("the backup was made by release {}; use that one or a later one", header["release"]),
-            ));
+        if let (Some(format), Some(version)) = (header["format"].as_u64(), header["version"].as_u64())
+            && (format != u64::from(FORMAT) || version > u64::from(VERSION))
+        {
+            let reason = format!(
+                "the backup has format {format} and version {version} of the commands, and this build reads \
+                 format {FORMAT} up to version {VERSION}; use the build that made it, of release {}",
+                header["release"]
+            );
+            return Err(io::Error::new(ErrorKind::Unsupported, reason));
         }
         let header: BackupHeader = serde_json::from_value(header).map_err(not_a_backup)?;
         if !(1..=GROUPS).contains(&(header.groups.len() as u64)) {
@@ -321,6 +324,11 @@ mod tests {
         assert!(check(&file).is_err());
     }
 
+    fn read_header(header: &BackupHeader) -> io::Result<()> {
+        let block = serde_json::to_vec(header).expect("a JSON form");
+        BackupReader::new(&*[&(block.len() as u32).to_le_bytes()[..], &block].concat()).map(drop)
+    }
+
     #[test]
     fn damaged_header_is_an_error_or_another_header() {
         let good = file(FORMAT);
@@ -333,15 +341,16 @@ mod tests {
             BackupHeader { groups: Vec::new(), ..header(FORMAT) },
             BackupHeader { created: u64::MAX, ..header(FORMAT) },
         ] {
-            let block = serde_json::to_vec(&invalid).expect("a JSON form");
-            let bytes = [&(block.len() as u32).to_le_bytes()[..], &block].concat();
-            assert!(BackupReader::new(&*bytes).is_err(), "{invalid:?}");
+            assert!(read_header(&invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn backup_of_a_later_release_is_refused_with_its_release() {
-        let error = BackupReader::new(&*file(FORMAT + 1)).expect_err("a later format").to_string();
-        assert!(error.contains("release \"0.1.0\""), "{error}");
+    fn backup_of_another_version_is_refused_with_its_release() {
+        for other in [header(FORMAT + 1), BackupHeader { version: VERSION + 1, ..header(FORMAT) }] {
+            let error = read_header(&other).expect_err("another version");
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert!(error.to_string().contains("release \"0.1.0\""), "{error}");
+        }
     }
 }

@@ -89,8 +89,6 @@ enum NodeState {
 struct RunningNode {
     replica: Arc<Replica>,
     server: JoinHandle<()>,
-    /// Ends soon after the first start.
-    upgrade: JoinHandle<()>,
     stop: watch::Sender<bool>,
 }
 
@@ -364,18 +362,14 @@ async fn start_node(
         .with_http(http);
     let (stop, stopped) = watch::channel(false);
     let server = tokio::spawn(server.serve(socket, stopped));
-    let started = Arc::clone(&replica);
-    let upgrade = tokio::spawn(async move { started.use_latest_version().await });
-    Ok(NodeState::Running(RunningNode { replica, server, upgrade, stop }))
+    Ok(NodeState::Running(RunningNode { replica, server, stop }))
 }
 
 /// Stops a node as a crash would: it sends no further reply and closes all connections.
 async fn kill_node(settings: Arc<Settings>, id: NodeId, node: RunningNode) -> Result<NodeState, BoxError> {
-    let RunningNode { replica, server, upgrade, .. } = node;
-    for task in [server, upgrade] {
-        task.abort();
-        let _ = task.await;
-    }
+    let RunningNode { replica, server, .. } = node;
+    server.abort();
+    let _ = server.await;
     replica.kill().await;
     match (settings.peer_addresses.get(&id), settings.client_addresses.get(&id)) {
         (Some(peers), Some(clients)) => Ok(NodeState::Killed(Ports::reserve(*peers, *clients)?)),

@@ -16,20 +16,19 @@ use std::sync::{Mutex, PoisonError};
 
 /// Upper bound for the framing of a compacted log window.
 const FRAMING_BYTES: u64 = 16 << 20;
-/// File with the number of groups. It is written before the log is created.
+/// File with the number of groups and the version of the commands. It is written before the log is created.
 const GROUP_COUNT_FILE: &str = "groups";
 /// File with the IDs of the cluster's nodes.
 const MEMBERS_FILE: &str = "nodes";
 
-/// Between the number of groups and the version of the commands, if that is not the first one. Releases that do not know versions cannot
-/// read such a file, and do not start.
+/// Between the number of groups and the version of the commands.
 const VERSION_SEPARATOR: &str = " groups, version ";
 
 /// The data directory cannot be used.
 #[derive(Debug)]
 pub enum DiskError {
-    /// The cluster uses commands of this version, which this release cannot read.
-    Outdated(u8),
+    /// The data have this version of the commands, which this build cannot read, or name no version.
+    Version(Option<u8>),
     /// The directory belongs to a cluster with another number of groups.
     GroupCountMismatch {
         /// Number of groups in the directory.
@@ -60,10 +59,14 @@ impl fmt::Display for DiskError {
                 "data directory belongs to a cluster with {stored} groups but --groups is {requested}; the number cannot \
                  change: start with --groups {stored} or choose another --data"
             ),
-            Self::Outdated(version) => write!(
+            Self::Version(Some(version)) => write!(
                 f,
-                "the cluster uses version {version} of its commands since its upgrade, and this release reads up to version \
-                 {VERSION}; start the release that this node had before"
+                "the data directory has version {version} of the commands, and this build reads up to version \
+                 {VERSION}; start the build that wrote it, or choose another --data"
+            ),
+            Self::Version(None) => f.write_str(
+                "the data directory names no version of the commands, so this build cannot read it; start the \
+                 build that wrote it, or choose another --data",
             ),
             Self::Damaged(file) => write!(f, "the file `{file}` in the data directory is missing or damaged"),
             Self::MembersMismatch { stored, requested } => write!(
@@ -86,7 +89,7 @@ impl DiskError {
         match self {
             Self::Damaged(_) => true,
             Self::Storage(error) => error.is_damaged(),
-            Self::Outdated(_)
+            Self::Version(_)
             | Self::GroupCountMismatch { .. }
             | Self::MembersMismatch { .. }
             | Self::Io(_) => false,
@@ -167,23 +170,25 @@ fn check_group_count(directory: &Path, groups: u64, version: u8) -> Result<(), D
         if holds_log(directory)? {
             return Err(DiskError::Damaged(GROUP_COUNT_FILE));
         }
-        // The first releases know no version.
-        let version = if version > 1 { format!("{VERSION_SEPARATOR}{version}") } else { String::new() };
-        return Ok(write_line_file(directory, GROUP_COUNT_FILE, &format!("{groups}{version}"))?);
+        return Ok(write_group_count(directory, groups, version)?);
     };
-    let (stored, version) = stored.split_once(VERSION_SEPARATOR).unwrap_or((&stored, "1"));
-    match version.parse() {
-        Ok(1..=VERSION) => {}
-        Ok(version) => return Err(DiskError::Outdated(version)),
-        Err(_) => return Err(DiskError::Damaged(GROUP_COUNT_FILE)),
-    }
-    match stored.parse() {
-        Ok(stored) if stored == groups => Ok(()),
-        Ok(stored @ 1..=placement::GROUPS) => {
+    let (stored, version) = match stored.split_once(VERSION_SEPARATOR) {
+        Some((groups, version)) => (groups.parse(), Some(version.parse())),
+        None => (stored.parse(), None),
+    };
+    match (stored, version) {
+        (Ok(stored), Some(Ok(1..=VERSION))) if stored == groups => Ok(()),
+        (Ok(stored @ 1..=placement::GROUPS), Some(Ok(1..=VERSION))) => {
             Err(DiskError::GroupCountMismatch { stored, requested: groups })
         }
-        Ok(_) | Err(_) => Err(DiskError::Damaged(GROUP_COUNT_FILE)),
+        (_, Some(Ok(version))) if version > VERSION => Err(DiskError::Version(Some(version))),
+        (Ok(1..=placement::GROUPS), None) => Err(DiskError::Version(None)),
+        _ => Err(DiskError::Damaged(GROUP_COUNT_FILE)),
     }
+}
+
+fn write_group_count(directory: &Path, groups: u64, version: u8) -> io::Result<()> {
+    write_line_file(directory, GROUP_COUNT_FILE, &format!("{groups}{VERSION_SEPARATOR}{version}"))
 }
 
 /// The version of the commands that the cluster uses, as a note in the data directory.
@@ -212,8 +217,7 @@ impl VersionNote {
         // Two threads that replace the file at the same time damage it.
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         if *noted < version {
-            let line = format!("{}{VERSION_SEPARATOR}{version}", self.groups);
-            write_line_file(&self.directory, GROUP_COUNT_FILE, &line)?;
+            write_group_count(&self.directory, self.groups, version)?;
             *noted = version;
         }
         Ok(())
@@ -226,7 +230,7 @@ fn check_members(directory: &Path, nodes: impl IntoIterator<Item = NodeId>) -> R
     let nodes: BTreeSet<_> = nodes.into_iter().map(NodeId::get).collect();
     let requested = nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
     match read_line_file(directory, MEMBERS_FILE)? {
-        // The first start was interrupted, or an earlier version wrote the directory.
+        // The directory is new, or its first start was interrupted.
         None => Ok(write_line_file(directory, MEMBERS_FILE, &requested)?),
         Some(stored) if stored == requested => Ok(()),
         Some(stored) if stored.split(", ").all(|node| node.parse::<u64>().is_ok()) => {
@@ -266,14 +270,14 @@ mod tests {
             check_group_count(&directory, 5, 1),
             Err(DiskError::GroupCountMismatch { stored: 4, requested: 5 })
         ));
-        for damaged in ["", "0", "65"] {
+        for damaged in ["", "0 groups, version 1", "65 groups, version 1", "4 groups, version 0"] {
             fs::write(directory.join(GROUP_COUNT_FILE), damaged).expect("it is there");
             assert!(matches!(check_group_count(&directory, 4, 1), Err(DiskError::Damaged(GROUP_COUNT_FILE))));
         }
     }
 
     #[test]
-    fn directory_of_a_later_version_is_refused_and_not_damaged() {
+    fn directory_of_another_version_is_refused_and_not_damaged() {
         let data = TempDir::new().expect("a directory");
         check_group_count(data.path(), 4, 1).expect("new");
         let note = VersionNote::new(data.path(), 4);
@@ -283,13 +287,13 @@ mod tests {
         // After a restart, the node may know only an earlier version of the cluster for a while.
         VersionNote::new(data.path(), 4).write(VERSION).expect("it is there");
         let refused = check_group_count(data.path(), 4, 1).expect_err("a later version");
-        assert!(
-            matches!(refused, DiskError::Outdated(version) if version == VERSION + 1)
-                && !refused.is_damaged()
-        );
+        assert!(matches!(refused, DiskError::Version(Some(version)) if version == VERSION + 1));
+        assert!(!refused.is_damaged());
+        fs::write(data.path().join(GROUP_COUNT_FILE), "4").expect("it is there");
+        assert!(matches!(check_group_count(data.path(), 4, 1), Err(DiskError::Version(None))));
     }
 
-    /// As do the first clients of a new cluster.
+    /// As do the first clients that use a new command.
     #[test]
     fn threads_note_a_version_at_the_same_time() {
         for _ in 0..20 {

@@ -54,7 +54,7 @@ impl GroupAdmission {
                 command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
             }
             service::Command::Saga(command) => !matches!(**command, saga::Command::Start { .. }),
-            service::Command::Report(_) | service::Command::OpenSession { .. } => false,
+            service::Command::Report(_) => false,
         };
         if is_upkeep { &self.upkeep } else { &self.commands }
     }

@@ -4,31 +4,23 @@
 //! from the first list and adds it to the second in one transaction. This removes the element also if it is not at the end any
 //! more. So clients that add elements do not make the move start again, but only those that take the same one.
 
-use crate::command::{AnswerFormat, QueuedReply, ReplyFormat, error_reply, refusal_error};
+use crate::command::{AnswerFormat, ReplyFormat, error_reply, refusal_error};
 use crate::contention::Attempts;
 use crate::disk_monitor;
 use crate::execute::{commit, commit_all};
 use crate::resp::Value;
-use crate::scripts::{self, Program};
 use crate::server::Server;
 use crate::store::{Store, TransactionOutcome, Unavailable};
 use quorate_kv::keyspace::{
     AbortReason, Blob, CollectionCommand, Command, ListCommand, ListMove, OperationError, OperationReply,
-    Query, Reply, Transaction, WriteOperation, WriteSet,
+    Query, Reply, Transaction, WriteOperation,
 };
 use std::slice;
-use std::sync::Arc;
 
 /// Moves an element and returns it, or null if there is none.
 pub(crate) async fn execute<S: Store>(server: &Server<S>, list_move: ListMove) -> Value {
     if server.disk.refuses_data() {
         return Value::error(disk_monitor::REFUSAL);
-    }
-    let operations = vec![WriteOperation::Move(list_move.clone()).into()];
-    let transaction = Transaction { watched: Vec::new(), operations };
-    // The first operation that is new in a release finishes its upgrade. A command that worked before must not do that.
-    if transaction.version() > server.store.version() {
-        return move_by_script(server, transaction).await;
     }
     match commit(server, Command::Write(WriteOperation::Move(list_move.clone()))).await {
         Ok(Reply::Operation(OperationReply::Error(OperationError::CrossGroup))) => {
@@ -77,15 +69,5 @@ async fn move_between_groups<S: Store>(
                 attempts.on_overtaken([from]);
             }
         }
-    }
-}
-
-/// Starts again whenever one of the lists changes.
-async fn move_by_script<S: Store>(server: &Server<S>, transaction: Transaction) -> Value {
-    let write_set = WriteSet { transaction, requires_all: false };
-    let program = Program::Transaction { write_set, replies: vec![QueuedReply::Answer(AnswerFormat::Plain)] };
-    match scripts::execute(server, Arc::new(program), None).await {
-        Value::Array(mut replies) => replies.pop().unwrap_or(Value::Null),
-        error => error,
     }
 }

@@ -43,6 +43,7 @@ static PROBLEMS: &[Problem] = &[
     problem("Q406", "", "A node does not know a right of a user", "A later release has set it. The user cannot log in to this node.", "Upgrade the node."),
     problem("Q407", "", "A login failed", "A program has an old password, or somebody guesses passwords.", "Find the client by its address in the log line, or with `ACL LOG`."),
     problem("Q408", "", "The list of users is damaged", "A later release has written it, or the memory of a machine has failed. Nobody can log in to the node.", "Upgrade the node if others run a later release. Otherwise restore a backup."),
+    problem("Q409", "", "A node is too old for its cluster", "It went back to its previous release after the upgrade was finished. It stops, and does not start again.", "Start it with the release that the other nodes run."),
     problem("Q501", "QuorateConnectionsRefused", "Clients are refused", "The limit of connections is reached.", "Close idle connections, or raise `--connections` and the limit of open files (`ulimit -n`)."),
     problem("Q502", "QuorateLockWaitLong", "A client waits long for a lock", "The holder does not release it, and renews its session.", "The status page and `quorate_lock_waiters` show where. Stop the holder; its lock is free when its lease expires."),
     problem("Q503", "QuorateLockSessionsExpire", "Clients lose their locks", "They stop without closing their sessions, or do not renew them in time.", "Look for crashes and long pauses of the clients, or give them a longer lease (`quorate lock --ttl`)."),

@@ -301,7 +301,7 @@ mod tests {
     use lz4_flex::frame::FrameDecoder;
 
     /// A backup of a cluster with keys, locks, sessions and sagas.
-    const BACKUP: &[u8] = include_bytes!("../e2e/golden/0.1.0.backup");
+    const BACKUP: &[u8] = include_bytes!("../e2e/golden/version-1.backup");
 
     #[test]
     fn damaged_state_is_an_error_or_another_state() {

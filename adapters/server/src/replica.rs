@@ -18,14 +18,14 @@ use crate::round_trips::{self, RoundTrips};
 use crate::sagas::ReadyQueues;
 use crate::store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
 use crate::tls::Tls;
+use crate::upgrade::Release;
 use crate::waiters::{self, Waiters};
-use quorate::lock_service::{self, Limit};
+use quorate::lock_service;
 use quorate::raft::{Member, Status};
 use quorate::replicated::Replicated;
 use quorate::transaction::{self, Failure, Outcome, Reason, Request};
 use quorate::{ClusterId, GroupId, Index, NodeId, Timestamp, TxId, saga};
 use quorate_disk::DiskSpace;
-use quorate_kv::VERSION;
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, WriteSet};
 use quorate_kv::service::{self, LockCommand, LockTable, SagaCommand, SagaQueryReply, Service};
 use quorate_tokio::{
@@ -88,6 +88,7 @@ pub struct Replica {
     round_trips: RoundTrips,
     /// The data directory.
     data: PathBuf,
+    pub(crate) release: Release,
     /// The version of the commands that the cluster uses, as far as this node knows.
     pub(crate) version: AtomicU8,
     pub(crate) version_note: Arc<VersionNote>,
@@ -105,6 +106,10 @@ impl Replica {
     /// # Errors
     /// The stored state cannot be read or restored.
     pub async fn start(config: ReplicaConfig) -> Result<Self, StartError> {
+        Self::start_release(config, Release::THIS).await
+    }
+
+    pub(crate) async fn start_release(config: ReplicaConfig, release: Release) -> Result<Self, StartError> {
         let ReplicaConfig { cluster, id, peers, joins, client_address, groups, listener, tls, disk } = config;
         let nodes: Vec<_> = peers.keys().copied().collect();
         let settings = settings(id, &nodes, joins.is_some(), groups);
@@ -123,7 +128,7 @@ impl Replica {
         let node =
             Node::builder(wire_cluster_id(cluster, groups), id, settings).peers(peers).listener(listener);
         let limits = Limits { max_backoff: MAX_BACKOFF, ..Limits::default() };
-        let node = node.client_address(client_address).command_version(VERSION).limits(limits);
+        let node = node.client_address(client_address).command_version(release.version).limits(limits);
         let node = node.observe(move |event| events.handle(event));
         let node = if let Some(cluster) = joins { node.joining(cluster) } else { node };
         let node = if let Some(tls) = tls { node.security(tls) } else { node };
@@ -149,6 +154,7 @@ impl Replica {
             counters,
             round_trips,
             data,
+            release,
             version: AtomicU8::new(1),
             version_note,
         })
@@ -218,20 +224,6 @@ fn node_runtime() -> &'static Runtime {
     &RUNTIME
 }
 
-/// The first version that has the commands of a request.
-fn command_version(request: &Request<Service>) -> u8 {
-    match request {
-        Request::Command { command, .. } => command.version(),
-        Request::Transact { write_sets } => {
-            write_sets.iter().map(|(_, part)| part.transaction.version()).max().unwrap_or(1)
-        }
-        Request::Query { .. }
-        | Request::DecideHeuristically { .. }
-        | Request::SetMembers(_)
-        | Request::TransferLeaderships { .. } => 1,
-    }
-}
-
 /// The cluster ID in the handshake. It includes the number of groups, so that nodes with different numbers
 /// reject each other.
 const fn wire_cluster_id(cluster: ClusterId, groups: u64) -> ClusterId {
@@ -261,22 +253,9 @@ impl Replica {
         group: GroupId,
         command: LockCommand,
     ) -> Result<(lock_service::Reply, Index), Unavailable> {
-        let mut retry = match command {
-            LockCommand::Open { client, ttl } => Some(service::Command::OpenSession { client, ttl }),
-            _ => None,
-        };
-        let mut command = service::Command::Lock(command);
-        loop {
-            match self.submit_command(group, command).await?.await? {
-                Outcome::Applied { reply: service::Reply::Lock(reply), entry } => {
-                    let is_full = reply == lock_service::Reply::Full(Limit::Sessions);
-                    match retry.take().filter(|_| is_full) {
-                        Some(retried) => command = retried,
-                        None => return Ok((reply, entry.index)),
-                    }
-                }
-                outcome => return Err(outcome_error(outcome)),
-            }
+        match self.submit_command(group, service::Command::Lock(command)).await?.await? {
+            Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok((reply, entry.index)),
+            outcome => Err(outcome_error(outcome)),
         }
     }
 
@@ -286,7 +265,7 @@ impl Replica {
         admission: &Admission,
         request: Request<Service>,
     ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
-        let version = command_version(&request);
+        let version = (self.release.version_of)(&request);
         if version > self.version.load(Ordering::Relaxed) {
             self.use_version(version).await?;
         }
@@ -444,7 +423,7 @@ impl Store for Replica {
     }
 
     async fn finish_upgrade(&self) -> Result<(), Unavailable> {
-        self.use_version(VERSION).await
+        self.use_version(self.release.version).await
     }
 
     fn version(&self) -> u8 {

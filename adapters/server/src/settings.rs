@@ -53,7 +53,6 @@ pub(crate) struct NodeSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) http: Option<String>,
     /// Addresses other than loopback are allowed.
-    #[serde(default)]
     pub(crate) insecure: bool,
     #[serde(flatten)]
     pub(crate) security: Security,
@@ -63,15 +62,10 @@ pub(crate) struct NodeSettings {
     /// Subdirectory into which the data of the node's previous ID have to be moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) set_aside: Option<String>,
-    #[serde(default = "replace_after")]
     pub(crate) replace_after: Duration,
     /// The node starts a new cluster, and others that remember it have not had the time to say so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_founding: bool,
-}
-
-const fn replace_after() -> Duration {
-    REPLACE_AFTER
 }
 
 /// Why a node did not join.
@@ -232,20 +226,11 @@ impl NodeSettings {
             }
         }
         let version = quorate_kv::VERSION.to_string();
-        let with_version = [&*request, &["VERSION", &version]].concat();
+        request.extend(["VERSION", &version]);
         let (mut refusals, mut errors) = (Vec::new(), Vec::new());
         for contact in contacts {
             let node = security.contact(contact, is_insecure).map_err(JoinError::Refused)?;
-            let mut reply = send_request_within(JOIN_TIMEOUT, &node, &with_version).await;
-            // Earlier releases do not know this argument.
-            if let Err(error) = &reply
-                && ["ERR syntax error", "ERR wrong number"]
-                    .iter()
-                    .any(|text| error.to_string().starts_with(text))
-            {
-                reply = send_request_within(JOIN_TIMEOUT, &node, &request).await;
-            }
-            match reply {
+            match send_request_within(JOIN_TIMEOUT, &node, &request).await {
                 Ok(reply) => {
                     let invitation = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
                     let Some(Invitation { cluster_id, id, groups, peers }) = invitation else {

@@ -1,9 +1,10 @@
 //! Upgrades of a cluster node by node.
 //!
-//! Nodes tell their peers which version of the [commands](quorate_kv::VERSION) they can read. Before a node uses a command of a
-//! later version than the cluster has so far, all members must be able to read it. Then the key [`VERSION_KEY`] gets this
-//! version in each group, and each node notes it in its data directory. From then on, earlier releases neither start on this
-//! directory nor join. Before that, a node can go back to its previous release.
+//! Nodes tell their peers which version of the [commands](quorate_kv::VERSION) they can read. Before a node
+//! uses a command of a later version than the cluster has so far, all members must be able to read it. Then
+//! the key [`VERSION_KEY`] gets this version in each group, and each node notes it in its data directory. From
+//! then on, earlier releases neither start on this directory nor join. Before that, a node can go back to its
+//! previous release.
 //!
 //! The first nodes of a new cluster begin with the latest version in their note, and raise that of the groups.
 
@@ -12,16 +13,39 @@ use crate::replica::Replica;
 use crate::reserved_key;
 use crate::store::{Store, Unavailable};
 use futures_util::future::{BoxFuture, FutureExt, try_join_all};
+use quorate::transaction::Request;
 use quorate::{GroupId, NodeId, Replicated};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::{Blob, OperationReply, Query, VERSION_KEY};
+use quorate_kv::service::Service;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-/// The first version for which each group has the key: from this one on, earlier releases would apply some commands in another way,
-/// also if they can read them.
-const FIRST_IN_ALL_GROUPS: u8 = 4;
+/// The versions of the commands as a release knows them. Tests run nodes of a later release beside this one.
+#[derive(Clone, Copy)]
+pub(crate) struct Release {
+    /// The latest version that the release can read.
+    pub(crate) version: u8,
+    /// Returns the first version that has the commands of a request.
+    pub(crate) version_of: fn(&Request<Service>) -> u8,
+}
+
+impl Release {
+    pub(crate) const THIS: Self = Self { version: VERSION, version_of };
+}
+
+fn version_of(request: &Request<Service>) -> u8 {
+    match request {
+        Request::Command { command, .. } => command.version(),
+        Request::Transact { write_sets } => {
+            write_sets.iter().map(|(_, part)| part.transaction.version()).max().unwrap_or(1)
+        }
+        Request::Query { .. }
+        | Request::DecideHeuristically { .. }
+        | Request::SetMembers(_)
+        | Request::TransferLeaderships { .. } => 1,
+    }
+}
 
 impl Replica {
     /// Makes the cluster use a version of the commands, unless a member cannot read it.
@@ -32,8 +56,8 @@ impl Replica {
             let mut used = number(&self.query(home, Query::Get { key }).await?);
             if used < version {
                 // Earlier releases cannot read the data from now on, so the cluster uses all that its members can read.
-                let version = match self.outdated_member(VERSION).await? {
-                    None => VERSION,
+                let version = match self.outdated_member(self.release.version).await? {
+                    None => self.release.version,
                     Some(_) => version,
                 };
                 // An older member could not apply what the others do.
@@ -55,15 +79,8 @@ impl Replica {
         .boxed()
     }
 
-    /// Makes a new cluster use the latest version. Waits until all its nodes run.
-    pub async fn use_latest_version(&self) {
-        const INTERVAL: Duration = Duration::from_millis(100);
-        while self.version() < VERSION && self.follow_version().await != Err(Unavailable::Stopped) {
-            tokio::time::sleep(INTERVAL).await;
-        }
-    }
-
     /// Notes the latest version of any group, as far as this node has applied it, and raises that of the others.
+    /// Stops the node if it cannot read that version.
     pub(crate) async fn follow_version(&self) -> Result<(), Unavailable> {
         let versions = |machine: &Machine| {
             let version =
@@ -73,8 +90,18 @@ impl Replica {
             (machine.groups().iter().map(version).min(), machine.groups().iter().map(version).max(), is_led)
         };
         let (lowest, highest, is_led) = self.inspect(versions).await?;
-        let highest = highest.unwrap_or_default().max(self.version_note.read()).max(1);
-        if highest >= FIRST_IN_ALL_GROUPS && lowest < Some(highest) && is_led {
+        let highest = highest.unwrap_or_default().max(self.version_note.read());
+        if highest > self.release.version {
+            // The node went back to its previous release before it had noted the end of the upgrade.
+            tracing::error!(
+                code = "Q409",
+                "the cluster uses version {highest} of the commands; upgrade this node"
+            );
+            let noted = self.note_version(highest).await;
+            self.shutdown().await;
+            return noted.and(Err(Unavailable::Stopped));
+        }
+        if lowest < Some(highest) && is_led {
             // If it fails, the next call tries again.
             match self.use_version(highest).await {
                 Err(Unavailable::Stopped) => return Err(Unavailable::Stopped),
@@ -104,8 +131,7 @@ impl Replica {
         let is_outdated = |id| {
             let can_read = peers.get(&id).is_some_and(|peer| peer.version >= version);
             // One that does not run may come back with an earlier release.
-            let is_known = version < FIRST_IN_ALL_GROUPS || self.is_connected(id);
-            id != self.handle().id() && !(can_read && is_known)
+            id != self.handle().id() && !(can_read && self.is_connected(id))
         };
         Ok(current.find(|member| is_outdated(member.id)).map(|member| member.id))
     }
@@ -116,3 +142,6 @@ fn number(stored: &OperationReply) -> u8 {
     let OperationReply::Value(Some(value)) = stored else { return 1 };
     str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(1)
 }
+
+#[cfg(test)]
+mod tests;

@@ -255,8 +255,6 @@ impl Users {
         store: &S,
         change: impl Fn(&mut StoredUsers) -> Result<T, Value>,
     ) -> Result<T, Value> {
-        // Nodes of earlier releases do not check any rights.
-        store.finish_upgrade().await.map_err(crate::command::error_reply)?;
         let changed = reserved_key::change(store, USERS_KEY, |stored| {
             let mut users = parse(&stored);
             let result = change(&mut users)?;

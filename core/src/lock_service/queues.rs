@@ -309,13 +309,14 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         page.collect()
     }
 
-    pub(super) fn has_terms(&self) -> bool {
-        self.holders.holders.iter().any(|holder| holder.terms.is_some())
-            || self.waiters.iter().any(|waiter| waiter.terms.is_some())
-    }
-
-    /// Encodes what the rows of version 1 do not have.
+    /// Encodes whether any request has terms, and if so, those of each holder and waiter.
     pub(super) fn encode_terms(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        let any_terms = self.holders.holders.iter().any(|holder| holder.terms.is_some())
+            || self.waiters.iter().any(|waiter| waiter.terms.is_some());
+        encode(&any_terms, sink)?;
+        if !any_terms {
+            return Ok(());
+        }
         self.holders.holders.iter().try_for_each(|holder| {
             encode(&holder.terms.as_ref().map(|terms| (holder.changed_by, holder.since, terms)), sink)
         })?;
@@ -324,6 +325,13 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     }
 
     pub(super) fn decode_terms(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
+        let any_terms: bool = decode(input)?;
+        if !any_terms {
+            return Ok(());
+        }
+        if !has_terms::<T>() {
+            return Err(Malformed::Content);
+        }
         for holder in self.holders.holders.iter_mut() {
             if let Some((changed_by, since, terms)) = decode(input)? {
                 (holder.changed_by, holder.since, holder.terms) = (changed_by, since, Some(terms));

@@ -7,14 +7,11 @@ use super::notifications::{Notifications, SessionEnd};
 use super::query::{HeldLock, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32};
 use super::snapshot::{decode_rows, encode_rows};
-use super::terms::{TermsStorage, has_terms, max_holders};
+use super::terms::{TermsStorage, max_holders};
 use super::{Command, Limit, Name, NoTerms, Notification, Owner, Reply, SessionId, Ttl, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::space::Fixed;
 use crate::{Application, EntryMeta, Space, Timestamp};
-
-/// Version of snapshots in which a holder or waiter has terms. Earlier releases read the others.
-const VERSION_WITH_TERMS: u8 = 2;
 
 /// Replicated state of a lock service: sessions with leases, the locks that they hold, and the wait queues.
 ///
@@ -306,33 +303,28 @@ impl<
     /// ```text
     /// version u8 | next deadline or none
     /// | sessions | holders | waiters      each a count and its items, as postcard
-    /// | terms of each holder and waiter   only in version 2
+    /// | whether any request has terms | if so, those of each holder and waiter
     /// ```
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let has_terms = self.queues.has_terms();
-        encode(if has_terms { &VERSION_WITH_TERMS } else { &VERSION }, sink)?;
-        encode(&self.next_deadline, sink)?;
+        encode(&(VERSION, self.next_deadline), sink)?;
         encode_rows(self.sessions.sessions(), sink)?;
         encode_rows(&self.queues.holders.holders, sink)?;
         encode_rows(&self.queues.waiters, sink)?;
-        if has_terms { self.queues.encode_terms(sink) } else { Ok(()) }
+        self.queues.encode_terms(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
         self.notifications.clear();
         let input = &mut bytes;
         let version: u8 = decode(input)?;
-        let with_terms = has_terms::<T>() && version == VERSION_WITH_TERMS;
-        if version != VERSION && !with_terms {
+        if version != VERSION {
             return Err(Malformed::Version(version));
         }
         self.next_deadline = decode(input)?;
         decode_rows(input, self.sessions.sessions_mut())?;
         decode_rows(input, &mut self.queues.holders.holders)?;
         decode_rows(input, &mut self.queues.waiters)?;
-        if with_terms {
-            self.queues.decode_terms(input)?;
-        }
+        self.queues.decode_terms(input)?;
         if !input.is_empty() {
             return Err(Malformed::Trailing);
         }

@@ -130,7 +130,8 @@ const STATE: &[u8] = &[
     1, b'b', 1, 4, //
     2, // waiters: name, since, session, until
     1, b'a', 6, 2, 0, //
-    1, b'a', 7, 3, 1, 0x80, 0x9B, 0xEE, 2,
+    1, b'a', 7, 3, 1, 0x80, 0x9B, 0xEE, 2, //
+    0, // no terms
 ];
 
 #[test]
@@ -139,7 +140,7 @@ fn snapshot_bytes_are_stable() {
     assert_eq!(script.snapshot(), STATE);
     let restored = SmallTable::restore(STATE).expect("a state");
     assert_eq!(restored.deadline(), script.table.deadline());
-    assert_eq!(Script::new().snapshot(), [1, 0, 0, 0, 0]);
+    assert_eq!(Script::new().snapshot(), [1, 0, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -153,11 +154,11 @@ fn snapshot_with_terms_has_them_after_the_same_rows() {
         0, //
         0, 0, // waiters: since, terms
     ];
-    let state = [&[2], &STATE[1..], terms].concat();
+    let state = [&STATE[..STATE.len() - 1], &[1], terms].concat();
     assert_eq!(script.snapshot(), state);
     script.restart();
     assert_eq!(script.snapshot(), state);
-    assert_eq!(<LockTable>::restore(&state).err(), Some(Malformed::Version(2)), "a table without terms");
+    assert_eq!(<LockTable>::restore(&state).err(), Some(Malformed::Content), "a table without terms");
 }
 
 #[test]
@@ -167,8 +168,8 @@ fn truncated_or_extended_snapshot_is_malformed() {
     }
     assert_eq!(SmallTable::restore(&[STATE, &[0]].concat()).err(), Some(Malformed::Trailing));
     let mut other = STATE.to_vec();
-    other[0] = 3;
-    assert_eq!(SmallTable::restore(&other).err(), Some(Malformed::Version(3)));
+    other[0] = 2;
+    assert_eq!(SmallTable::restore(&other).err(), Some(Malformed::Version(2)));
 }
 
 /// No sequence of commands leads to any of these states.
@@ -177,7 +178,8 @@ fn snapshot_that_violates_an_invariant_is_malformed() {
     let ann: &[u8] = &[1, 7, 0xE8, 7, 9];
     let bob: &[u8] = &[2, 8, 0xE8, 7, 9];
     let both = [&[2], ann, bob].concat();
-    let state = |due: &[u8], rest: &[&[u8]]| SmallTable::restore(&[&[1], due, &rest.concat()].concat()).err();
+    let state =
+        |due: &[u8], rest: &[&[u8]]| SmallTable::restore(&[&[1], due, &rest.concat(), &[0]].concat()).err();
     let due: &[u8] = &[1, 9];
     let held: &[u8] = &[1, 1, b'a', 1, 5];
     let good: &[u8] = &[1, 1, b'a', 6, 2, 0];
@@ -210,7 +212,8 @@ fn snapshot_that_violates_an_invariant_is_malformed() {
 fn unsorted_waiters_are_malformed() {
     let sessions: &[u8] = &[3, 1, 7, 0xE8, 7, 9, 2, 8, 0xE8, 7, 9, 3, 9, 0xE8, 7, 9];
     let held: &[u8] = &[1, 1, b'a', 1, 5];
-    let queue = |waiters: &[u8]| SmallTable::restore(&[&[1, 1, 9], sessions, held, waiters].concat()).err();
+    let queue =
+        |waiters: &[u8]| SmallTable::restore(&[&[1, 1, 9], sessions, held, waiters, &[0]].concat()).err();
     assert_eq!(queue(&[2, 1, b'a', 6, 2, 0, 1, b'a', 7, 3, 0]), None);
     assert_eq!(queue(&[2, 1, b'a', 7, 2, 0, 1, b'a', 6, 3, 0]), Some(Malformed::Content));
     assert_eq!(queue(&[2, 1, b'a', 6, 2, 0, 1, b'a', 6, 3, 0]), Some(Malformed::Content));

@@ -350,9 +350,7 @@ fn corrupt_snapshot_restores_or_is_malformed() {
 fn random_bytes_do_not_panic() {
     fn property(noise: Vec<u8>) {
         let _ = OnHeap::restore(&noise);
-        for version in [1, 2] {
-            let _ = OnHeap::restore(&[&[version][..], &noise].concat());
-        }
+        let _ = OnHeap::restore(&[&[quorate::codec::VERSION][..], &noise].concat());
     }
     check(500, property as fn(Vec<u8>));
 }

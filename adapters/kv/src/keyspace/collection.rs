@@ -23,7 +23,6 @@ pub(super) use records::{Record, Records};
 pub(super) use set::Set;
 pub(super) use sorted_set::SortedSet;
 pub(super) use stream::Stream;
-pub(crate) use stream::has_groups;
 
 use super::executor::{parse_canonical_integer, saturating_i64};
 use super::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
@@ -85,27 +84,26 @@ pub(super) fn execute(
     command: CollectionCommand,
     stored: Option<&Value>,
     arguments: &[Blob],
-    version: u8,
 ) -> Result<(Value, OperationReply), OperationError> {
     let stored = stored.map(|value| &value.0);
     macro_rules! execute_on {
-        ($kind:ident, $($argument:expr),+) => {{
+        ($kind:ident, $command:expr) => {{
             let mut collection = match stored {
                 None => $kind::default(),
                 // A copy takes constant time.
                 Some(Content::$kind(collection)) => collection.clone(),
                 Some(_) => return Err(OperationError::WrongType),
             };
-            let reply = collection.execute($($argument),+)?;
+            let reply = collection.execute($command, arguments)?;
             (Value(Content::$kind(collection)), reply)
         }};
     }
     Ok(match command {
-        CollectionCommand::Hash(command) => execute_on!(Hash, command, arguments),
-        CollectionCommand::List(command) => execute_on!(List, command, arguments),
-        CollectionCommand::Set(command) => execute_on!(Set, command, arguments),
-        CollectionCommand::SortedSet(command) => execute_on!(SortedSet, command, arguments),
-        CollectionCommand::Stream(command) => execute_on!(Stream, command, arguments, version),
+        CollectionCommand::Hash(command) => execute_on!(Hash, command),
+        CollectionCommand::List(command) => execute_on!(List, command),
+        CollectionCommand::Set(command) => execute_on!(Set, command),
+        CollectionCommand::SortedSet(command) => execute_on!(SortedSet, command),
+        CollectionCommand::Stream(command) => execute_on!(Stream, command),
     })
 }
 

@@ -285,9 +285,9 @@ impl<I: StoreView> Executor<'_, I> {
         command: CollectionCommand,
         arguments: &[Blob],
     ) -> Result<OperationReply, OperationError> {
-        let (version, old) = (self.store.version(), self.store.get(key));
-        let (value, reply) = collection::execute(command, old.map(|item| &item.value), arguments, version)?;
-        if version >= 4 && reply_bytes(&reply) > REPLY_BYTES {
+        let old = self.store.get(key);
+        let (value, reply) = collection::execute(command, old.map(|item| &item.value), arguments)?;
+        if reply_bytes(&reply) > REPLY_BYTES {
             return Err(OperationError::ReplyTooLarge);
         }
         if old.map_or_else(|| value.is_empty(), |item| item.value == value) {
@@ -297,7 +297,7 @@ impl<I: StoreView> Executor<'_, I> {
             self.store.remove(key);
             return Ok(reply);
         }
-        check_collection(&value, version)?;
+        check_collection(&value)?;
         let old_bytes = old.map_or(0, |item| entry_bytes(key, item.value.len()));
         self.check_room(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
         let (created, deadline) = old.map_or((now.index, None), |item| (item.created, item.deadline));
@@ -312,7 +312,7 @@ impl<I: StoreView> Executor<'_, I> {
     ) -> Result<OperationReply, OperationError> {
         let get = CollectionCommand::List(ListCommand::Get);
         let list = self.store.get(from).map(|item| &item.value);
-        let (_, reply) = collection::execute(get, list, &[source.index().into()], self.store.version())?;
+        let (_, reply) = collection::execute(get, list, &[source.index().into()])?;
         if let OperationReply::Value(Some(element)) = &reply {
             // Rule keyspace.move: An element leaves its list after the other one has got it, so an error loses none.
             self.change_collection(
@@ -337,7 +337,7 @@ impl<I: StoreView> Executor<'_, I> {
         // A token belongs to the creation of its key.
         let kind = if kind == ValueKind::FencedString { ValueKind::String } else { kind };
         let restored = Value::decode(kind, value).ok_or(OperationError::Malformed)?;
-        if self.store.version() >= 4 && !restored.is_ordered() {
+        if !restored.is_ordered() {
             return Err(OperationError::Malformed);
         }
         self.set(now, key, value, Condition::Always, expiry)?;
@@ -428,15 +428,14 @@ impl<I: StoreView> Executor<'_, I> {
     }
 }
 
-/// Checks the limits on the size of a collection, which depend on the version of the commands.
-fn check_collection(value: &Value, version: u8) -> Result<(), OperationError> {
-    let has_groups = matches!(value.kind(), ValueKind::Stream) && collection::has_groups(value.head());
-    match version {
-        ..4 if value.len() <= VALUE_BYTES => Ok(()),
-        4.. if has_groups && value.head().len() > VALUE_BYTES => Err(OperationError::StreamTooLong),
-        4.. if value.len() <= COLLECTION_BYTES => Ok(()),
-        4.. => Err(OperationError::CollectionTooLarge),
-        _ if has_groups => Err(OperationError::StreamTooLong),
-        _ => Err(OperationError::ValueTooLong),
+/// Checks the limits on the size of a collection.
+fn check_collection(value: &Value) -> Result<(), OperationError> {
+    // Only a stream has a head, which grows with its consumer groups.
+    if value.head().len() > VALUE_BYTES {
+        Err(OperationError::StreamTooLong)
+    } else if value.len() > COLLECTION_BYTES {
+        Err(OperationError::CollectionTooLarge)
+    } else {
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const KEY_BYTES: usize = 1024;
 /// Maximum length of a value.
 pub const VALUE_BYTES: usize = 512 * 1024;
-/// Maximum size of a hash, list, set, sorted set or stream. Before version 4 of the commands it was [`VALUE_BYTES`].
+/// Maximum size of a hash, list, set, sorted set or stream.
 pub const COLLECTION_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of keys in one write or query, and of watched keys in a transaction.
 pub const KEYS: usize = 4096;

@@ -105,7 +105,7 @@ impl Model {
             }
             Query::Collection { key, command, arguments } => {
                 let stored = self.entry(key).map(|row| &row.value);
-                let executed = collection::execute(*command, stored, arguments, crate::VERSION);
+                let executed = collection::execute(*command, stored, arguments);
                 executed.map_or_else(OperationReply::Error, |(_, reply)| reply)
             }
             Query::Stats => {
@@ -304,7 +304,7 @@ impl Model {
             WriteOperation::Collection { key, command, arguments } => {
                 let old = self.entry(key).cloned();
                 let stored = old.as_ref().map(|row| &row.value);
-                let (value, reply) = match collection::execute(*command, stored, arguments, crate::VERSION) {
+                let (value, reply) = match collection::execute(*command, stored, arguments) {
                     Ok(executed) => executed,
                     Err(error) => return OperationReply::Error(error),
                 };

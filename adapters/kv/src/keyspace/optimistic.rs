@@ -37,7 +37,7 @@ use quorate::{Command as _, EntryMeta, Index, Timestamp};
 /// let command = transaction.into_transaction();
 /// assert_eq!((command.watched, command.operations.len()), (vec![("hits".into(), Some(modified))], 1));
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OptimisticTransaction {
     copies: ValueStore,
     /// The loaded keys, each with the entry that last changed it.
@@ -46,14 +46,6 @@ pub struct OptimisticTransaction {
     /// Size of the writes, and of the replies to them.
     bytes: usize,
     reply_bytes: usize,
-}
-
-impl Default for OptimisticTransaction {
-    fn default() -> Self {
-        // If the cluster still uses an earlier version, its limits hold for the commit.
-        let copies = ValueStore::with_version(crate::VERSION);
-        Self { copies, watched: BTreeMap::new(), writes: Vec::new(), bytes: 0, reply_bytes: 0 }
-    }
 }
 
 impl OptimisticTransaction {

@@ -6,8 +6,6 @@
 //! prepared   count, then each prepared transaction in ascending order: its ID, and a count of keys, then
 //! each key with its write intent, in ascending order
 //! ```
-//!
-//! Format 1 has no prepared transactions.
 
 use super::Blob;
 use super::limits::KEY_BYTES;
@@ -16,8 +14,7 @@ use super::store::{StoreView, StoredValue, ValueStore, Values};
 use quorate::Snapshot;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 
-const FORMAT: u8 = 2;
-const FORMAT_WITHOUT_PREPARED: u8 = 1;
+const FORMAT: u8 = 1;
 
 /// A copy of a keyspace, for another thread.
 pub(super) struct FrozenKeyspace {
@@ -47,7 +44,7 @@ pub(super) fn decode(
     limit_bytes: u64,
 ) -> Result<(ValueStore, PreparedTransactions), Malformed> {
     let (format, len): (u8, u64) = codec::decode(&mut bytes)?;
-    if format != FORMAT && format != FORMAT_WITHOUT_PREPARED {
+    if format != FORMAT {
         return Err(Malformed::Version(format));
     }
     let mut store = ValueStore::default();
@@ -65,10 +62,7 @@ pub(super) fn decode(
             return Err(Malformed::Content);
         }
     }
-    let prepared = match format {
-        FORMAT_WITHOUT_PREPARED => PreparedTransactions::default(),
-        _ => PreparedTransactions::decode(&mut bytes, &mut store, limit_bytes)?,
-    };
+    let prepared = PreparedTransactions::decode(&mut bytes, &mut store, limit_bytes)?;
     if bytes.is_empty() { Ok((store, prepared)) } else { Err(Malformed::Trailing) }
 }
 

@@ -203,13 +203,7 @@ pub(super) struct ValueStore {
     by_key: Values,
     deadlines: BTreeSet<(Timestamp, Blob)>,
     bytes: u64,
-    /// The number at [`VERSION_KEY`].
-    version: u8,
 }
-
-/// Key with the [version](crate::VERSION) of the commands that the cluster uses. Each group has one of its own, since earlier
-/// releases have other limits.
-pub const VERSION_KEY: &str = "quorate:version";
 
 /// Size of a key and its value of `value_bytes`, as counted by [`Stats::bytes`].
 pub(super) fn entry_bytes(key: &[u8], value_bytes: usize) -> u64 {
@@ -223,18 +217,11 @@ pub(super) trait StoreView {
     /// Returns whether the key existed.
     fn remove(&mut self, key: &[u8]) -> bool;
     fn stats(&self) -> Stats;
-    /// The [version](crate::VERSION) of the commands that the cluster uses.
-    fn version(&self) -> u8;
     /// Keys of a part and the following ones, as [`Query::Scan`](super::Query::Scan) returns them.
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>);
 }
 
 impl ValueStore {
-    /// An empty store for commands of this version.
-    pub(super) fn with_version(version: u8) -> Self {
-        Self { version, ..Self::default() }
-    }
-
     /// The digest of a part of the keys. The parts take turns with `round`.
     pub(super) fn digest(&self, round: u64) -> u64 {
         let digester = Digester::default().number(self.by_key.digest(round, self.bytes));
@@ -273,15 +260,6 @@ impl ValueStore {
         }
     }
 
-    /// Notes the version if this key has changed.
-    fn follow_version(&mut self, key: &[u8]) {
-        if key == VERSION_KEY.as_bytes() {
-            let text = self.by_key.get(key).and_then(|item| item.value.string());
-            let version = text.and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-            self.version = version.unwrap_or_default();
-        }
-    }
-
     fn remove_deadline(&mut self, key: Blob, deadline: Option<Timestamp>) {
         if let Some(deadline) = deadline {
             let scheduled = self.deadlines.remove(&(deadline, key));
@@ -302,7 +280,6 @@ impl StoreView for ValueStore {
         }
         let deadline = item.deadline;
         let old = self.by_key.insert(key.clone(), item);
-        self.follow_version(&key);
         if let Some(old) = old {
             self.bytes -= entry_bytes(&key, old.value.len());
             if old.deadline != deadline {
@@ -314,17 +291,12 @@ impl StoreView for ValueStore {
     fn remove(&mut self, key: &[u8]) -> bool {
         let Some((key, item)) = self.by_key.remove_entry(key) else { return false };
         self.bytes -= entry_bytes(&key, item.value.len());
-        self.follow_version(&key);
         self.remove_deadline(key, item.deadline);
         true
     }
 
     fn stats(&self) -> Stats {
         Stats { keys: self.by_key.len(), bytes: self.bytes }
-    }
-
-    fn version(&self) -> u8 {
-        self.version
     }
 
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {

@@ -267,7 +267,7 @@ fn replies_with_many_empty_values_are_bounded() {
 #[test]
 fn repeated_part_of_a_collection_is_not_copied_beyond_the_size_of_a_reply() {
     let stored = |arguments: &[Blob], command| {
-        collection::execute(command, None, arguments, crate::VERSION).expect("valid arguments").0
+        collection::execute(command, None, arguments).expect("valid arguments").0
     };
     let large = Blob::from(vec![b'x'; VALUE_BYTES / 2]);
     let hash = stored(&["f".into(), large.clone()], CollectionCommand::Hash(HashCommand::Set));
@@ -276,7 +276,7 @@ fn repeated_part_of_a_collection_is_not_copied_beyond_the_size_of_a_reply() {
         (hash, CollectionCommand::Hash(HashCommand::GetEach), vec!["f".into(); 8_000]),
         (set, CollectionCommand::Set(SetCommand::Random), vec!["-4096".into(), "7".into()]),
     ] {
-        let executed = collection::execute(command, Some(&stored), &arguments, crate::VERSION);
+        let executed = collection::execute(command, Some(&stored), &arguments);
         assert_eq!(executed, Err(OperationError::ReplyTooLarge));
     }
 }
@@ -424,7 +424,7 @@ fn snapshot<const BYTES: u64>(keyspace: &Keyspace<BYTES>) -> Vec<u8> {
 fn snapshot_bytes_are_stable() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(7, 2), create_lock("k", "one", 1));
-    let golden = [2, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0];
+    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0];
     assert_eq!(snapshot(&keyspace), golden);
 }
 
@@ -567,13 +567,13 @@ fn is_malformed_or_restorable(bytes: Vec<u8>) -> bool {
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn transaction_has_limited_work_on_collections() {
     let mut keyspace: Keyspace = Keyspace::default();
-    let push = |element: &[u8]| WriteOperation::Collection {
+    let change = |command, arguments: &[&[u8]]| WriteOperation::Collection {
         key: "list".into(),
-        command: CollectionCommand::List(ListCommand::PushBack),
-        arguments: vec![element.into()],
+        command: CollectionCommand::List(command),
+        arguments: arguments.iter().map(|argument| Blob::from(*argument)).collect(),
     };
-    apply_write(&mut keyspace, at(1, 0), push(&[b'x'; VALUE_BYTES / 2]));
-    let operations = vec![Operation::Write(push(b"y")); OPERATIONS];
+    apply_write(&mut keyspace, at(1, 0), change(ListCommand::PushBack, &[&[b'x'; VALUE_BYTES / 2]]));
+    let operations = vec![Operation::Write(change(ListCommand::Remove, &[b"0", b"y"])); OPERATIONS];
     let transaction = Command::Transaction(Transaction { watched: Vec::new(), operations });
     let Reply::Transaction(replies) = keyspace.apply(at(2, 0), &transaction) else {
         panic!("it is unchanged")

@@ -7,7 +7,7 @@ use crate::digest::Digester;
 use alloc::vec::Vec;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-/// Type of a value. The first two are encoded like the flag for fencing tokens that earlier releases had in their place.
+/// Type of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ValueKind {
     /// Bytes.
@@ -158,7 +158,7 @@ impl Value {
         (1..=COLLECTION_BYTES).contains(&encoded.len()).then_some(Self(content))
     }
 
-    /// Returns false for a stream whose IDs do not rise, which earlier releases accept.
+    /// Returns false for a stream whose IDs do not rise.
     pub(super) fn is_ordered(&self) -> bool {
         if let Content::Stream(stream) = &self.0 { stream.is_ordered() } else { true }
     }

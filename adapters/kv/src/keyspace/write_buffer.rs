@@ -57,10 +57,6 @@ impl StoreView for WriteBuffer<'_> {
         self.stats
     }
 
-    fn version(&self) -> u8 {
-        self.store.version()
-    }
-
     /// Without the buffered writes: transactions do not list keys.
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
         self.store.scan(part, count)

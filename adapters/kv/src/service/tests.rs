@@ -4,7 +4,7 @@ use super::*;
 use crate::keyspace::{Condition, Expiry, WriteOperation};
 use alloc::format;
 use core::time::Duration;
-use quorate::lock_service::{Name, SessionId, Token, Wait};
+use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
 use quorate::{Index, NodeId, codec};
 
 fn meta(index: u64, seconds: u64) -> EntryMeta {
@@ -106,27 +106,6 @@ fn all_parts_tick_and_the_earliest_deadline_wins() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so many sessions take an interpreter too long")]
-fn more_sessions_than_version_1_allows_need_a_later_command() {
-    let mut service = <Service>::default();
-    let full = Reply::Lock(lock_service::Reply::Full(Limit::Sessions));
-    let first = SESSIONS_OF_VERSION_1 as u64;
-    // The table checks its invariants after each command, which takes long for thousands of sessions.
-    let expires_at = Timestamp::from_micros(u64::MAX);
-    let sessions: Vec<_> =
-        (0..first).map(|client| (1 + client, client, u64::from(Ttl::MAX), expires_at)).collect();
-    let mut table = Vec::new();
-    codec::encode(&(codec::VERSION, Some(expires_at), sessions, 0, 0), &mut table)
-        .expect("a vector is never full");
-    service.locks.load_snapshot(&table).expect("a snapshot");
-    assert_eq!(service.apply(meta(1 + first, 0), &open(first, 8)), full);
-    let opened = |index| Reply::Lock(lock_service::Reply::Opened { session: SessionId::new(index) });
-    assert_eq!(service.apply(meta(2 + first, 0), &open(7, 8)), opened(8), "a repeated request renews");
-    let more = Command::OpenSession { client: first, ttl: Ttl::MAX };
-    assert_eq!(service.apply(meta(3 + first, 0), &more), opened(3 + first));
-}
-
-#[test]
 fn snapshot_restores_all_parts() {
     let mut service = service();
     service.apply(meta(6, 0), &start_saga("trip"));
@@ -142,21 +121,24 @@ fn snapshot_restores_all_parts() {
 
 #[test]
 fn snapshot_bytes_are_stable() {
-    // The keyspace has its format and two counts. The lock table has its format, no deadline, and three
-    // counts.
-    let (keyspace, locks): (&[u8], &[u8]) = (&[2, 0, 0], &[1, 0, 0, 0, 0]);
-    let mut service = <Service>::default();
-    assert_eq!(snapshot(&service), [keyspace, locks, &3_u64.to_le_bytes()].concat());
+    // Each part begins with its version. The keyspace has two counts. The lock table has no deadline, three
+    // counts, and no terms. The saga table has one count.
+    let parts: [&[u8]; 5] =
+        [&[1, 0, 0], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
+    assert_eq!(snapshot(&<Service>::default()), parts.concat());
+    for version_at in [0, 3, 9] {
+        let mut other = parts.concat();
+        other[version_at] = 2;
+        assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(2)));
+    }
+}
 
-    service.apply(meta(1, 0), &start_saga("trip"));
-    let mut sagas = Vec::new();
-    service.sagas.write_snapshot(&mut sagas).expect("a vector is never full");
-    let lengths = [5, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 1];
-    assert_eq!(snapshot(&service), [keyspace, locks, &sagas, &lengths].concat());
-
-    let mut later = snapshot(&service);
-    *later.last_mut().expect("not empty") = 2;
-    assert_eq!(<Service>::restore(&later).err(), Some(Malformed::Version(2)));
+#[test]
+fn loaded_snapshot_replaces_all_parts() {
+    let (mut service, empty) = (service(), snapshot(&<Service>::default()));
+    service.apply(meta(6, 0), &start_saga("trip"));
+    service.load_snapshot(&empty).expect("a snapshot");
+    assert_eq!(snapshot(&service), empty);
 }
 
 #[test]
@@ -197,7 +179,7 @@ fn digests(service: &mut Service) -> Vec<Notification> {
 
 #[test]
 fn releases_with_other_digests_have_another_version() {
-    assert_eq!((VERSION, service().digest(0)), (2, 12_028_090_845_358_135_903), "increase the version");
+    assert_eq!((VERSION, service().digest(0)), (1, 14_592_226_545_140_842_226), "increase the version");
 }
 
 #[test]

@@ -576,7 +576,7 @@ end
 local function copy(from, to)
     local value, millis = redis.pcall("DUMP", from), redis.call("PTTL", from)
     if type(value) == "table" and value.err:find("value is longer", 1, true) then
-        -- Earlier releases have no such collections. Both keys must be in one group.
+        -- The collection is too large for DUMP. Both keys must be in one group.
         return checked(host.request("COPY", from, to, "PART")) == 1
     end
     checked(value)

@@ -236,11 +236,11 @@ async fn elements_move_while_others_push_without_pause() {
 async fn union_that_is_too_large_leaves_its_target_as_it_was() {
     let served = serve(Arc::new(MemoryStore::default()), 100).await;
     let mut client = TestClient::connect(&served).await;
-    for (key, member) in [("{t}a", "x"), ("{t}b", "y"), ("{t}out", "old")] {
-        client.send_parts(&["SADD", key, &member.repeat(if key == "{t}out" { 1 } else { 300_000 })]).await;
+    for (key, member) in [("{t}a", "x"), ("{t}b", "y"), ("{t}c", "z"), ("{t}out", "old")] {
+        client.send_parts(&["SADD", key, &member.repeat(if key == "{t}out" { 1 } else { 400_000 })]).await;
         assert_eq!(client.next_reply().await, "1");
     }
-    let reply = client.request("SUNIONSTORE {t}out {t}a {t}b").await;
+    let reply = client.request("SUNIONSTORE {t}out {t}a {t}b {t}c").await;
     assert!(reply.starts_with("ERR"), "{reply}");
     assert_eq!(client.request("SMEMBERS {t}out").await, "[\"old\"]");
 }

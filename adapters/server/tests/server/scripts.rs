@@ -294,7 +294,9 @@ async fn script_changes_nothing_if_one_of_its_writes_fails_at_the_commit() {
             client.send_parts(&["RPUSH", key, &element]).await;
             assert_eq!(client.next_reply().await, "1");
         }
-        let script = "for i = 1, 200 do for _, key in ipairs(KEYS) do redis.call('RPUSH', key, i) end end";
+        // Each LINSERT searches the list, and the commit limits that work for all of them together.
+        let script = "for _, key in ipairs(KEYS) do redis.call('RPUSH', key, 'last') \
+                      for i = 1, 200 do redis.call('LINSERT', key, 'AFTER', 'last', i) end end";
         client.send_parts(&[&["EVAL", script, count], keys].concat()).await;
         let refusal = "ERR too many commands on large collections in one transaction: use several";
         assert_eq!(client.next_reply().await, refusal);

@@ -24,9 +24,6 @@ use serde::{Deserialize, Serialize};
 /// A stream with a maximum length keeps its latest entries up to about this size, even if more are allowed.
 const TRIMMED_BYTES: usize = COLLECTION_BYTES / 2;
 
-/// Before version 4 of the commands, it keeps no more than this number, and this size of their fields and values.
-const TRIMMED_TO_BEFORE: (usize, usize) = (4096, 256 * 1024);
-
 /// A command on a stream, with its arguments in the Redis protocol.
 ///
 /// A *limit* is `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
@@ -81,7 +78,7 @@ pub(in crate::keyspace) struct Stream {
 struct Head {
     /// The ID of the last entry that was ever added. `None` if the stream does not exist.
     last: Option<EntryId>,
-    /// `None` before the first group: earlier releases read streams without them.
+    /// `None` before the first group.
     groups: Option<Groups>,
 }
 
@@ -148,10 +145,9 @@ impl Stream {
         &mut self,
         command: StreamCommand,
         arguments: &[Blob],
-        version: u8,
     ) -> Result<OperationReply, OperationError> {
         let Head { last, groups } = Head::decode(&self.head);
-        let mut open = OpenStream { last, groups, entries: &mut self.entries, version };
+        let mut open = OpenStream { last, groups, entries: &mut self.entries };
         let reply = open.execute(command, arguments)?;
         let OpenStream { last, groups, .. } = open;
         let head = Head { last, groups }.encode();
@@ -167,8 +163,6 @@ struct OpenStream<'s> {
     last: Option<EntryId>,
     groups: Option<Groups>,
     entries: &'s mut Entries,
-    /// The [version](crate::VERSION) of the commands that the cluster uses.
-    version: u8,
 }
 
 impl OpenStream<'_> {
@@ -285,7 +279,7 @@ impl OpenStream<'_> {
     fn read_after(&self, id: &[u8], limit: usize) -> Result<OperationReply, OperationError> {
         // What comes after the last one does not exist yet.
         let after = if *id == *b"$" { self.last.unwrap_or_default() } else { parse_id(id, 0)? };
-        let new = self.entries.after(after, limit, &mut ReplyRoom::new(self.version));
+        let new = self.entries.after(after, limit, &mut ReplyRoom::new());
         if new.is_empty() {
             return Ok(value(None));
         }
@@ -306,19 +300,10 @@ impl OpenStream<'_> {
     /// Removes the oldest entries. Returns their number.
     fn trim(&mut self, limit: Limit) -> usize {
         let len = self.entries.len();
-        let mut kept = match limit {
+        let kept = match limit {
             Limit::Length(length) => length.min(len),
             Limit::Id(lowest) => len - self.entries.position(lowest),
         };
-        if self.version < 4 {
-            let (entries, mut bytes) = (TRIMMED_TO_BEFORE.0.min(len), 0);
-            let latest: Vec<_> = self.entries.range(len - entries..len).collect();
-            let fits = |(_, fields): &&(EntryId, &[u8])| {
-                bytes += Parts(fields).map(<[u8]>::len).sum::<usize>();
-                bytes <= TRIMMED_TO_BEFORE.1
-            };
-            kept = kept.min(latest.iter().rev().take_while(fits).count());
-        }
         self.entries.remove_first(len - kept);
         while self.entries.bytes() > TRIMMED_BYTES {
             self.entries.remove_first(self.entries.len().div_ceil(8));
@@ -361,11 +346,6 @@ impl Limit {
 fn parse_limit(text: &[u8]) -> Result<usize, OperationError> {
     let limit = usize::try_from(parse_integer(text)?).unwrap_or(0);
     Ok(if limit == 0 { usize::MAX } else { limit })
-}
-
-/// Returns true if an encoded stream has consumer groups.
-pub(crate) fn has_groups(value: &[u8]) -> bool {
-    Parts(value).next().is_some_and(|head| head.len() > ID_BYTES)
 }
 
 fn parse_number(text: &[u8]) -> Result<u64, OperationError> {

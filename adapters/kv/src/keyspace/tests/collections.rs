@@ -16,24 +16,12 @@ fn read(keyspace: &Keyspace, command: CollectionCommand, arguments: &[&str]) -> 
     keyspace.query(Timestamp::default(), &Query::Collection { key: "k".into(), command, arguments })
 }
 
-/// A keyspace of a cluster that uses the latest version of the commands.
-fn latest() -> Keyspace {
-    let mut keyspace = Keyspace::default();
-    apply_write(&mut keyspace, at(1, 0), set(VERSION_KEY, &format!("{}", crate::VERSION)));
-    keyspace
-}
-
 #[test]
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
-fn collection_is_larger_than_a_value_once_all_nodes_can_read_it() {
+fn collection_grows_beyond_a_value_up_to_its_own_limit() {
     let element = "x".repeat(VALUE_BYTES - 4);
     let mut keyspace: Keyspace = Keyspace::default();
-    assert_eq!(apply_write(&mut keyspace, at(1, 0), change(LIST, &[&element])), OperationReply::Integer(1));
-    let refused = apply_write(&mut keyspace, at(2, 0), change(LIST, &[""]));
-    assert_eq!(refused, OperationReply::Error(OperationError::ValueTooLong));
-
-    apply_write(&mut keyspace, at(3, 0), set(VERSION_KEY, "4"));
-    for len in 2..=(limits::COLLECTION_BYTES / VALUE_BYTES) as i64 {
+    for len in 1..=(limits::COLLECTION_BYTES / VALUE_BYTES) as i64 {
         let pushed = apply_write(&mut keyspace, at(4, 0), change(LIST, &[&element]));
         assert_eq!(pushed, OperationReply::Integer(len));
     }
@@ -51,7 +39,7 @@ fn collection_is_larger_than_a_value_once_all_nodes_can_read_it() {
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn scan_returns_all_members_that_stay() {
     let add = CollectionCommand::Set(SetCommand::Add);
-    let (mut keyspace, mut index) = (latest(), 1);
+    let (mut keyspace, mut index) = (<Keyspace>::default(), 1);
     let mut apply = |keyspace: &mut Keyspace, command, member: &str| {
         index += 1;
         apply_write(keyspace, at(index, 0), change(command, &[member]));
@@ -91,7 +79,7 @@ fn scan_returns_all_members_that_stay() {
 #[test]
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
-    let mut keyspace = latest();
+    let mut keyspace = <Keyspace>::default();
     for index in 2..10 {
         apply_write(&mut keyspace, at(index, 0), change(LIST, &["x"; 60_000]));
     }
@@ -114,7 +102,7 @@ fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
 
 #[test]
 fn stream_whose_ids_do_not_rise_is_not_restored() {
-    let mut keyspace = latest();
+    let mut keyspace = <Keyspace>::default();
     let add = |id: &str| change(CollectionCommand::Stream(StreamCommand::Add), &[id, "f", "v", "0"]);
     apply_write(&mut keyspace, at(2, 0), add("1"));
     apply_write(&mut keyspace, at(3, 0), add("2"));
@@ -139,7 +127,7 @@ fn stream_whose_ids_do_not_rise_is_not_restored() {
 #[test]
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn stream_with_a_maximum_length_keeps_that_many_entries() {
-    let mut keyspace = latest();
+    let mut keyspace = <Keyspace>::default();
     for index in 2..10_002 {
         let add = change(
             CollectionCommand::Stream(StreamCommand::Add),
@@ -156,7 +144,7 @@ fn stream_with_a_maximum_length_keeps_that_many_entries() {
 fn reader_gets_as_many_entries_of_a_large_stream_as_fit_into_a_reply() {
     let groups = |command| CollectionCommand::Stream(StreamCommand::Groups(command));
     for (entries, size) in [(10, VALUE_BYTES / 2), (12_000, 100)] {
-        let (mut keyspace, value) = (latest(), "x".repeat(size));
+        let (mut keyspace, value) = (<Keyspace>::default(), "x".repeat(size));
         apply_write(&mut keyspace, at(2, 0), change(groups(GroupCommand::Create), &["g", "0", "MKSTREAM"]));
         for id in 0..entries {
             let add = CollectionCommand::Stream(StreamCommand::Add);

@@ -385,7 +385,7 @@ fn with_prepared_transactions() -> Keyspace {
 #[test]
 fn prepared_transactions_bytes_are_stable() {
     let golden = [
-        &[2, 2][..], // the format, two items
+        &[1, 2][..], // the format, two items
         &[1, b'a', 1, b'1', 1, 1, 0, 0, 1, b'r', 0, 2, 2, 0, 0],
         &[2, 1, 7, 4], // two transactions, the first of four keys
         &[1, b'a', 0], // looked at
@@ -405,23 +405,20 @@ fn write_set_bytes_are_stable() {
 }
 
 #[test]
-fn format_1_snapshot_has_no_prepared_transactions() {
-    let older = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1];
-    let keyspace = Keyspace::<STATE_BYTES>::restore(&older).expect("it can be read");
-    assert_eq!(snapshot(&keyspace), [&[2], &older[1..], &[0]].concat());
-    assert!(Keyspace::<STATE_BYTES>::restore(&[3, 0, 0]).is_err());
+fn snapshot_of_another_format_is_refused() {
+    assert_eq!(Keyspace::<STATE_BYTES>::restore(&[2, 0, 0]).err(), Some(Malformed::Version(2)));
 }
 
 #[test]
 fn impossible_prepared_transaction_is_malformed() {
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[2, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
         Keyspace::<256>::restore(&bytes).map(|_| ())
     };
     let put: &[u8] = &[1, b'b', 3, 0, 1, 1, 0, 0];
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Err(Malformed::Content), "there is no room for it");
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[2, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
         Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ())
     };
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Ok(()));
@@ -443,7 +440,7 @@ fn impossible_prepared_transaction_is_malformed() {
 #[cfg_attr(miri, ignore = "so many keys take an interpreter too long")]
 fn prepared_transaction_of_too_many_keys_is_malformed() {
     let many = limits::PREPARED_BYTES / ITEM_BYTES as u64 + 1;
-    let mut bytes = vec![2, 0, 1, 1, 7];
+    let mut bytes = vec![1, 0, 1, 1, 7];
     codec::encode(&many, &mut bytes).expect("a vector is never full");
     (0..many).for_each(|key| {
         codec::encode(&(Blob::from(&key.to_be_bytes()[..]), 0_u8), &mut bytes)
@@ -451,7 +448,7 @@ fn prepared_transaction_of_too_many_keys_is_malformed() {
     });
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
     // Too many transactions without keys.
-    let mut bytes = vec![2, 0];
+    let mut bytes = vec![1, 0];
     codec::encode(&many, &mut bytes).expect("a vector is never full");
     (0..many)
         .for_each(|number| codec::encode(&(1_u8, number, 0_u8), &mut bytes).expect("a vector is never full"));

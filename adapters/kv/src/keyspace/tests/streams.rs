@@ -20,21 +20,14 @@ fn stored(keyspace: &Keyspace) -> Blob {
     }
 }
 
-fn restore_version(value: Blob) -> u8 {
-    let restore =
-        WriteOperation::Restore { key: "s".into(), kind: ValueKind::Stream, value, expiry: Expiry::Never };
-    crate::service::Command::Keyspace(Command::Write(restore)).version()
-}
-
 #[test]
-fn stream_has_the_format_of_earlier_releases_until_it_gets_a_group() {
+fn stream_bytes_are_stable() {
     let mut keyspace: Keyspace = Keyspace::default();
     execute(&mut keyspace, 1, StreamCommand::Add, "7-1 f v 0");
     let id = [1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
     let entry = [&[16, 0, 0, 0][..], &id, &[10, 0, 0, 0, 1, 0, 0, 0, b'f', 1, 0, 0, 0, b'v']].concat();
     let before = stored(&keyspace);
     assert_eq!(before.to_vec(), [&[16, 0, 0, 0][..], &id, &entry].concat());
-    assert_eq!(restore_version(before), 2);
 
     execute(&mut keyspace, 2, StreamCommand::Groups(GroupCommand::Create), "g 0");
     execute(&mut keyspace, 3, StreamCommand::Groups(GroupCommand::Read), "g c > 0 0 300");
@@ -42,7 +35,6 @@ fn stream_has_the_format_of_earlier_releases_until_it_gets_a_group() {
     let groups = [2, 0, 0, 1, 1, b'g', 7, 1, 1, 2, 1, 1, b'c', 0xD8, 4, 1, 7, 1, 0xD8, 4, 2];
     let after = stored(&keyspace);
     assert_eq!(after.to_vec(), [&[37, 0, 0, 0][..], &id, &groups, &entry].concat());
-    assert_eq!(restore_version(after), 3);
 }
 
 #[test]
@@ -50,22 +42,24 @@ fn stream_has_the_format_of_earlier_releases_until_it_gets_a_group() {
 fn stream_that_is_full_of_pending_entries_says_so_and_accepts_acknowledgements() {
     let mut keyspace: Keyspace = Keyspace::default();
     execute(&mut keyspace, 1, StreamCommand::Groups(GroupCommand::Create), "g 0 MKSTREAM");
-    let value = "x".repeat(VALUE_BYTES / 4);
-    let mut index = 1;
-    let refused = loop {
-        index += 1;
-        let reply = execute(&mut keyspace, index, StreamCommand::Add, &format!("{index} f {value} 0"));
-        if let OperationReply::Error(refused) = reply {
-            break refused;
-        }
-        execute(&mut keyspace, index, StreamCommand::Groups(GroupCommand::Read), "g c > 0 0 300");
+    // The name of this consumer leaves room for a few more pending entries only.
+    let consumer = "x".repeat(VALUE_BYTES - 100);
+    let read = |keyspace: &mut Keyspace, index| {
+        execute(
+            keyspace,
+            index,
+            StreamCommand::Groups(GroupCommand::Read),
+            &format!("g {consumer} > 0 0 300"),
+        )
     };
-    assert_eq!((refused, index), (OperationError::StreamTooLong, 5));
+    let refused = (2..30).find_map(|index| {
+        execute(&mut keyspace, index, StreamCommand::Add, &format!("{index} f v 0"));
+        if let OperationReply::Error(refused) = read(&mut keyspace, index) { Some(refused) } else { None }
+    });
+    assert_eq!(refused, Some(OperationError::StreamTooLong));
     let acknowledge = StreamCommand::Groups(GroupCommand::Acknowledge);
-    assert_eq!(execute(&mut keyspace, 6, acknowledge, "g 2 3 4"), OperationReply::Integer(3));
-    assert_eq!(execute(&mut keyspace, 7, StreamCommand::Delete, "2"), OperationReply::Integer(1));
-    let added = execute(&mut keyspace, 8, StreamCommand::Add, &format!("9 f {value} 0"));
-    assert_eq!(added, OperationReply::Value(Some("9-0".into())));
+    assert_eq!(execute(&mut keyspace, 30, acknowledge, "g 2 3 4"), OperationReply::Integer(3));
+    assert!(matches!(read(&mut keyspace, 31), OperationReply::Nested(_)));
 }
 
 #[test]

@@ -7,25 +7,22 @@ use crate::keyspace::limits::REPLY_BYTES;
 use alloc::vec::Vec;
 use core::ops::{Bound, Range};
 
+/// Length of the longest ID in a reply.
+const ID_TEXT_BYTES: usize = "18446744073709551615-18446744073709551615".len();
+
 /// Space that is left in a reply.
 pub(super) struct ReplyRoom {
     bytes: usize,
-    /// Size of an ID.
-    id_bytes: usize,
 }
 
 impl ReplyRoom {
-    pub(super) fn new(version: u8) -> Self {
-        // Before version 4, the entries of a stream always fit, and only they count.
-        Self {
-            bytes: REPLY_BYTES,
-            id_bytes: if version < 4 { 0 } else { "18446744073709551615-18446744073709551615".len() },
-        }
+    pub(super) const fn new() -> Self {
+        Self { bytes: REPLY_BYTES }
     }
 
     /// Returns false if there is no room for an entry.
     pub(super) fn take(&mut self, fields: Option<&[u8]>) -> bool {
-        let left = self.bytes.checked_sub(fields.map_or(0, <[u8]>::len) + self.id_bytes);
+        let left = self.bytes.checked_sub(fields.map_or(0, <[u8]>::len) + ID_TEXT_BYTES);
         self.bytes = left.unwrap_or(self.bytes);
         left.is_some()
     }

@@ -331,7 +331,7 @@ impl OpenStream<'_> {
     ) -> Result<OperationReply, OperationError> {
         let extent = self.extent();
         let group = group(&mut self.groups, name)?;
-        let new = self.entries.after(group.last, limit, &mut ReplyRoom::new(self.version));
+        let new = self.entries.after(group.last, limit, &mut ReplyRoom::new());
         if new.is_empty() {
             return Ok(OperationReply::Value(None));
         }
@@ -359,7 +359,7 @@ impl OpenStream<'_> {
         now: i64,
     ) -> Result<OperationReply, OperationError> {
         let consumer = group(&mut self.groups, name)?.consumer(consumer, now);
-        let (mut reply, mut len, mut room) = (vec![list(0)], 0, ReplyRoom::new(self.version));
+        let (mut reply, mut len, mut room) = (vec![list(0)], 0, ReplyRoom::new());
         let range = (Bound::Excluded(after), Bound::Unbounded);
         for (id, delivery) in consumer.pending.range_mut(range).take(limit) {
             let fields = self.entries.find(*id);
@@ -467,7 +467,7 @@ impl OpenStream<'_> {
         let pending = group.pending().into_iter().map(|(id, _, delivery)| (id, delivery));
         let from_first = pending.filter(|(id, _)| (first, Bound::Unbounded).contains(id));
         let mut next = from_first.collect::<Vec<_>>().into_iter().peekable();
-        let (mut claimed, mut deleted, mut room) = (Vec::new(), Vec::new(), ReplyRoom::new(self.version));
+        let (mut claimed, mut deleted, mut room) = (Vec::new(), Vec::new(), ReplyRoom::new());
         for _ in 0..limit.saturating_mul(ATTEMPTS) {
             if claimed.len() + deleted.len() == limit {
                 break;

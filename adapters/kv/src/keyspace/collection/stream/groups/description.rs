@@ -57,7 +57,7 @@ impl OpenStream<'_> {
     /// Appends up to `limit` entries, and as many pending ones of each group and consumer.
     fn put_content(&self, reply: &mut Vec<ReplyPart>, limit: usize) {
         let extent = self.extent();
-        let entries = self.entries.after(EntryId::default(), limit, &mut ReplyRoom::new(self.version));
+        let entries = self.entries.after(EntryId::default(), limit, &mut ReplyRoom::new());
         put_field(reply, "entries", list(entries.len()));
         entries.into_iter().for_each(|(id, fields)| put_entry(reply, id, Some(fields)));
         put_field(reply, "groups", list(self.by_name().count()));
