@@ -223,8 +223,8 @@ impl Lineage {
     /// Begins an incarnation of a node with these peers.
     ///
     /// `has_records` tells whether the log holds records. A node with records but without this file starts
-    /// a cluster from the data of another, so it has already joined. `joins` is the cluster of a node that does
-    /// not start a new one.
+    /// a cluster from the data of another, so it has already joined. `joins` is the cluster of a node that
+    /// does not start a new one.
     ///
     /// # Errors
     /// The file cannot be read or written, or is damaged.

@@ -86,8 +86,8 @@ use quorate::{Application, EntryMeta, FrozenSnapshot, Timestamp};
 use snapshot::FrozenKeyspace;
 use store::{StoreView, ValueStore};
 
-/// Key with the [version](crate::VERSION) of the commands that the cluster uses, if that is not the first one.
-/// Each group has one of its own, so its log tells from which entry on a version applies.
+/// Key with the [version](crate::VERSION) of the commands that the cluster uses, if that is not the first
+/// one. Each group has one of its own, so its log tells from which entry on a version applies.
 pub const VERSION_KEY: &str = "quorate:version";
 
 /// Keys and their values, of at most `BYTES` in total, as counted by [`Stats::bytes`].

@@ -61,12 +61,12 @@ impl fmt::Display for DiskError {
             ),
             Self::Version(Some(version)) => write!(
                 f,
-                "the data directory has version {version} of the commands, and this build reads up to version \
-                 {VERSION}; start the build that wrote it, or choose another --data"
+                "the data directory has version {version} of the commands, and this build reads up to \
+                 version {VERSION}; start the build that wrote it, or choose another --data"
             ),
             Self::Version(None) => f.write_str(
-                "the data directory names no version of the commands, so this build cannot read it; start the \
-                 build that wrote it, or choose another --data",
+                "the data directory names no version of the commands, so this build cannot read it; start \
+                 the build that wrote it, or choose another --data",
             ),
             Self::Damaged(file) => write!(f, "the file `{file}` in the data directory is missing or damaged"),
             Self::MembersMismatch { stored, requested } => write!(

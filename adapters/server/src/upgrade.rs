@@ -2,9 +2,9 @@
 //!
 //! Nodes tell their peers which version of the [commands](quorate_kv::VERSION) they can read. Before a node
 //! uses a command of a later version than the cluster has so far, all members must be able to read it. Then
-//! the key [`VERSION_KEY`] gets this version in each group, and each node notes it in its data directory. From
-//! then on, earlier releases neither start on this directory nor join. Before that, a node can go back to its
-//! previous release.
+//! the key [`VERSION_KEY`] gets this version in each group, and each node notes it in its data directory.
+//! From then on, earlier releases neither start on this directory nor join. Before that, a node can go back
+//! to its previous release.
 //!
 //! The first nodes of a new cluster begin with the latest version in their note, and raise that of the groups.
 
