@@ -100,6 +100,16 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.after_input(index)
     }
 
+    /// Lets the workload call a method of a machine.
+    pub(crate) fn on_call(&mut self, id: NodeId, call: &crate::workload::Call<M>) -> Check {
+        let (node, now) = (&mut self.nodes[node_index(id)], self.environment.queue.now_micros());
+        let is_busy = node.is_busy();
+        let Some(machine) = node.machine.as_mut().filter(|_| !is_busy) else { return Ok(()) };
+        self.environment.trace.log(now, || format!("{id} receives a call"));
+        call(machine, node.clock.read(now));
+        self.after_input(node_index(id))
+    }
+
     /// Returns true if a wake-up matches the current deadline of the node. Others are ignored.
     pub(crate) fn is_due(&mut self, index: usize) -> bool {
         let Self { nodes, environment, .. } = self;

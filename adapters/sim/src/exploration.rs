@@ -36,6 +36,9 @@ pub(crate) struct Exploration {
     /// Messages may arrive several times.
     #[arg(long)]
     duplicates: bool,
+    /// Raft uses pre-vote and check-quorum, as it does by default outside a search.
+    #[arg(long)]
+    pre_vote: bool,
     /// Ends the search after this number of states. A million takes 200 to 400 MB.
     #[arg(long, default_value_t = 20_000_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
     max_states: u32,
@@ -44,8 +47,17 @@ pub(crate) struct Exploration {
 impl Exploration {
     /// Searches, and prints the result.
     pub(crate) fn run(&self) -> ExitCode {
-        let Self { machine, nodes, timeouts, ref requests, ref setup, restarts, duplicates, max_states } =
-            *self;
+        let Self {
+            machine,
+            nodes,
+            timeouts,
+            ref requests,
+            ref setup,
+            restarts,
+            duplicates,
+            pre_vote,
+            max_states,
+        } = *self;
         let bounds = Bounds {
             nodes: nodes.into(),
             timeouts,
@@ -53,6 +65,7 @@ impl Exploration {
             setup: setup.as_deref(),
             restarts,
             duplicates,
+            pre_vote,
             max_states: max_states as usize,
         };
         let begin = Instant::now();

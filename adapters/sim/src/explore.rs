@@ -59,6 +59,12 @@ pub trait ExploredWorkload<M: DurableMachine>: Workload<M> + Clone + Hash {
     /// The workload for a search. No timer of its machines expires within a minute.
     fn explored() -> Self;
 
+    /// The same workload, whose machines use Raft's pre-vote and check-quorum. Other protocols stay as they are.
+    #[must_use]
+    fn with_pre_vote(self) -> Self {
+        self
+    }
+
     /// Submits the request with this number, from 1, to a node. Returns false if the workload has none of this kind.
     fn submit(
         &mut self,
@@ -97,6 +103,10 @@ pub enum RequestKind {
     Promote,
     /// A voter leaves: the first one other than the node that receives the request.
     Remove,
+    /// The new node becomes a voter and a voter leaves, in one joint configuration.
+    Replace,
+    /// The node that receives the request transfers its leadership to the next one.
+    Transfer,
 }
 
 /// Bounds of a search.
@@ -115,6 +125,8 @@ pub struct Bounds<'a> {
     pub restarts: u8,
     /// Messages may arrive several times.
     pub duplicates: bool,
+    /// Raft uses pre-vote and check-quorum. An election then takes a timeout at each node that hears from a leader.
+    pub pre_vote: bool,
     /// The search ends when it has visited this many states.
     pub max_states: usize,
 }
@@ -130,6 +142,11 @@ pub struct SearchReport {
     pub is_complete: bool,
     /// The shortest schedule that violates an invariant.
     pub counterexample: Option<Counterexample>,
+}
+
+/// The workload of a search with or without [`Bounds::pre_vote`].
+fn workload<M: DurableMachine, S: ExploredWorkload<M>>(pre_vote: bool) -> S {
+    if pre_vote { S::explored().with_pre_vote() } else { S::explored() }
 }
 
 pub(crate) fn hash_of(item: &impl Hash) -> u64 {

@@ -69,8 +69,10 @@ use quorate::election::{Bully, Ring};
 pub const MACHINES: &[SimulatedMachine] = &[
     machine("raft", "Raft alone: proposals, reads, snapshots", |run| run.workload(raft::Proposals::new))
         .explored(explore::search::<raft::Machine, raft::Proposals>),
-    machine("members", "Raft with members that join and leave", |run| run.workload(members::Operators::new))
-        .explored(explore::search::<members::Machine, members::Operators>),
+    machine("members", "Raft with members that join and leave", |run| {
+        run.with_more_nodes(members::SPARE_NODES).workload(members::Operators::new)
+    })
+    .explored(explore::search::<members::Machine, members::Operators>),
     machine("lock", "Lock service: clients with sessions", |run| run.workload(lock::Clients::new)),
     machine("sessions", "Lock sessions that span groups", |run| run.workload(sessions::Clients::new)),
     machine("saga", "Sagas: customers, workers and services", |run| run.workload(saga::Clients::new)),

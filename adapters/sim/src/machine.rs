@@ -119,6 +119,11 @@ impl Simulation {
         Self { trace: Some(Box::new(sink)), ..self }
     }
 
+    /// The same run with more nodes, up to nine in all.
+    pub(crate) fn with_more_nodes(self, more: usize) -> Self {
+        Self { nodes: (self.nodes + more).min(9), ..self }
+    }
+
     /// Runs a world with the workload that `new` makes from the seed.
     pub fn workload<M, W>(self, new: impl FnOnce(u64) -> W) -> Outcome
     where

@@ -1,16 +1,24 @@
 //! Simulates a cluster whose members change: nodes join, are promoted and removed, while clients increment a counter.
+//!
+//! The operator is impatient: it changes several voters at once, amends and reverses changes that are not committed, asks
+//! deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a machine has places for peers.
 
 use crate::coverage::Coverage;
 use crate::explore::{ExploredWorkload, RequestKind};
 use crate::groups::checker::CounterChecker;
 use crate::groups::{CounterApplication, CounterCommand};
-use crate::node_list::{config_of, first_voters};
+use crate::node_list::first_voters;
 use crate::raft::{Configuration, History, explored_config, is_obsolete};
 use crate::replicated::random_settings;
+use crate::rng::SimRng;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
-use quorate::raft::{ChangeRefusal, Member, MemberRole, MembershipChange, Record, Role};
+use quorate::multi_raft::GroupMachine as _;
+use quorate::raft::{
+    ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Record, Role,
+    WantedMember, WantedRole,
+};
 use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
 use quorate::{GroupId, Instant, NodeId, Replicated, Rng};
@@ -18,7 +26,12 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-type Space = Heap<16, 64, 64, 64, true>;
+/// Fewer places for peers than a run has nodes.
+const PEERS: usize = 6;
+/// Nodes of a run besides those that `--nodes` counts. They wait until they are added.
+pub(crate) const SPARE_NODES: usize = 4;
+
+type Space = Heap<PEERS, 64, 64, 64, true>;
 /// A replicated counter.
 pub type Machine = Replicated<CounterApplication, Space, 16, 8>;
 
@@ -41,6 +54,16 @@ crate::paths! {
         Removed = "members: voter removed",
         /// A leader that was removed or elected by the old voters had to leave.
         Replaced = "members: all first voters removed",
+        /// A joint configuration adds or removes several voters.
+        SeveralVoters = "members: several voters change at once",
+        /// A joint configuration was amended back to its old voters.
+        Reversed = "members: joint configuration reversed",
+        /// A leader refused the ID of a former member.
+        IdUsed = "members: ID refused as used",
+        /// A leader refused a node because it has no place for another peer.
+        Full = "members: too many members",
+        /// A node that does not vote was elected, because its log was the newest.
+        NonVoterLed = "members: non-voter elected",
         /// A change was replaced by the entry of another leader.
         Undone = "members: change undone",
         /// A change was refused because it would have cost the quorum.
@@ -64,7 +87,12 @@ enum Pending {
 pub struct Operators {
     /// `None` in a search.
     seed: Option<u64>,
+    /// A search uses pre-vote and check-quorum.
+    has_pre_vote: bool,
     nodes: Vec<NodeId>,
+    first_voters: Vec<NodeId>,
+    /// The greatest ID that a leader has added.
+    greatest: NodeId,
     history: History,
     counter: CounterChecker,
     pending: BTreeMap<(NodeId, Ticket), Pending>,
@@ -84,7 +112,10 @@ impl Operators {
     pub fn new(seed: u64) -> Self {
         Self {
             seed: Some(seed),
+            has_pre_vote: false,
             nodes: Vec::new(),
+            first_voters: Vec::new(),
+            greatest: NodeId::default(),
             history: History::default(),
             counter: CounterChecker::default(),
             pending: BTreeMap::new(),
@@ -123,37 +154,93 @@ impl Operators {
         self.request(leader, Pending::Change(change), Request::ChangeMembership(change), context);
     }
 
-    /// A random change of the members that may succeed.
-    fn random_change(&self, rng: &mut impl FnMut(u64) -> u64) -> Option<MembershipChange> {
-        let of_role = |role| self.members.iter().filter(move |member| member.role == role);
-        let greatest = self.members.iter().map(|member| member.id).max()?;
-        let next = NodeId::new(greatest.get().max(first_voters(&self.nodes).len() as u64) + 1);
-        let learners: Vec<_> = of_role(MemberRole::Learner).map(|member| member.id).collect();
-        let voters: Vec<_> = of_role(MemberRole::Voter).map(|member| member.id).collect();
-        let mut any = |list: &[NodeId]| list.get(rng(list.len().max(1) as u64) as usize).copied();
-        match (any(&learners), any(&voters)) {
-            (Some(learner), _) if rng(8) > 0 => Some(MembershipChange::AddVoter(learner)),
-            (Some(learner), _) => Some(MembershipChange::RemoveLearner(learner)),
-            (None, Some(voter)) if voters.len() > 1 && rng(2) == 0 => {
-                Some(MembershipChange::RemoveVoter(voter))
+    /// The nodes that start the cluster.
+    fn choose_first_voters<'n>(&self, nodes: &'n [NodeId]) -> &'n [NodeId] {
+        let Some(seed) = self.seed else { return first_voters(nodes) };
+        let count = [1, 2, 3, 3, 3, 4, 4, 5, PEERS][Rng::new(seed ^ 0xF125).below(9) as usize];
+        &nodes[..count.min(nodes.len())]
+    }
+
+    /// Takes a random step of the operator.
+    fn operate(&mut self, context: &mut WorkloadContext<Machine>) {
+        let rng = &mut context.rng;
+        let any = self.nodes[rng.below(self.nodes.len() as u64) as usize];
+        let leader = self.leader.filter(|_| rng.below(8) > 0).unwrap_or(any);
+        let next = NodeId::new(self.greatest.get() + 1);
+        let change = match rng.below(16) {
+            0..4 if self.nodes.contains(&next) => MembershipChange::AddLearner(next),
+            4 => MembershipChange::AddLearner(self.greatest),
+            5 => MembershipChange::RemoveLearner(any),
+            6 | 7 => MembershipChange::AddVoter(any),
+            8 => MembershipChange::RemoveVoter(any),
+            9 => return context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, any)),
+            _ => {
+                let wanted = self.random_roles(rng);
+                return context.call(leader, move |machine, now| _ = machine.change_towards(now, &wanted));
             }
-            (None, _) => self.nodes.contains(&next).then_some(MembershipChange::AddLearner(next)),
+        };
+        self.change(leader, change, context);
+    }
+
+    /// New roles for some members. They also reverse what a joint configuration has begun.
+    fn random_roles(&self, rng: &mut SimRng) -> Vec<WantedMember> {
+        let voters = self.members.iter().filter(|member| member.role == MemberRole::Voter).count();
+        let wanted = self.members.iter().filter_map(|&Member { id, role }| {
+            let (role, one_in) = match role {
+                MemberRole::Learner | MemberRole::Outgoing => (WantedRole::Voter, 2),
+                MemberRole::Incoming => (WantedRole::Removed, 2),
+                MemberRole::Voter => (WantedRole::Removed, if voters > 3 { 5 } else { 30 }),
+                MemberRole::Former | MemberRole::Stranger => return None,
+            };
+            (rng.below(one_in) == 0).then_some(WantedMember { id, role })
+        });
+        wanted.collect()
+    }
+
+    /// Counts the rare paths on which a leader has come to these members.
+    fn on_new_members(&mut self, members: &[Member]) {
+        let is_changing =
+            |member: &&Member| matches!(member.role, MemberRole::Incoming | MemberRole::Outgoing);
+        if members.iter().filter(is_changing).count() > 1 {
+            self.hit(Path::SeveralVoters);
         }
+        let stays = |old: &Member| {
+            old.role == MemberRole::Outgoing && members.contains(&Member { role: MemberRole::Voter, ..*old })
+        };
+        if self.members.iter().any(stays) {
+            self.hit(Path::Reversed);
+        }
+        let configuration = Configuration::of_members(members);
+        if !self.first_voters.iter().any(|first| configuration.has_voter(*first)) {
+            self.hit(Path::Replaced);
+        }
+        let ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
+        self.greatest = ids.fold(self.greatest, NodeId::max);
+        self.members = members.to_vec();
     }
 }
 
 impl Workload<Machine> for Operators {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
-        let config = config_of(node, nodes);
-        match self.seed {
-            Some(seed) => random_settings(config, &mut Rng::new(seed ^ 0x3E3B)),
-            None => Settings { request_timeout: YEAR, ..Settings::with_raft(explored_config(config)) },
+        let first = self.choose_first_voters(nodes);
+        let mut config = if first.contains(&node) { Config::new(node, first) } else { Config::joining(node) };
+        let Some(seed) = self.seed else {
+            let config = explored_config(config, self.has_pre_vote);
+            return Settings { request_timeout: YEAR, ..Settings::with_raft(config) };
+        };
+        let mut rng = Rng::new(seed ^ 0x3E3B);
+        // With few entries in flight, a follower learns of a commit before it has the entries that the commit caused.
+        config.inflight_bytes = [1, 1, 100, config.inflight_bytes][rng.below(4) as usize];
+        if rng.below(4) == 0 {
+            config.commit_propagation = CommitPropagation::Piggybacked;
         }
+        random_settings(config, &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
-        self.history = History::of(nodes).with_first_voters(first_voters(nodes));
+        self.first_voters = self.choose_first_voters(nodes).to_vec();
+        self.history = History::of(nodes).with_first_voters(&self.first_voters);
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
@@ -168,17 +255,16 @@ impl Workload<Machine> for Operators {
         if timer == CLIENT_TIMER {
             let next = Duration::from_micros(1_000 + context.rng.below(40_000));
             context.set_timer(next, CLIENT_TIMER);
-            let node = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
+            let node = NodeId::new(1 + context.rng.below(self.greatest.get().max(1)));
             let adds = context.rng.below(3) > 0;
             self.count(node, adds, context);
             return Ok(());
         }
-        let next = Duration::from_micros(10_000 + context.rng.below(200_000));
+        // Half of the steps follow before the last one can be committed.
+        let longest_micros = if context.rng.below(2) == 0 { 2_000 } else { 150_000 };
+        let next = Duration::from_micros(1 + context.rng.below(longest_micros));
         context.set_timer(next, MEMBERS_TIMER);
-        let change = self.random_change(&mut |below| context.rng.below(below));
-        if let (Some(leader), Some(change)) = (self.leader, change) {
-            self.change(leader, change, context);
-        }
+        self.operate(context);
         Ok(())
     }
 
@@ -193,11 +279,13 @@ impl Workload<Machine> for Operators {
         match (answer, pending) {
             (SubmitResult::Accepted(ticket), pending) => _ = self.pending.insert((at.node, ticket), pending),
             (SubmitResult::Refused(refusal), Pending::Change(_)) => {
-                if let Reason::Membership(quorate::raft::Reason::Membership(
-                    ChangeRefusal::QuorumUnreachable,
-                )) = refusal.reason
-                {
-                    self.hit(Path::Unreachable);
+                if let Reason::Membership(quorate::raft::Reason::Membership(refusal)) = refusal.reason {
+                    match refusal {
+                        ChangeRefusal::QuorumUnreachable => self.hit(Path::Unreachable),
+                        ChangeRefusal::IdUsed { .. } => self.hit(Path::IdUsed),
+                        ChangeRefusal::TooManyMembers => self.hit(Path::Full),
+                        _ => {}
+                    }
                 }
             }
             (SubmitResult::Refused(_) | SubmitResult::Unreachable, Pending::Count(id)) => {
@@ -277,15 +365,13 @@ impl Workload<Machine> for Operators {
         if status.role != Role::Leader {
             return Ok(());
         }
-        self.leader = Some(at.node);
+        if self.leader.replace(at.node) != Some(at.node)
+            && !self.history.members_of(at.node).has_voter(at.node)
+        {
+            self.hit(Path::NonVoterLed);
+        }
         if self.members != machine.members() {
-            self.members = machine.members().to_vec();
-            let first = first_voters(&self.nodes).len() as u64;
-            let is_voter = |member: &Member| matches!(member.role, MemberRole::Voter | MemberRole::Outgoing);
-            let has_first = self.members.iter().any(|member| member.id.get() <= first && is_voter(member));
-            if !has_first {
-                self.hit(Path::Replaced);
-            }
+            self.on_new_members(machine.members());
         }
         Ok(())
     }
@@ -357,6 +443,10 @@ impl ExploredWorkload<Machine> for Operators {
         Self { seed: None, ..Self::new(0) }
     }
 
+    fn with_pre_vote(self) -> Self {
+        Self { has_pre_vote: true, ..self }
+    }
+
     fn submit(
         &mut self,
         kind: RequestKind,
@@ -364,12 +454,24 @@ impl ExploredWorkload<Machine> for Operators {
         node: NodeId,
         context: &mut WorkloadContext<Machine>,
     ) -> bool {
-        let first = first_voters(&self.nodes);
+        let first = &self.first_voters;
         let new = self.nodes.get(first.len()).copied();
         let other = first.iter().copied().find(|voter| *voter != node);
         let change = match kind {
             RequestKind::Write | RequestKind::Read => {
                 self.count(node, kind == RequestKind::Write, context);
+                return true;
+            }
+            RequestKind::Replace => {
+                let (Some(new), Some(other)) = (new, other) else { return false };
+                let wanted = [(new, WantedRole::Voter), (other, WantedRole::Removed)]
+                    .map(|(id, role)| WantedMember { id, role });
+                context.call(node, move |machine, now| _ = machine.change_towards(now, &wanted));
+                return true;
+            }
+            RequestKind::Transfer => {
+                let next = NodeId::new(node.get() % self.nodes.len() as u64 + 1);
+                context.call(node, move |machine, now| _ = machine.transfer_leadership(now, next));
                 return true;
             }
             RequestKind::Snapshot => None,

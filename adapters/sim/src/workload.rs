@@ -69,11 +69,15 @@ pub(crate) struct SubmittedRequest<M: Machine> {
     pub(crate) request: M::Request,
 }
 
-/// Commands of the workload to the simulator: requests, timers, snapshots and the end of nodes.
+/// A call of a method that a machine has besides those of [`Machine`], with the time of its node.
+pub(crate) type Call<M> = std::rc::Rc<dyn Fn(&mut M, Instant)>;
+
+/// Commands of the workload to the simulator: requests, calls, timers, snapshots and the end of nodes.
 pub struct WorkloadContext<M: Machine> {
     /// Source of the clients' random decisions.
     pub rng: SimRng,
     pub(crate) requests: VecDeque<SubmittedRequest<M>>,
+    pub(crate) calls: VecDeque<(NodeId, Call<M>)>,
     pub(crate) timers: Vec<(u64, u64)>,
     pub(crate) snapshots: Vec<(NodeId, Position, Vec<u8>)>,
     pub(crate) retired: Vec<NodeId>,
@@ -84,6 +88,7 @@ impl<M: Machine> WorkloadContext<M> {
         Self {
             rng,
             requests: VecDeque::new(),
+            calls: VecDeque::new(),
             timers: Vec::new(),
             snapshots: Vec::new(),
             retired: Vec::new(),
@@ -93,6 +98,12 @@ impl<M: Machine> WorkloadContext<M> {
     /// Submits a request after the current step. [`Workload::on_submitted`] receives the result with `tag`.
     pub fn submit(&mut self, node: NodeId, tag: u64, request: M::Request) {
         self.requests.push_back(SubmittedRequest { node, tag, request });
+    }
+
+    /// Calls a method of a machine after the current step, as the program that owns it would. A node that is down or busy
+    /// misses the call.
+    pub fn call(&mut self, node: NodeId, call: impl Fn(&mut M, Instant) + 'static) {
+        self.calls.push_back((node, std::rc::Rc::new(call)));
     }
 
     /// Writes a snapshot to the disk of a node, and notifies the machine once it is durable. Only for

@@ -346,6 +346,10 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             while let Some(node) = self.context.retired.pop() {
                 self.retire(node_index(node))?;
             }
+            if let Some((node, call)) = self.context.calls.pop_front() {
+                self.on_call(node, &call)?;
+                continue;
+            }
             let Some(ask) = self.context.requests.pop_front() else { return Ok(()) };
             self.on_request(ask)?;
         }

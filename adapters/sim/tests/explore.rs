@@ -13,6 +13,7 @@ const BOUNDS: Bounds<'_> = Bounds {
     setup: None,
     restarts: 0,
     duplicates: false,
+    pre_vote: false,
     max_states: 100_000,
 };
 

@@ -16,6 +16,7 @@ pub struct Counterexample {
     nodes: usize,
     /// Name of the workload.
     workload: &'static str,
+    pre_vote: bool,
     steps: Vec<(Step, Option<Delivery>)>,
 }
 
@@ -70,7 +71,7 @@ impl Counterexample {
         let steps = steps.skip(search.ids.len()).collect();
         let name = std::any::type_name::<S>();
         let workload = name.rsplit("::").next().unwrap_or(name);
-        Self { broken, nodes: search.ids.len(), workload, steps }
+        Self { broken, nodes: search.ids.len(), workload, pre_vote: search.bounds.pre_vote, steps }
     }
 
     /// Repeats the schedule in the simulator.
@@ -83,7 +84,7 @@ impl Counterexample {
         S: ExploredWorkload<M>,
     {
         let ids: Vec<NodeId> = (1..=self.nodes as u64).map(NodeId::new).collect();
-        let mut script = Script::<M, S>::by_step(self.nodes, S::explored());
+        let mut script = Script::<M, S>::by_step(self.nodes, super::workload(self.pre_vote));
         for (Step { node, action }, delivery) in &self.steps {
             let node = ids[usize::from(*node)];
             match (*action, delivery) {
@@ -104,13 +105,14 @@ impl Counterexample {
 
 impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { broken, nodes, workload, steps } = self;
+        let Self { broken, nodes, workload, pre_vote, steps } = self;
         let names = ["a", "b", "c", "d", "e"];
         let ids: Vec<String> = (1..=*nodes).map(|id| id.to_string()).collect();
         writeln!(f, "violated: {}\n  seen: {}", broken.invariant, broken.detail)?;
         writeln!(f, "after {} steps. This script repeats them:\n", steps.len())?;
         writeln!(f, "let [{}] = [{}].map(NodeId::new);", names[..*nodes].join(", "), ids.join(", "))?;
-        writeln!(f, "let mut script = Script::by_step({nodes}, {workload}::explored());")?;
+        let options = if *pre_vote { ".with_pre_vote()" } else { "" };
+        writeln!(f, "let mut script = Script::by_step({nodes}, {workload}::explored(){options});")?;
         for (Step { node, action }, delivery) in steps {
             let node = names[usize::from(*node)];
             match (action, delivery) {

@@ -7,7 +7,7 @@ use crate::disk_store::{SimDisk, SnapshotJob};
 use crate::driver::MAX_OUTPUTS;
 use crate::rng::SimRng;
 use crate::workload::{
-    At, BrokenInvariant, Check, SubmitResult, SubmittedRequest, Workload, WorkloadContext, ensure,
+    At, BrokenInvariant, Call, Check, SubmitResult, SubmittedRequest, Workload, WorkloadContext, ensure,
 };
 use quorate::{DurableMachine, GroupId, Input, Instant, NodeId, Output, Position, RestoreError, StoredState};
 use std::collections::VecDeque;
@@ -52,17 +52,16 @@ pub(super) enum Action {
 }
 
 /// What the workload submits to a node in a step. A repeated step submits it again.
-#[derive(Debug)]
-pub(super) struct Submitted<R> {
-    requests: Vec<(u64, R)>,
+pub(super) struct Submitted<M: DurableMachine> {
+    requests: Vec<(u64, M::Request)>,
+    calls: Vec<Call<M>>,
     snapshots: Vec<(Position, Vec<u8>)>,
 }
 
 /// The outputs of a step, as far as the search needs them.
-#[derive(Debug)]
-pub(super) struct Outputs<R> {
+pub(super) struct Outputs<M: DurableMachine> {
     pub(super) sent: Vec<Message>,
-    pub(super) submitted: Submitted<R>,
+    pub(super) submitted: Submitted<M>,
     /// Number of messages, records and events.
     pub(super) count: u32,
 }
@@ -123,7 +122,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
         messages: &Numbered<Message>,
         workload: &mut S,
         context: &mut WorkloadContext<M>,
-    ) -> Result<Outputs<M::Request>, BrokenInvariant> {
+    ) -> Result<Outputs<M>, BrokenInvariant> {
         let at = At { now: Instant::default(), node: self.id };
         match action {
             Action::Deliver(number) => {
@@ -159,7 +158,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
             Action::Start => workload.on_restored(at, &self.machine)?,
             Action::Request { .. } => {}
         }
-        let submitted = Submitted { requests: Vec::new(), snapshots: Vec::new() };
+        let submitted = Submitted { requests: Vec::new(), calls: Vec::new(), snapshots: Vec::new() };
         let mut outputs = Outputs { sent: Vec::new(), submitted, count: 0 };
         loop {
             self.drain(at, workload, context, &mut outputs)?;
@@ -169,6 +168,11 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
                     let group = GroupId::default();
                     self.jobs.push_back(SnapshotJob::Write { group, at: last_included, bytes });
                 }
+            }
+            if let Some((_, call)) = context.calls.pop_front() {
+                call(&mut self.machine, self.now);
+                outputs.submitted.calls.push(call);
+                continue;
             }
             let Some(SubmittedRequest { tag, request, .. }) = context.requests.pop_front() else {
                 return Ok(outputs);
@@ -187,10 +191,11 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
         &mut self,
         action: Action,
         messages: &Numbered<Message>,
-        submitted: &Submitted<M::Request>,
+        submitted: &Submitted<M>,
     ) {
         let mut context = WorkloadContext::new(SimRng::seeded(0));
-        let Submitted { requests, snapshots } = submitted;
+        let Submitted { requests, calls, snapshots } = submitted;
+        context.calls.extend(calls.iter().map(|call| (self.id, Rc::clone(call))));
         requests.iter().for_each(|(tag, request)| context.submit(self.id, *tag, request.clone()));
         snapshots.iter().for_each(|(at, bytes)| context.write_snapshot(self.id, *at, bytes.clone()));
         let repeated = self.take_step(action, messages, &mut Unchecked, &mut context);
@@ -203,7 +208,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
         at: At,
         workload: &mut S,
         context: &mut WorkloadContext<M>,
-        outputs: &mut Outputs<M::Request>,
+        outputs: &mut Outputs<M>,
     ) -> Check {
         while let Some(output) = self.machine.poll() {
             outputs.count += 1;

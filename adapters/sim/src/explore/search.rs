@@ -20,7 +20,7 @@ const MAX_WORKLOADS: usize = 100_000;
 /// A state of one node.
 struct NodeState<M: DurableMachine> {
     /// The state before the last step, and the step. `None` before the node starts.
-    last: Option<(u32, Step, Submitted<M::Request>)>,
+    last: Option<(u32, Step, Submitted<M>)>,
     /// The node in this state, if the last step that led here has left one behind.
     process: Option<Process<M>>,
     has_unsynced: bool,
@@ -79,7 +79,7 @@ where
 {
     assert!((1..=MAX_NODES).contains(&bounds.nodes), "a search has 1 to 5 nodes");
     let ids: Vec<NodeId> = (1..=bounds.nodes as u64).map(NodeId::new).collect();
-    let mut workload = S::explored();
+    let mut workload: S = super::workload(bounds.pre_vote);
     workload.on_start(&ids);
     let requests = [bounds.setup.unwrap_or_default(), bounds.requests].concat();
     let mut context = WorkloadContext::new(SimRng::seeded(0));
@@ -321,7 +321,7 @@ where
         (before, step): (u32, Step),
         application: u64,
         process: &Process<M>,
-        outputs: Outputs<M::Request>,
+        outputs: Outputs<M>,
     ) -> u32 {
         let fingerprint = process.fingerprint(S::IGNORED_FIELDS, self.bounds.restarts > 0);
         let next = self.node_states.len() as u32;

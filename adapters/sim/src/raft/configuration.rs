@@ -149,20 +149,26 @@ impl History {
         self.leader().map_or(self.first_members.unwrap_or_default(), |leader| self.members_of(leader))
     }
 
-    /// Returns true if these nodes can elect a leader: one of them has a quorum of the members in its log, all with logs that
-    /// are not newer.
+    /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log, all with logs
+    /// that are not newer. Voters are candidates, and so is each node whose newer log is in the way of a candidate.
     pub(crate) fn can_elect(&self, up: &[NodeId]) -> bool {
-        up.iter().any(|&candidate| {
-            let last = self.last_log(candidate);
-            let votes = up.iter().copied().filter(|node| self.last_log(*node) <= last);
-            self.may_lead(candidate) && self.members_of(candidate).is_quorum(bits(votes))
+        let mut by_log = up.to_vec();
+        by_log.sort_by_key(|node| self.last_log(*node));
+        let mut in_the_way = 0;
+        by_log.into_iter().any(|node| {
+            let members = self.members_of(node);
+            if !members.has_voter(node) && in_the_way & bits([node]) == 0 {
+                return false;
+            }
+            let votes = bits(up.iter().copied().filter(|other| self.last_log(*other) <= self.last_log(node)));
+            in_the_way |= (members.voters | members.old_voters) & !votes;
+            members.is_quorum(votes)
         })
     }
 
-    /// Returns true if a node votes in its newest configuration, or in the one before: a removed node can be the only one
-    /// that can commit its removal (thesis 4.2.2).
-    fn may_lead(&self, node: NodeId) -> bool {
-        self.changes_before(self.last_log(node)).take(2).any(|entry| entry.members.has_voter(node))
+    /// Returns true if a node is a member of any configuration in the log that ends at `end`.
+    fn has_joined(&self, node: NodeId, end: Position) -> bool {
+        self.changes_before(end).any(|entry| entry.members.has_member(node))
     }
 
     /// An entry is in a log for the first time.
@@ -179,6 +185,13 @@ impl History {
         else {
             return Ok(());
         };
+        if let Content::Membership(change) = content
+            && let MembershipChange::AddLearner(node) = change.get()
+        {
+            ensure(!self.has_joined(node, previous), "no ID is used twice", || {
+                format!("{} adds {node} again at {entry}", at.node)
+            })?;
+        }
         let leaves_joint = matches!(content, Content::LeaveJoint);
         self.term(entry.term).changes.push(ConfigurationEntry { index: entry.index, leaves_joint, members });
         ensure(before.meets(members), "quorums of consecutive configurations meet", || {
@@ -188,7 +201,7 @@ impl History {
 
     /// A node leads for the first time in a term.
     pub(super) fn check_leader_votes(&self, at: At) -> Check {
-        let may_lead = self.first_members.is_none() || self.may_lead(at.node);
+        let may_lead = self.first_members.is_none() || self.has_joined(at.node, self.last_log(at.node));
         ensure(may_lead, "no node leads under a configuration from before it joined", || {
             format!("{} leads, and its log ends at {}", at.node, self.last_log(at.node))
         })
@@ -215,7 +228,31 @@ impl History {
         let (known, logged) = (Configuration::of_members(members), self.members_of(at.node));
         ensure(known == logged, "a node uses the newest configuration in its log", || {
             format!("{} uses {known:?}, its log has {logged:?}", at.node)
-        })
+        })?;
+        if status.role == Role::Leader { self.check_uncommitted_changes(at, status) } else { Ok(()) }
+    }
+
+    /// Checks the two premises of the safety argument in `docs/protocols/raft.md`. Two histories follow from a broken one only
+    /// in rare schedules.
+    fn check_uncommitted_changes(&self, at: At, status: &Status) -> Check {
+        let log = &self.disks[node_index(at.node)].written;
+        let mut uncommitted =
+            self.changes_before(log.last()).take_while(|change| change.index > status.commit);
+        let Some(newest) = uncommitted.next() else { return Ok(()) };
+        let is_own = |index| log.term_at(index) == Some(status.term);
+        if !is_own(newest.index) {
+            return Ok(());
+        }
+        let describe = || {
+            format!("{} has committed {} in {}, and appends {newest:?}", at.node, status.commit, status.term)
+        };
+        ensure(
+            is_own(status.commit),
+            "a leader changes the members only after a commit in its term",
+            describe,
+        )?;
+        let is_early = newest.leaves_joint && uncommitted.next().is_some();
+        ensure(!is_early, "a joint configuration is left only after it is committed", describe)
     }
 
     /// A leader has committed the entries after `before`, up to `commit`: each change, and the last entry, needed a quorum

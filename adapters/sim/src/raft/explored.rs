@@ -11,13 +11,12 @@ use std::time::Duration;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 /// The settings of Raft in a search.
-pub(crate) fn explored_config<S: Space>(config: Config<S>) -> Config<S> {
+pub(crate) fn explored_config<S: Space>(config: Config<S>, pre_vote: bool) -> Config<S> {
     Config {
         election_timeout: HOUR,
         heartbeat_interval: HOUR / 2,
-        // Pre-vote and leader stickiness only prevent elections, so a search without them covers them.
-        pre_vote: false,
-        check_quorum: false,
+        pre_vote,
+        check_quorum: pre_vote,
         // No messages that only report a commit index.
         commit_propagation: CommitPropagation::Piggybacked,
         ..config
@@ -32,7 +31,10 @@ pub(crate) fn is_obsolete<C>(status: &Status, message: &Message<'_, C>) -> bool 
     let &Status { term, role, .. } = status;
     let is_over = message.term() < term || (message.term() == term && role == Role::Follower);
     match message {
-        Message::RequestVoteReply { .. } => is_over || (message.term() == term && role == Role::Leader),
+        // A refused vote ends a transfer of the leadership.
+        &Message::RequestVoteReply { granted, .. } => {
+            is_over || (granted && message.term() == term && role == Role::Leader)
+        }
         Message::AppendEntriesReply { .. }
         | Message::AppendEntriesConflict { .. }
         | Message::InstallSnapshotReply { .. } => is_over,
@@ -63,6 +65,11 @@ impl ExploredWorkload<Machine> for Proposals {
         explored
     }
 
+    fn with_pre_vote(mut self) -> Self {
+        self.has_pre_vote = true;
+        self
+    }
+
     fn submit(
         &mut self,
         kind: RequestKind,
@@ -77,7 +84,13 @@ impl ExploredWorkload<Machine> for Proposals {
                 self.write_snapshot(node, context);
             }
             RequestKind::Snapshot => {}
-            RequestKind::Join | RequestKind::Promote | RequestKind::Remove => return false,
+            RequestKind::Transfer => {
+                let next = NodeId::new(node.get() % self.nodes.len() as u64 + 1);
+                context.call(node, move |raft, now| _ = raft.transfer_leadership(now, next));
+            }
+            RequestKind::Join | RequestKind::Promote | RequestKind::Remove | RequestKind::Replace => {
+                return false;
+            }
         }
         true
     }

@@ -79,6 +79,8 @@ pub struct Proposals {
     pub(super) snapshot_every: u64,
     /// The settings are those of a search.
     pub(super) is_explored: bool,
+    /// A search uses pre-vote and check-quorum.
+    pub(super) has_pre_vote: bool,
     pub(super) history: History,
     pub(super) applied: AppliedHistory,
     pub(super) nodes: Vec<NodeId>,
@@ -98,6 +100,7 @@ impl Proposals {
             snapshot_every: 4 + rng.below(20),
             rng,
             is_explored: false,
+            has_pre_vote: false,
             history: History::default(),
             applied: AppliedHistory::default(),
             nodes: Vec::new(),
@@ -168,7 +171,7 @@ impl Workload<Machine> for Proposals {
         let mut config = Config::new(node, nodes);
         if self.is_explored {
             // One entry a message.
-            return Config { append_bytes: 8, ..explored_config(config) };
+            return Config { append_bytes: 8, ..explored_config(config, self.has_pre_vote) };
         }
         if self.snapshot_every == u64::MAX {
             config.append_bytes = 16;

@@ -181,7 +181,12 @@ impl ExploredWorkload<ExploredMachine> for Changes {
         let request = match kind {
             RequestKind::Write => Request::Change { register: 0, change: Push(number) },
             RequestKind::Read => Request::Get { register: 0 },
-            RequestKind::Snapshot | RequestKind::Join | RequestKind::Promote | RequestKind::Remove => {
+            RequestKind::Snapshot
+            | RequestKind::Join
+            | RequestKind::Promote
+            | RequestKind::Remove
+            | RequestKind::Replace
+            | RequestKind::Transfer => {
                 return false;
             }
         };
