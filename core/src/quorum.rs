@@ -121,7 +121,8 @@ impl Quorum {
         !self.old_voters.is_empty()
     }
 
-    const fn all_voters(&self) -> NodeSet {
+    /// The old and the new voters.
+    pub const fn all_voters(&self) -> NodeSet {
         self.voters.union(self.old_voters)
     }
 

@@ -51,6 +51,7 @@ mod snapshot;
 mod transfer;
 
 pub use config::{CommitPropagation, Config};
+pub(crate) use member::TooManyMembers;
 pub use member::{
     ChangeRefusal, LoggedChange, Member, MemberRole, MembershipChange, WantedMember, WantedRole,
 };
@@ -132,6 +133,8 @@ pub struct Raft<C: Command, S: Space> {
     last_applied: Index,
     state: RoleState<S>,
     election_timer: ElectionTimer,
+    /// Since its last leader or election timeout, this node has refused a candidate whose log is older.
+    blocks_candidate: bool,
     /// Until then, this node refuses to take over from another leader.
     resigned_until: Instant,
     heartbeat_at: Instant,
@@ -152,7 +155,7 @@ pub struct Raft<C: Command, S: Space> {
     // Large fields.
     /// The nodes that this node knows. Sets of peers contain indexes in this list.
     members: S::PeerList<Member>,
-    /// The members at the start of the log. Empty without [`Space::MEMBERSHIP_CHANGES`].
+    /// The members at the start of the log. Empty until the snapshot is loaded, and without [`Space::MEMBERSHIP_CHANGES`].
     base_members: S::PeerList<Member>,
     incoming: Option<IncomingSnapshot<S>>,
     outgoing: Option<OutgoingChunk<S>>,
@@ -359,6 +362,13 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The other nodes to which a leader sends the log.
     fn other_peers(&self) -> NodeSet {
         let mut others = self.replicas;
+        others.remove(self.me);
+        others
+    }
+
+    /// The other nodes whose votes count.
+    fn other_voters(&self) -> NodeSet {
+        let mut others = self.quorum.all_voters();
         others.remove(self.me);
         others
     }

@@ -11,7 +11,8 @@ use core::ops::{Deref, DerefMut};
 ///
 /// Machines take a `Space` as a type parameter, so their limits are known at compile time.
 pub trait Space: Copy + Debug + 'static {
-    /// Maximum number of nodes in a cluster, this one included. At most 64, or 32 on a 32-bit chip.
+    /// Maximum number of nodes in a cluster, this one included. At most 64, or 32 on a 32-bit chip. A cluster that adds
+    /// members needs one more.
     const PEERS: usize;
     /// Maximum number of log entries in memory.
     const WINDOW: usize;
@@ -304,14 +305,17 @@ mod heap {
     use alloc::collections::VecDeque;
     use alloc::vec::Vec;
 
-    /// Collections that allocate as they fill, with the same limits as [`Fixed`](super::Fixed).
+    /// Collections that allocate as they fill, with the same parameters and limits as [`Fixed`](super::Fixed). The members
+    /// of a cluster can change by default.
+    ///
+    /// Unused places cost nothing, so leave room for the cluster to grow: `Heap<16, 1024>` allows 15 members.
     #[derive(Clone, Copy, Debug)]
     pub enum Heap<
         const PEERS: usize,
         const WINDOW: usize,
         const CHUNK: usize = 65_536,
         const CALLS: usize = WINDOW,
-        const MEMBERSHIP_CHANGES: bool = false,
+        const MEMBERSHIP_CHANGES: bool = true,
     > {}
 
     impl<

@@ -290,8 +290,9 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [1, 1, 1]);
-    assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), [&[1], &time[..], &state].concat());
-    assert_eq!(snapshot_bytes::<Heap<3, 8, 64, 8, true>>(), [&[2], &time[..], &members, &state].concat());
+    let expected = [&[1], &time[..], &members, &state].concat();
+    assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
+    assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }
 
 /// Executes all actions of a node without peers.

@@ -154,12 +154,13 @@ fn run_random_steps<S: Space>(seed: u64, steps: u64) -> String {
 }
 
 /// A space in which the members can change.
-type Changing = Heap<7, 16, 16, 16, true>;
+type Changing = Heap<7, 16, 16>;
+type Unchanging = Heap<7, 16, 16, 16, false>;
 type Node = Raft<u64, Changing>;
 
 quickcheck! {
     fn no_peer_message_makes_a_node_panic(seed: u64) -> bool {
-        !run_random_steps::<Heap<7, 16, 16>>(seed, 400).is_empty()
+        !run_random_steps::<Unchanging>(seed, 400).is_empty()
     }
 
     fn no_peer_message_makes_a_node_with_changing_members_panic(seed: u64) -> bool {
@@ -167,7 +168,7 @@ quickcheck! {
     }
 
     fn fixed_and_heap_behave_alike(seed: u64) -> bool {
-        run_random_steps::<Fixed<7, 16, 16>>(seed, 150) == run_random_steps::<Heap<7, 16, 16>>(seed, 150)
+        run_random_steps::<Fixed<7, 16, 16>>(seed, 150) == run_random_steps::<Unchanging>(seed, 150)
     }
 
     fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>, tag: u8) -> bool {
@@ -224,10 +225,7 @@ fn restore_and_run(records: &[Vec<u8>], snapshots: &[(SnapshotId, u64)]) {
 
 #[test]
 fn the_same_seed_gives_the_same_outputs() {
-    assert_eq!(
-        run_random_steps::<Heap<7, 16, 16>>(42, 2_000),
-        run_random_steps::<Heap<7, 16, 16>>(42, 2_000)
-    );
+    assert_eq!(run_random_steps::<Unchanging>(42, 2_000), run_random_steps::<Unchanging>(42, 2_000));
 }
 
 #[test]

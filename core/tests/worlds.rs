@@ -21,10 +21,8 @@ fn run<S: Space>(seed: u64, steps: u32) -> (Digest, Counts) {
 
 #[test]
 fn outputs_are_identical_in_both_spaces_and_all_builds() {
-    for (seed, digest) in DIGESTS {
-        assert_eq!(run::<FixedSpace>(seed, STEPS).0.get(), digest, "fixed, seed {seed}");
-        assert_eq!(run::<HeapSpace>(seed, STEPS).0.get(), digest, "heap, seed {seed}");
-    }
+    assert_eq!(DIGESTS.map(|(seed, _)| (seed, run::<FixedSpace>(seed, STEPS).0.get())), DIGESTS, "fixed");
+    assert_eq!(DIGESTS.map(|(seed, _)| (seed, run::<HeapSpace>(seed, STEPS).0.get())), DIGESTS, "heap");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 
 type Inline = Fixed<3, 16, 48>;
-type Allocated = Heap<3, 16, 48>;
+type Allocated = Heap<3, 16, 48, 16, false>;
 type LockNode<S> = Replicated<lock_service::LockTable<S, 4, 3, 4>, S, 4, 4>;
 
 /// Limit for the steps of an input.

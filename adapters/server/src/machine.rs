@@ -32,7 +32,7 @@ pub(crate) const IN_FLIGHT: usize = 1024;
 /// Maximum number of concurrent transactions over several groups on a node.
 pub(crate) const MAX_TRANSACTIONS: usize = 192;
 
-type Space = Heap<PEERS, WINDOW_ENTRIES, CHUNK_BYTES, REQUESTS, true>;
+type Space = Heap<PEERS, WINDOW_ENTRIES, CHUNK_BYTES, REQUESTS>;
 pub(crate) type Machine = TransactionManager<Service, Space, SESSIONS, IN_FLIGHT>;
 pub(crate) type Group = transaction::ParticipantGroup<Service, Space, SESSIONS, IN_FLIGHT>;
 /// An event of the machine.

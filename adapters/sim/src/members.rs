@@ -31,7 +31,7 @@ const PEERS: usize = 6;
 /// Nodes of a run besides those that `--nodes` counts. They wait until they are added.
 pub(crate) const SPARE_NODES: usize = 4;
 
-type Space = Heap<PEERS, 64, 64, 64, true>;
+type Space = Heap<PEERS, 64, 64>;
 /// A replicated counter.
 pub type Machine = Replicated<CounterApplication, Space, 16, 8>;
 
@@ -231,6 +231,7 @@ impl Workload<Machine> for Operators {
         let mut rng = Rng::new(seed ^ 0x3E3B);
         // With few entries in flight, a follower learns of a commit before it has the entries that the commit caused.
         config.inflight_bytes = [1, 1, 100, config.inflight_bytes][rng.below(4) as usize];
+        config.append_bytes = [80, config.append_bytes][rng.below(2) as usize];
         if rng.below(4) == 0 {
             config.commit_propagation = CommitPropagation::Piggybacked;
         }

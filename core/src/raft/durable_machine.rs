@@ -95,6 +95,7 @@ impl<C: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Raf
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.handle_snapshot_chunk(now, to, snapshot, offset, bytes)
             }
+            // The bytes are the application's, so this fails if the members can change.
             SnapshotResult::Loaded { snapshot, .. } => {
                 self.handle_snapshot_loaded(now, snapshot, &[])?;
             }

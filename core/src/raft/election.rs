@@ -101,6 +101,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.become_follower(self.term, None);
             self.reset_election_timer();
         }
+        if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
+            // Rule raft.members.blocks: Candidates ask only nodes that vote in their configuration. One with a newer log
+            // may be the only node that can win, even if it does not vote in its own.
+            self.blocks_candidate = true;
+        }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
             // The candidate may have missed its own removal. The leader sends it the log until it knows.
             self.replicas.insert(from);
@@ -124,16 +129,21 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.tally_votes();
     }
 
-    /// Starts an election, unless this node is not a voter, or its log has no space for the first entry of a
-    /// leader. Another node has to lead then.
+    /// Starts an election, unless this node may not lead, or its log has no space for the first entry of a leader. Another
+    /// node has to lead then.
     pub(super) fn start_election(&mut self, campaign: Campaign) {
         // The maximum term has no successor. Only an invalid message leads there.
         let has_next_term = self.term < self.term.next();
-        if has_next_term && self.has_room_for_noop() && self.may_lead() {
-            self.become_candidate(campaign);
-        } else {
-            self.reset_election_timer();
+        let can_stand = has_next_term && self.has_room_for_noop() && self.may_lead();
+        self.blocks_candidate = false;
+        if can_stand {
+            return self.become_candidate(campaign);
         }
+        // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot stand itself.
+        if self.leader().is_some() || matches!(self.state, RoleState::Candidate(_)) {
+            self.become_follower(self.term, None);
+        }
+        self.reset_election_timer();
     }
 
     /// Starts an election, or a pre-vote in the current term.
@@ -151,10 +161,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.state = RoleState::Candidate(Candidate {
             campaign,
             votes: NodeSet::EMPTY,
-            vote_requests_due: self.other_peers(),
+            vote_requests_due: self.other_voters(),
             gate,
         });
-        self.peers_due = self.other_peers();
+        self.peers_due = self.other_voters();
         self.reads.abort_batch();
         self.count_own_vote();
     }
@@ -225,6 +235,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // alone did, a candidate that cannot win would keep delaying those who can.
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
             self.reset_election_timer();
+            self.blocks_candidate = false;
         }
         self.state = RoleState::Follower(Follower::new(leader));
         self.reads.abort_batch();
@@ -279,7 +290,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 });
             }
             RoleState::Candidate(candidate) if is_heartbeat_due => {
-                candidate.vote_requests_due = self.replicas;
+                candidate.vote_requests_due = self.quorum.all_voters();
                 candidate.votes.iter().for_each(|voter| candidate.vote_requests_due.remove(voter));
                 candidate.vote_requests_due.remove(self.me);
                 self.peers_due = self.peers_due.union(candidate.vote_requests_due);

@@ -121,7 +121,8 @@ pub enum ChangeRefusal {
     },
     /// The ID of a member that joins has at most 32 bits.
     IdTooLarge,
-    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members.
+    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps a place for a
+    /// leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.
     TooManyMembers,
     /// The leader does not remove itself. Transfer the leadership first.
     IsLeader,
@@ -203,7 +204,7 @@ impl<C> Content<C> {
 
 /// The members do not fit into [`Space::PEERS`](crate::Space::PEERS).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TooManyMembers;
+pub(crate) struct TooManyMembers;
 
 impl From<TooManyMembers> for RestoreError {
     fn from(_: TooManyMembers) -> Self {
@@ -215,6 +216,11 @@ impl From<TooManyMembers> for RestoreError {
 pub(super) fn greatest_id(members: &[Member]) -> NodeId {
     let is_or_was_member = |member: &&Member| member.role != MemberRole::Stranger;
     members.iter().filter(is_or_was_member).map(|member| member.id).max().unwrap_or_default()
+}
+
+/// The role of a node, which is a stranger if the list lacks it.
+pub(super) fn role_in(members: &[Member], id: NodeId) -> MemberRole {
+    members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
 }
 
 /// The peers that `selects` selects by role.

@@ -15,22 +15,22 @@
 //! ```
 //!
 //! While any node is incoming or outgoing, the configuration is *joint*: all decisions need a majority of the
-//! old voters and one of the new ones. The leader appends `LeaveJoint` once the change is
-//! committed. A joint configuration can be changed further, as its old voters stay the same. So a node is
-//! replaced in one step, without a moment in which fewer nodes may fail.
+//! old voters and one of the new ones. The leader appends `LeaveJoint` once the change is committed. A joint
+//! configuration can be amended, as its old voters stay the same. So a node is replaced in one step, without a
+//! moment in which fewer nodes may fail. A leader appends no change, not even `LeaveJoint`, before it has
+//! committed an entry of its own term. `docs/protocols/raft.md` shows why these rules are safe.
 //!
-//! A new node starts from a snapshot, which contains the members. It never replays configurations that are older
-//! than its own membership, in which its ID could have had another meaning. For the same reason no ID is used
-//! twice.
+//! A new node starts from a snapshot in which it is a member. It never uses a configuration that is older than
+//! its own membership, and no ID is used twice.
 
-use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, select};
+use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, role_in, select};
 use super::progress::{Progress, ProgressState};
 use super::role::{Follower, RoleState};
 use super::{
     ChangeRefusal, Content, Member, MemberRole, MembershipChange, Raft, Reason, WantedMember, WantedRole,
 };
 use crate::space::List;
-use crate::{Command, Index, Instant, NodeId, Position, Space};
+use crate::{Command, Index, Instant, NodeId, Position, RestoreError, Space};
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// The nodes that this node knows, in a fixed order. Those that are not members have the role `Former` or
@@ -49,17 +49,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         outdated.filter(|(_, progress)| progress.has_lost_entries).map(|(member, _)| member.id)
     }
 
-    /// The members after the entry at `index`, for a snapshot that ends there. Empty without
-    /// [`Space::MEMBERSHIP_CHANGES`].
+    /// The members after the entry at `index`, for a snapshot that ends there. Empty while this node does not know them: it
+    /// has not loaded its snapshot, or it joins and has not received one.
     pub fn members_at(&self, index: Index) -> S::PeerList<Member> {
+        if !S::MEMBERSHIP_CHANGES {
+            return S::PeerList::from_items(self.members.iter().copied());
+        }
         let members = self.replay_changes(index);
         assert!(members.is_ok(), "a change is in the log only if the members fit");
         members.unwrap_or_default()
     }
 
+    /// Applies the changes in the log up to `index` to the members at its start.
     fn replay_changes(&self, index: Index) -> Result<S::PeerList<Member>, TooManyMembers> {
         let mut members = S::PeerList::from_items(self.base_members.iter().copied());
-        if !S::MEMBERSHIP_CHANGES {
+        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot contains.
+        if members.is_empty() {
             return Ok(members);
         }
         let (base, last_change) = (self.log.base().index, index.min(self.last_change));
@@ -68,6 +73,35 @@ impl<C: Command, S: Space> Raft<C, S> {
             entry.content.apply_to(&mut members)?;
         }
         Ok(members)
+    }
+
+    /// Takes the members at the start of the log from its snapshot.
+    pub(super) fn on_members_loaded(&mut self, members: &[Member]) -> Result<(), RestoreError> {
+        if !S::MEMBERSHIP_CHANGES {
+            // Rule raft.members.fixed: A node with fixed members refuses the snapshot of other members.
+            let are_first = members.is_empty() || members == &*self.members;
+            let error = RestoreError::InvalidSettings("the snapshot has other members than `voters`");
+            return if are_first { Ok(()) } else { Err(error) };
+        }
+        // Rule raft.members.missing: A snapshot without members is refused, since the first voters may have left.
+        if members.is_empty() {
+            return Err(RestoreError::InvalidSettings(
+                "the snapshot was loaded without its members: store `Raft::members_at` in it and pass them to \
+                 `Raft::handle_snapshot_loaded`, or use `Replicated`, which does both",
+            ));
+        }
+        if members.len() > S::PEERS {
+            return Err(TooManyMembers.into());
+        }
+        self.base_members = S::PeerList::from_items(members.iter().copied());
+        self.refresh_members().inspect_err(|_| self.base_members.clear())?;
+        Ok(())
+    }
+
+    /// The greatest ID of any member so far. The list of peers may have given its place to another node.
+    fn greatest_id(&self) -> NodeId {
+        // Rule raft.members.greatest: The log tells which IDs are used, not the list of peers.
+        greatest_id(&self.members_at(self.last_change))
     }
 
     /// Returns true if this node exchanges messages with another one.
@@ -113,7 +147,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         for wanted in wanted.iter().filter(|wanted| wanted.role != WantedRole::Removed) {
             let is_voter = wanted.role == WantedRole::Voter;
             let change = match self.role_of(wanted.id) {
-                MemberRole::Stranger if wanted.id > greatest_id(&self.members) => {
+                MemberRole::Stranger if wanted.id > self.greatest_id() => {
                     MembershipChange::AddLearner(wanted.id)
                 }
                 MemberRole::Learner | MemberRole::Outgoing if is_voter => {
@@ -158,8 +192,14 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn role_of(&self, id: NodeId) -> MemberRole {
-        let member = self.members.iter().find(|member| member.id == id);
-        member.map_or(MemberRole::Stranger, |member| member.role)
+        role_in(&self.members, id)
+    }
+
+    /// Returns true if this node is a leader that may append an entry which changes the members.
+    fn may_append_change(&self) -> bool {
+        // Rule raft.members.own-term: A leader changes the members only after it commits an entry of its own term:
+        // two leaders could otherwise change the same configuration in different ways (Ongaro 2015).
+        self.leader_first_index().is_some_and(|first| self.commit_index >= first)
     }
 
     fn check_change(&self, change: MembershipChange) -> Result<(), Reason> {
@@ -169,14 +209,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let refuse = |refusal| Err(Reason::Membership(refusal));
         let changes_voters =
             matches!(change, MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_));
-        // Rule raft.members.own-term: A leader changes the members only after it commits an entry of its own term:
-        // two leaders could otherwise change the same configuration in different ways (Ongaro 2015).
-        let has_committed = self.commit_index >= leader.first_index;
         // Rule raft.members.one: A change waits until the previous one is committed, unless the old voters stay
         // the same (Raft 6).
         let may_follow =
             if self.quorum.is_joint() { changes_voters } else { self.commit_index >= self.last_change };
-        if !has_committed || !may_follow {
+        if !self.may_append_change() || !may_follow {
             return refuse(ChangeRefusal::InProgress);
         }
         let (id, at) = (change.node(), self.peer_index(change.node()));
@@ -186,13 +223,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         match change {
             MembershipChange::AddLearner(_) => {
-                let greatest = greatest_id(&self.members);
+                let greatest = self.greatest_id();
                 // Rule raft.members.id: The ID of a former member is not used again.
                 if id <= greatest {
                     return refuse(ChangeRefusal::IdUsed { greatest });
                 }
-                // One place is left for a node that is not a member.
-                if select(&self.members, MemberRole::is_member).len() + 1 >= S::PEERS {
+                // Rule raft.members.place: Each node needs a place for a leader that has joined in entries which it lacks.
+                // Its log may still end with the first voters.
+                if select(&self.members, MemberRole::is_member).len() + 1 >= S::PEERS
+                    || self.config.voters.len() >= S::PEERS
+                {
                     return refuse(ChangeRefusal::TooManyMembers);
                 }
                 return Ok(());
@@ -237,11 +277,18 @@ impl<C: Command, S: Space> Raft<C, S> {
         let mut entries = (0..last.since(base)).rev().map(|count| base.forward(count).next());
         self.last_change = entries.find(is_change).unwrap_or(base);
         let members = self.replay_changes(last)?;
-        self.members.iter_mut().for_each(|peer| peer.role = MemberRole::Stranger);
+        if members.is_empty() {
+            return Ok(());
+        }
+        // Known peers come first, so that a new one takes the place of none that is still a member.
+        for peer in self.members.iter_mut() {
+            peer.role = role_in(&members, peer.id);
+        }
         for &member in members.iter() {
-            let at = self.find_or_add_peer(member.id).ok_or(TooManyMembers)?;
-            if let Some(peer) = self.members.get_mut(at) {
-                peer.role = member.role;
+            match self.find_or_add_peer(member.id).and_then(|at| self.members.get_mut(at)) {
+                Some(peer) => peer.role = member.role,
+                None if member.role.is_member() => return Err(TooManyMembers),
+                None => {}
             }
         }
         self.quorum = quorum_of(&self.members);
@@ -305,38 +352,33 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true if this node may become the leader.
+    /// Returns true if this node stands for election when its timeout expires.
     pub(super) fn may_lead(&self) -> bool {
-        if !S::MEMBERSHIP_CHANGES {
-            return true;
-        }
-        let was_voter = || {
-            // A removed voter may be needed to commit its own removal (thesis 4.2.2).
-            let before = self.members_at(self.last_change.prev().unwrap_or_default());
-            let is_me = |member: &Member| member.id == self.config.id;
-            before.iter().any(|member| {
-                is_me(member) && matches!(member.role, MemberRole::Voter | MemberRole::Outgoing)
-            })
-        };
         // Rule raft.members.loaded: A node that has not loaded its snapshot does not know the voters.
         self.pending_load.is_none()
-            // Rule raft.members.learner: A learner does not stand for election.
-            && (self.quorum.has_voter(self.me) || self.commit_index < self.last_change && was_voter())
+            // Rule raft.members.learner: A node that does not vote stands for election only if a candidate needs its vote
+            // and lacks its entries. A removed voter may have to commit its own removal (thesis 4.2.2).
+            && (!S::MEMBERSHIP_CHANGES || self.quorum.has_voter(self.me) || self.blocks_candidate)
     }
 
-    /// After the commit index of a leader has advanced: leaves a joint configuration, or steps down if this node
-    /// was removed.
+    /// Once the last change is committed, a leader leaves a joint configuration, or steps down if it does not vote.
     pub(super) fn complete_change(&mut self) {
-        if !S::MEMBERSHIP_CHANGES || self.commit_index < self.last_change {
+        if !S::MEMBERSHIP_CHANGES || !self.quorum.is_joint() && self.quorum.has_voter(self.me) {
             return;
         }
-        let is_leader = matches!(self.state, RoleState::Leader(_));
-        if is_leader && self.quorum.is_joint() && self.has_room_for_noop() {
-            // Rule raft.members.leave: A joint configuration is left once it is committed.
-            self.append_entry(Content::LeaveJoint);
-        } else if is_leader && !self.quorum.has_voter(self.me) {
+        // Rule raft.members.committed: A joint configuration is left only after it is committed (Raft 6).
+        let is_committed = self.commit_index >= self.last_change;
+        // Rule raft.members.leave-term: Leaving a joint configuration is a change like any other. An earlier leader may have
+        // amended it.
+        if !is_committed || !self.may_append_change() {
+            return;
+        }
+        if !self.quorum.is_joint() {
             // Rule raft.members.removed: A leader that was removed steps down (thesis 4.2.2).
             self.become_follower(self.term, None);
+        } else if self.has_room_for_noop() {
+            // Rule raft.members.leave: A joint configuration is left once it is committed.
+            self.append_entry(Content::LeaveJoint);
         }
     }
 
@@ -363,11 +405,23 @@ impl<C: Command, S: Space> Raft<C, S> {
             && !self.replicas.difference(select(&self.members, MemberRole::is_member)).is_empty()
     }
 
-    /// Returns true if a new node waits for the first snapshot of the log. Write one, and compact the log.
+    /// Returns true if a new node waits for a snapshot in which it is a member. Write one, and compact the log.
     pub fn awaits_snapshot(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let is_new = |at: usize| leader.progress.get(at).is_some_and(|peer| self.needs_snapshot(at, peer));
-        S::MEMBERSHIP_CHANGES && self.snapshot.is_none() && self.replicas.iter().any(is_new)
+        let is_waiting = |(at, (peer, progress)): (usize, (&Member, &Progress))| {
+            at != self.me
+                && self.needs_snapshot(at, progress)
+                && self.has_joined_in_log(peer)
+                && role_in(&self.members_at(self.last_applied), peer.id).is_member()
+        };
+        S::MEMBERSHIP_CHANGES
+            && self.last_change > self.log.base().index
+            && self.members.iter().zip(leader.progress.iter()).enumerate().any(is_waiting)
+    }
+
+    /// Returns true if a peer is a member that was added after the last snapshot.
+    pub(super) fn has_joined_in_log(&self, peer: &Member) -> bool {
+        S::MEMBERSHIP_CHANGES && peer.role.is_member() && !role_in(&self.base_members, peer.id).is_member()
     }
 
     /// Returns true if a peer has to start from a snapshot: its next entry was compacted, or it joined later and

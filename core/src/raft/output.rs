@@ -29,7 +29,7 @@ pub enum Event<'a, C> {
         /// Minimum applied index for these reads.
         read_index: Index,
     },
-    /// The role, the term or the leader changed.
+    /// The role, the term or the leader changed, or the members may have.
     Status(Status),
     /// The application must restore its state from this snapshot, which is complete and durable on this node,
     /// then call [`handle_snapshot_loaded`](Raft::handle_snapshot_loaded). No entries are delivered before

@@ -229,8 +229,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that started after
             // its acknowledgement. An earlier rejection may have been delayed, even by a restart.
             progress.has_lost_entries |= round > progress.matched_round;
-            // Where the members cannot change, the follower cannot be replaced either.
-            leader.round_due |= S::MEMBERSHIP_CHANGES && !progress.has_lost_entries;
+            leader.round_due |= !progress.has_lost_entries;
         } else if progress.is_in_flight(prev_index)
             && !matches!(progress.state, ProgressState::Snapshot { .. })
         {
@@ -257,6 +256,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let (base, last, commit) = (self.log.base().index, self.log.last().index, self.commit_index);
         let RoleState::Leader(leader) = &self.state else { return None };
         let needs_snapshot = self.needs_snapshot(to, leader.progress.get(to)?);
+        // Rule raft.members.joined: A new node starts from a snapshot in which it is a member. In an earlier configuration
+        // it may have no place for its leader.
+        let can_start = needs_snapshot && !self.has_joined_in_log(self.members.get(to)?);
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.
@@ -265,7 +267,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Some(MessagePlan::TimeoutNow { last });
         }
         if let Some(snapshot) = self.snapshot
-            && needs_snapshot
+            && can_start
             && !matches!(progress.state, ProgressState::Snapshot { .. })
         {
             // The next entry was compacted.

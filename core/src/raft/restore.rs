@@ -78,6 +78,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             last_applied: Index::default(),
             state: RoleState::Follower(Follower::new(None)),
             election_timer: ElectionTimer { started_at: now, timeout_micros: 0 },
+            blocks_candidate: false,
             resigned_until: Instant::default(),
             heartbeat_at: now,
             reads: Reads::new(0),

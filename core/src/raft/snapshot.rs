@@ -82,7 +82,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !is_compactable || self.pending_load.is_some() {
             return Err(Reason::NotCompactable);
         }
-        self.base_members = self.members_at(snapshot.last_included.index);
+        if S::MEMBERSHIP_CHANGES {
+            self.base_members = self.members_at(snapshot.last_included.index);
+        }
         self.log.compact(snapshot.last_included);
         self.snapshot = Some(snapshot);
         // The store keeps a single snapshot, so all transfers start again.
@@ -211,7 +213,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.request_snapshot_load(snapshot);
         self.stage_checkpoint();
         // Rule raft.members.installed: A candidate that installs a snapshot gives up, since it does not know the voters.
-        if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Candidate(_)) {
+        if matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
         }
         if let RoleState::Follower(follower) = &mut self.state {
@@ -222,6 +224,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
         self.pending_load = Some(PendingLoad { snapshot, is_due: true });
+        self.base_members.clear();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
     }
 
@@ -231,11 +234,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Reports that the application has restored its state from a snapshot. `members` are those that
-    /// [`members_at`](Self::members_at) returned when the snapshot was written, or empty if the members never change.
-    /// Returns whether it was the expected snapshot.
+    /// [`members_at`](Self::members_at) returned when the snapshot was written. They may be empty without
+    /// [`Space::MEMBERSHIP_CHANGES`]. Returns whether it was the expected snapshot.
     ///
     /// # Errors
-    /// [`Space::PEERS`] is less than the number of members.
+    /// `members` is missing, or does not fit the [`Space`]. The node still waits for the snapshot.
     pub fn handle_snapshot_loaded(
         &mut self,
         now: Instant,
@@ -243,14 +246,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         members: &[Member],
     ) -> Result<bool, RestoreError> {
         self.advance_clock(now);
-        let is_expected = self.pending_load.take_if(|load| load.snapshot == snapshot).is_some();
-        if S::MEMBERSHIP_CHANGES && is_expected {
-            if !members.is_empty() {
-                self.base_members = S::PeerList::from_items(members.iter().copied());
-            }
-            self.refresh_members()?;
+        if !self.awaits_snapshot_load(snapshot) {
+            return Ok(false);
         }
-        Ok(is_expected)
+        self.on_members_loaded(members)?;
+        (self.pending_load, self.status_due) = (None, true);
+        Ok(true)
     }
 
     /// A follower reports how much of a snapshot is durable.

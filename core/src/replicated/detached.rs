@@ -66,9 +66,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The first snapshot of a new cluster, with `node` as its only member.
     pub fn snapshot(&self, node: NodeId) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
         let member = Member { id: node, role: MemberRole::Voter };
-        let members = S::PeerList::from_items([member].into_iter().filter(|_| S::MEMBERSHIP_CHANGES));
         let mut snapshot = self.0.snapshot();
-        snapshot.members = members;
+        snapshot.members = S::PeerList::from_items([member]);
         snapshot
     }
 

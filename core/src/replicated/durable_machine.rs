@@ -1,12 +1,12 @@
 //! Driver interface of replicated applications.
 
 use super::clock::ClusterClock;
-use super::output::{Event, Message, VERSION_WITH_MEMBERS};
+use super::output::{Event, Message};
 use super::session::Sessions;
 use super::{Outcome, OwnSession, PendingCommands, Replicated, StampedOperation, Ticket};
 use crate::application::{Application, Timestamp};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_batch, encode, encode_batch};
-use crate::raft::{Config, Member, Raft, Record};
+use crate::raft::{Config, Member, Raft, Record, TooManyMembers};
 use crate::rng::mix;
 use crate::space::List;
 use crate::{
@@ -254,16 +254,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Ok(());
         }
         let (version, time): (u8, Timestamp) = decode(&mut bytes)?;
+        if version != VERSION {
+            return Err(Malformed::Version(version).into());
+        }
         let mut members = S::PeerList::<Member>::default();
-        match version {
-            // Before membership changes, snapshots had no members. A new node cannot start from them.
-            VERSION if !self.raft.config().joins => {}
-            VERSION_WITH_MEMBERS if S::MEMBERSHIP_CHANGES => {
-                for _ in 0..decode::<u64>(&mut bytes)? {
-                    members.push(decode(&mut bytes)?).map_err(|_| Malformed::Content)?;
-                }
-            }
-            unknown => return Err(Malformed::Version(unknown).into()),
+        for _ in 0..decode::<u64>(&mut bytes)? {
+            members.push(decode(&mut bytes)?).map_err(|_| TooManyMembers)?;
         }
         self.sessions.load_snapshot(&mut bytes)?;
         self.application.load_snapshot(bytes)?;

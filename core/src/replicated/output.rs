@@ -102,7 +102,6 @@ impl Snapshot for PartlyEncoded {
 
 /// The replicated state after the last applied entry, borrowed for encoding.
 pub struct StateSnapshot<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> {
-    /// Empty if the members never change.
     pub(super) members: S::PeerList<Member>,
     application: &'a A,
     sessions: &'a Sessions<A::Reply, S, SESSIONS, REPLIES>,
@@ -131,18 +130,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Encodes everything but the application.
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        if self.members.is_empty() {
-            encode(&(VERSION, self.time), sink)?;
-        } else {
-            encode(&(VERSION_WITH_MEMBERS, self.time, self.members.len() as u64), sink)?;
-            self.members.iter().try_for_each(|member| encode(member, sink))?;
-        }
+        encode(&(VERSION, self.time, self.members.len() as u64), sink)?;
+        self.members.iter().try_for_each(|member| encode(member, sink))?;
         self.sessions.write_snapshot(sink)
     }
 }
-
-/// The version of a snapshot that contains the members, before the rest of the state.
-pub(super) const VERSION_WITH_MEMBERS: u8 = 2;
 
 /// The next action, without borrowed contents.
 pub enum ReplicatedPlan<A: Application> {

@@ -7,7 +7,7 @@ use quorate::{DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, 
 use std::time::Duration;
 
 /// The members can change.
-type Space = Heap<5, 16, 16, 16, true>;
+type Space = Heap<5, 16, 16>;
 type Node = MultiRaft<Raft<u64, Space>>;
 type Envelope = (NodeId, NodeId, Vec<u8>);
 

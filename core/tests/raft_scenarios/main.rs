@@ -4,6 +4,7 @@
 mod appends;
 mod etcd_vectors;
 mod membership;
+mod peers;
 mod reads;
 mod snapshots;
 #[path = "../support/mod.rs"]

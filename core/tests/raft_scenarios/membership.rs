@@ -1,11 +1,13 @@
 //! Membership changes (Raft 6): nodes join, are replaced and leave, while others fail.
 
 use crate::support::{Cluster, Envelope, node};
-use quorate::raft::{ChangeRefusal, MemberRole, MembershipChange, Reason, Role, WantedMember, WantedRole};
-use quorate::{Input, Machine};
+use quorate::raft::{
+    ChangeRefusal, Content, MemberRole, MembershipChange, Message, Reason, Role, WantedMember, WantedRole,
+};
+use quorate::{Input, Machine, Position};
 use std::time::Duration;
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// The voters of the configuration that a node uses.
 pub(crate) fn voters(cluster: &Cluster, id: u64) -> Vec<u64> {
@@ -16,7 +18,7 @@ pub(crate) fn voters(cluster: &Cluster, id: u64) -> Vec<u64> {
     voters
 }
 
-fn leader(cluster: &Cluster) -> u64 {
+pub(crate) fn leader(cluster: &Cluster) -> u64 {
     let leads =
         |&id: &u64| cluster.hosts[id as usize - 1].is_up && cluster.raft(id).status().role == Role::Leader;
     let leaders = (1..=cluster.hosts.len() as u64).filter(leads);
@@ -24,7 +26,7 @@ fn leader(cluster: &Cluster) -> u64 {
 }
 
 /// Adds a node and waits until it has the log.
-fn add_learner(cluster: &mut Cluster, leader: u64) -> u64 {
+pub(crate) fn add_learner(cluster: &mut Cluster, leader: u64) -> u64 {
     let id = cluster.join();
     admit(cluster, leader, id);
     id
@@ -40,12 +42,41 @@ pub(crate) fn admit(cluster: &mut Cluster, leader: u64, id: u64) {
     }
 }
 
-fn cut(id: u64) -> impl Fn(&Envelope) -> bool {
+pub(crate) fn cut(id: u64) -> impl Fn(&Envelope) -> bool {
     move |envelope| envelope.from == node(id) || envelope.to == node(id)
 }
 
+pub(crate) fn has_entries(envelope: &Envelope) -> bool {
+    matches!(envelope.message(), Message::AppendEntries { entries, .. } if !entries.is_empty())
+}
+
+fn has_change(envelope: &Envelope) -> bool {
+    let Message::AppendEntries { entries, .. } = envelope.message() else { return false };
+    let mut found = false;
+    entries.for_each(|entry| found |= matches!(entry.content, Content::Membership(_) | Content::LeaveJoint));
+    found
+}
+
+/// Delivers the messages in flight, and returns the replies to them.
+fn deliver_and_hold_replies(cluster: &mut Cluster) -> Vec<Envelope> {
+    std::mem::take(&mut cluster.in_flight).iter().for_each(|envelope| cluster.deliver(envelope));
+    std::mem::take(&mut cluster.in_flight)
+}
+
+/// Lets a leader append a change and send it. No message is delivered.
+pub(crate) fn append(
+    cluster: &mut Cluster,
+    leader: u64,
+    change: MembershipChange,
+) -> Result<Position, Reason> {
+    let now = cluster.now;
+    let appended = cluster.host(leader).raft.change_membership(now, change);
+    cluster.wake(leader);
+    appended
+}
+
 /// A cluster of three nodes that node 1 leads, with one committed value.
-fn three_nodes() -> Cluster {
+pub(crate) fn three_nodes() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.propose(1, 7);
@@ -116,13 +147,7 @@ fn joint_configuration_needs_the_old_and_the_new_majority() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
     // Nodes 2 and 3 are the majority without the leader: cut off, they keep the change from being committed.
-    let now = cluster.now;
-    cluster
-        .host(1)
-        .raft
-        .change_membership(now, MembershipChange::AddVoter(node(new)))
-        .expect("it has the log");
-    cluster.wake(1);
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     cluster.run_dropping(|envelope| cut(2)(envelope) || cut(3)(envelope));
     let before = cluster.raft(1).status().commit;
     cluster.advance_dropping(SECOND / 10, |envelope| cut(2)(envelope) || cut(3)(envelope));
@@ -135,14 +160,9 @@ fn joint_configuration_needs_the_old_and_the_new_majority() {
 fn uncommitted_change_is_undone_by_the_next_leader() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
-    let now = cluster.now;
-    cluster
-        .host(1)
-        .raft
-        .change_membership(now, MembershipChange::AddVoter(node(new)))
-        .expect("it has the log");
-    cluster.wake(1);
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     assert_eq!(voters(&cluster, 1), [1, 2, 3, new], "a change is in force when it is appended");
+    let now = cluster.now;
     assert!(!cluster.host(1).raft.transfer_leadership(now, node(2)), "the next leader might undo the change");
     cluster.run_dropping(cut(1));
     cluster.advance_dropping(3 * SECOND, cut(1));
@@ -160,13 +180,7 @@ fn uncommitted_change_is_undone_by_the_next_leader() {
 fn next_leader_completes_a_joint_configuration() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
-    let now = cluster.now;
-    cluster
-        .host(1)
-        .raft
-        .change_membership(now, MembershipChange::AddVoter(node(new)))
-        .expect("it has the log");
-    cluster.wake(1);
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     // All nodes append the change, and the leader fails before it knows.
     cluster.run_dropping(|envelope| envelope.to == node(1));
     cluster.host(1).is_up = false;
@@ -191,7 +205,7 @@ fn removed_voter_leads_until_its_removal_is_committed() {
     cluster.wake(1);
     // Only node 4 receives the entry that completes the change.
     cluster.run_dropping(|envelope| match envelope.message() {
-        quorate::raft::Message::AppendEntries { entries, .. } => {
+        Message::AppendEntries { entries, .. } => {
             let mut leaves = false;
             entries.for_each(|entry| leaves |= entry.content == quorate::raft::Content::LeaveJoint);
             leaves && envelope.to != node(4)
@@ -260,19 +274,70 @@ fn candidate_gives_up_when_it_installs_a_snapshot() {
 #[test]
 fn change_waits_for_an_entry_of_the_leaders_own_term() {
     let mut cluster = three_nodes();
+    cluster.host(1).is_up = false;
+    cluster.restart(3);
     cluster.start_election(2);
     // The votes arrive, the first entry of the new leader does not.
-    cluster.advance_dropping(SECOND, |envelope| {
-        envelope.from == node(2) && matches!(envelope.message(), quorate::raft::Message::AppendEntries { .. })
-    });
-    let leading = (1..=3).find(|&id| {
-        let status = cluster.raft(id).status();
-        status.role == Role::Leader && status.commit < status.last
-    });
-    let Some(leading) = leading else { return };
-    let now = cluster.now;
-    let refused = cluster.host(leading).raft.change_membership(now, MembershipChange::AddLearner(node(4)));
-    assert_eq!(refused, Err(Reason::Membership(ChangeRefusal::InProgress)));
+    cluster.run_dropping(|envelope| matches!(envelope.message(), Message::AppendEntries { .. }));
+    assert_eq!(cluster.raft(2).status().role, Role::Leader);
+    let change = MembershipChange::AddLearner(node(4));
+    assert_eq!(append(&mut cluster, 2, change), Err(Reason::Membership(ChangeRefusal::InProgress)));
+    cluster.advance(SECOND / 5);
+    append(&mut cluster, 2, change).expect("its first entry is committed");
+}
+
+/// `quorate-sim --machine members` found the early `LeaveJoint`. This schedule leads on to two histories.
+#[test]
+fn new_leader_leaves_a_joint_configuration_after_its_own_commit() {
+    let mut cluster = Cluster::with(3, |config| config.append_bytes = 8);
+    cluster.elect(1);
+    let new = add_learner(&mut cluster, 1);
+    // From {1 2 3} to {1 3 4}, with all nodes in on it.
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
+    let joint = append(&mut cluster, 1, MembershipChange::RemoveVoter(node(2))).expect("all nodes are up");
+    let replies = deliver_and_hold_replies(&mut cluster);
+    // Before it knows, node 1 reverses the change. The others learn of the commit with a write, and not of the reversal.
+    let write = cluster.propose(1, 5);
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(2))).expect("the old voters stay the same");
+    append(&mut cluster, 1, MembershipChange::RemoveVoter(node(new))).expect("the old voters stay the same");
+    cluster.in_flight = replies;
+    cluster.advance_dropping(SECOND / 5, has_change);
+    assert!(cluster.raft(3).status().commit >= joint.index);
+    assert_eq!(cluster.raft(3).status().last, write.index);
+
+    // Nodes 2 and 4 elect node 3. Then {3 4} is a majority of the new voters, and {1 2} of the old ones.
+    [2, new].into_iter().for_each(|id| cluster.restart(id));
+    let is_split = |envelope: &Envelope| (envelope.from.get() <= 2) != (envelope.to.get() <= 2);
+    cluster.start_election(3);
+    cluster.run_dropping(|envelope| cut(1)(envelope) || is_split(envelope) && has_entries(envelope));
+    assert_eq!(cluster.raft(3).status().role, Role::Leader);
+    cluster.propose(3, 30);
+    cluster.advance_dropping(5 * SECOND, is_split);
+    assert_ne!(
+        cluster.values(3).last(),
+        Some(&30),
+        "node 3 needs the old voters until it has committed an entry with them"
+    );
+    let next = leader(&cluster);
+    cluster.propose(next, 10);
+    cluster.advance(5 * SECOND);
+    assert!((1..=3).all(|id| cluster.values(id).last() == Some(&10)));
+}
+
+#[test]
+fn joint_configuration_is_left_only_after_it_is_committed() {
+    let mut cluster = three_nodes();
+    let joint = append(&mut cluster, 1, MembershipChange::RemoveVoter(node(3))).expect("all nodes are up");
+    cluster.advance_dropping(SECOND / 5, has_entries);
+    assert_eq!(cluster.raft(1).status().last, joint.index);
+}
+
+#[test]
+fn learner_is_added_only_after_the_last_change_is_committed() {
+    let mut cluster = three_nodes();
+    append(&mut cluster, 1, MembershipChange::AddLearner(node(4))).expect("the cluster has room");
+    let second = append(&mut cluster, 1, MembershipChange::AddLearner(node(5)));
+    assert_eq!(second, Err(Reason::Membership(ChangeRefusal::InProgress)));
 }
 
 #[test]
@@ -371,13 +436,7 @@ fn learner_neither_leads_nor_counts() {
 fn learner_that_missed_its_promotion_votes() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
-    let now = cluster.now;
-    cluster
-        .host(1)
-        .raft
-        .change_membership(now, MembershipChange::AddVoter(node(new)))
-        .expect("it has the log");
-    cluster.wake(1);
+    append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     cluster.advance_dropping(SECOND / 4, cut(new));
     assert!(!voters(&cluster, new).contains(&new));
     // Two of four voters are left that know of the change: the new node completes the quorum.
@@ -391,8 +450,6 @@ fn learner_that_missed_its_promotion_votes() {
 
 #[test]
 fn removed_node_that_was_away_disturbs_nobody_and_learns_of_it() {
-    let mut cluster = three_nodes();
-    cluster.change(1, MembershipChange::RemoveVoter(node(3))).expect("all nodes are up");
     let mut cluster = three_nodes();
     cluster.host(3).is_up = false;
     cluster.advance(SECOND);
@@ -528,7 +585,8 @@ fn change_of_a_deposed_leader_does_not_undo_that_of_its_successor() {
 #[test]
 fn joint_configuration_survives_a_restart_and_a_snapshot() {
     for has_snapshot in [false, true] {
-        let mut cluster = three_nodes();
+        let mut cluster = Cluster::with(3, |config| config.append_bytes = 8);
+        cluster.elect(1);
         let new = [add_learner(&mut cluster, 1), add_learner(&mut cluster, 1)];
         let changes = [
             MembershipChange::AddVoter(node(new[0])),
@@ -541,15 +599,12 @@ fn joint_configuration_survives_a_restart_and_a_snapshot() {
             cluster.host(1).raft.change_membership(now, change).expect("all nodes are up");
         }
         cluster.wake(1);
-        // The joint configuration is committed, and the entry that ends it is lost.
-        cluster.run_dropping(|envelope| match envelope.message() {
-            quorate::raft::Message::AppendEntries { entries, .. } => {
-                let mut leaves = false;
-                entries.for_each(|entry| leaves |= entry.content == quorate::raft::Content::LeaveJoint);
-                leaves
-            }
-            _ => false,
-        });
+        // The followers learn with a write that the joint configuration is committed. The entry that ends it is lost.
+        let replies = deliver_and_hold_replies(&mut cluster);
+        let write = cluster.propose(1, 8);
+        cluster.in_flight = replies;
+        cluster.advance_dropping(SECOND / 5, has_change);
+        assert!(cluster.raft(2).applied().index.next() >= write.index);
         for id in [2, 3, new[0], new[1]] {
             if has_snapshot {
                 cluster.compact(id, 20);
@@ -577,9 +632,8 @@ fn new_node_that_is_cut_off_before_its_snapshot_never_leads() {
     cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has room");
     cluster.compact(1, 100);
     // The snapshot has several chunks.
-    cluster.run_dropping(|envelope| {
-        matches!(envelope.message(), quorate::raft::Message::InstallSnapshot { offset: 1.., .. })
-    });
+    cluster
+        .run_dropping(|envelope| matches!(envelope.message(), Message::InstallSnapshot { offset: 1.., .. }));
     cluster.advance_dropping(10 * SECOND, cut(new));
     assert_eq!(cluster.raft(new).status().role, Role::Follower);
     assert_eq!(cluster.raft(new).status().term, cluster.raft(1).status().term);

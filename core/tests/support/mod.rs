@@ -191,7 +191,9 @@ impl Cluster {
         }
         if let Some(snapshot) = host.loads.pop() {
             host.applied = vec![(snapshot.last_included.index.get(), 0)];
-            let members = self.members.get(&key(snapshot)).map_or(&[][..], Vec::as_slice);
+            // A snapshot that a test has made up contains the members that the node knows.
+            let known = host.raft.members().to_vec();
+            let members = self.members.get(&key(snapshot)).unwrap_or(&known);
             let loaded = host.raft.handle_snapshot_loaded(self.now, snapshot, members);
             assert_eq!(loaded, Ok(true), "the node waited for this snapshot");
             self.drain(id);

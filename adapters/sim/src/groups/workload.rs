@@ -18,7 +18,7 @@ use quorate::{GroupId, Instant, NodeId, Replicated, Rng, raft};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-type Space = Heap<16, 64, 64, 64, true>;
+type Space = Heap<16, 64, 64>;
 type ReplicatedCounter = Replicated<CounterApplication, Space, 10, 8>;
 /// Some groups on each node.
 pub type Machine = GroupNode<ReplicatedCounter>;

@@ -16,8 +16,8 @@ use quorate::{DurableMachine, Index, Instant, NodeId, Position, Raft, Rng, Snaps
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Raft with a small window, so that runs reach its limits.
-pub type Machine = Raft<u64, Heap<16, 64, 48>>;
+/// Raft with a small window, so that runs reach its limits. Its members are fixed, as on a chip.
+pub type Machine = Raft<u64, Heap<16, 64, 48, 64, false>>;
 
 crate::paths! {
     /// Rare paths that many seeds must reach together.
