@@ -1,7 +1,7 @@
 //! The interface for the state that [`Replicated`](crate::Replicated) replicates.
 
+use crate::Index;
 use crate::codec::{BufferFull, Malformed, Sink};
-use crate::{Command, Index};
 use core::fmt::Debug;
 use core::time::Duration;
 use serde::{Serialize, de::DeserializeOwned};
@@ -48,14 +48,23 @@ pub struct EntryMeta {
 }
 
 /// A deterministic state machine. The same commands at the same times must give the same state, replies and
-/// notifications on every node, platform and build. So an implementation uses no clock, no randomness and no
-/// iteration order of a hash map.
+/// notifications on every node, platform and build. So they depend on no clock, no randomness and no iteration
+/// order of a hash map. The bytes of a snapshot may: equal states need not have equal encodings.
 ///
 /// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
 /// type or in the code, not in the configuration of a node.
 pub trait Application: Debug + Default + 'static {
-    /// A command that changes the state. It is replicated through the log.
-    type Command: Command + Serialize + DeserializeOwned;
+    /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if that
+    /// fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).
+    ///
+    /// The check blocks the node while it encodes and decodes the state, and needs memory for the bytes and for a
+    /// second state. Without the feature `alloc`, both are on the stack. A large application turns it off, and
+    /// tests its encoding itself.
+    const CHECKS_SNAPSHOTS: bool = true;
+
+    /// A command that changes the state. It is replicated through the log, so it is refused if it is too large,
+    /// or does not [decode again](crate::codec::round_trip).
+    type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
     /// The reply to a command. It is cached for retries, so it should be small or cheap to clone.
     type Reply: Clone + Debug + Serialize + DeserializeOwned + 'static;
     /// A read-only request.

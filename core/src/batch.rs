@@ -3,35 +3,6 @@
 use crate::durable::Epoch;
 use core::fmt;
 
-/// A command that a log replicates. It is cloned often, so it should be cheap to clone: a number, an `Arc`,
-/// or a few inline bytes.
-///
-/// ```
-/// #[derive(Clone, Debug)]
-/// struct Add(u32);
-/// impl quorate::Command for Add {}
-/// ```
-pub trait Command: Clone + fmt::Debug + 'static {
-    /// Approximate encoded size. The byte limits of windows and batches count it.
-    fn size_bytes(&self) -> usize {
-        size_of::<Self>()
-    }
-}
-
-impl Command for u32 {}
-impl Command for u64 {}
-impl<const N: usize> Command for heapless::Vec<u8, N> {
-    fn size_bytes(&self) -> usize {
-        self.len() + 2
-    }
-}
-#[cfg(feature = "alloc")]
-impl Command for alloc::sync::Arc<[u8]> {
-    fn size_bytes(&self) -> usize {
-        self.len() + 2
-    }
-}
-
 /// An item of a window, with its epoch and the total size of all items up to its end. The totals give the
 /// size of any range in constant time.
 #[derive(Clone, Debug)]

@@ -11,13 +11,19 @@
 //! The transport delimits frames: with a length prefix on TCP, COBS on a serial line, one packet each on a
 //! radio.
 
+mod probe;
+mod round_trip;
+
+pub(crate) use round_trip::check_readable;
+pub use round_trip::{EncodingError, encoded_bytes, round_trip};
+
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;
 #[cfg(not(feature = "alloc"))]
 use crc::NoTable;
 #[cfg(feature = "alloc")]
 use crc::Table;
-use crc::{CRC_32_ISO_HDLC, Crc};
+use crc::{CRC_32_ISO_HDLC, CRC_64_ECMA_182, Crc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Version of the formats of frames and records.
@@ -119,13 +125,23 @@ impl Sink for ByteCounter {
     }
 }
 
-/// Lookup table of the checksum. Without `alloc` there is none, which saves flash and takes longer.
+/// Lookup table of the checksums. Without `alloc` there is none, which saves flash and takes longer.
 #[cfg(not(feature = "alloc"))]
 type CrcTable = NoTable;
 #[cfg(feature = "alloc")]
 type CrcTable = Table<16>;
 
 static CRC: Crc<u32, CrcTable> = Crc::<u32, CrcTable>::new(&CRC_32_ISO_HDLC);
+
+static DIGEST: Crc<u64, CrcTable> = Crc::<u64, CrcTable>::new(&CRC_64_ECMA_182);
+
+/// The digest of earlier bytes, continued with `bytes`. That of no bytes is 0. CRC-64/ECMA-182 neither reflects
+/// nor inverts its state, so a digest is all that is needed to continue.
+pub(crate) fn continue_digest(earlier: u64, bytes: &[u8]) -> u64 {
+    let mut digest = DIGEST.digest_with_initial(earlier);
+    digest.update(bytes);
+    digest.finalize()
+}
 
 /// Adapts a sink for postcard. A trait object, since each type of sink would otherwise compile an encoder
 /// of its own.

@@ -10,12 +10,22 @@
 //! it is busy. A request to write one is made once and must be answered: with [`SnapshotResult::Written`] or
 //! [`SnapshotResult::Abandoned`].
 
-use crate::codec::{BufferFull, Malformed, Sink};
+use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::{GroupId, Index, Instant, Machine, NodeId, Position, Term};
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// Identifies a snapshot: the state of a group after the entry at `last_included`.
+/// Identifies a snapshot: the state of a group after the entry at `last_included`, in one encoding.
+///
+/// Two nodes may encode the same state to different bytes, as they do with a hash map. The digest keeps a follower
+/// from joining parts of both. A store keeps the whole ID with a snapshot.
+///
+/// ```
+/// use quorate::{Position, SnapshotId};
+///
+/// let snapshot = SnapshotId::of(Position::ORIGIN, b"ab");
+/// assert!(snapshot.matches(b"ab") && !snapshot.matches(b"ba"));
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotId {
     /// The group whose state it holds. Not encoded: records and messages belong to one group, which the layer
@@ -24,14 +34,42 @@ pub struct SnapshotId {
     pub group: GroupId,
     /// The last entry that the snapshot covers.
     pub last_included: Position,
-    /// Size of the encoded state.
+    /// Size of the stored bytes.
     pub size_bytes: u64,
+    /// CRC-64/ECMA-182 of the stored bytes, or 0 if they are unknown.
+    pub digest: u64,
 }
 
 impl SnapshotId {
-    /// A snapshot of a machine with a single group.
+    /// The snapshot that is stored as these bytes, of a machine with a single group.
+    pub fn of(last_included: Position, bytes: &[u8]) -> Self {
+        Self::new(last_included, 0).followed_by(bytes)
+    }
+
+    /// A snapshot without a digest. Prefer [`of`](Self::of): a follower cannot check this one, and receives it
+    /// from its first byte again after a restart or a change of leader.
     pub const fn new(last_included: Position, size_bytes: u64) -> Self {
-        Self { group: GroupId::new(0), last_included, size_bytes }
+        Self { group: GroupId::new(0), last_included, size_bytes, digest: 0 }
+    }
+
+    /// The snapshot that has `bytes` after those of this one. A store that writes in parts starts with an empty
+    /// snapshot, and calls this for each part.
+    #[must_use]
+    pub fn followed_by(self, bytes: &[u8]) -> Self {
+        let (size_bytes, digest) =
+            (self.size_bytes + bytes.len() as u64, codec::continue_digest(self.digest, bytes));
+        Self { size_bytes, digest, ..self }
+    }
+
+    /// Returns true if these are the stored bytes of this snapshot, as far as its ID can tell. A driver checks
+    /// this before it returns [`SnapshotResult::Loaded`].
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.len() as u64 == self.size_bytes
+            && (!self.has_digest() || codec::continue_digest(0, bytes) == self.digest)
+    }
+
+    pub(crate) const fn has_digest(&self) -> bool {
+        self.digest != 0
     }
 
     /// The same snapshot, labelled with `group`.
@@ -47,7 +85,8 @@ impl fmt::Debug for SnapshotId {
         if self.group != GroupId::default() {
             debug.field("group", &self.group);
         }
-        debug.field("last_included", &self.last_included).field("size_bytes", &self.size_bytes).finish()
+        debug.field("last_included", &self.last_included).field("size_bytes", &self.size_bytes);
+        debug.field("digest", &format_args!("{:016x}", self.digest)).finish()
     }
 }
 
@@ -67,7 +106,8 @@ pub enum RecordKind<'a> {
     SnapshotChunk {
         /// The snapshot that is being received.
         snapshot: SnapshotId,
-        /// Position of the first byte. At most the number of bytes that were written before.
+        /// Position of the first byte. At most the number of bytes that were written before. A chunk at 0 starts
+        /// an incomplete snapshot again: the store drops the bytes that it has of it.
         offset: u64,
         /// The contents of this chunk.
         bytes: &'a [u8],
@@ -141,9 +181,10 @@ pub enum SnapshotRequest<'e> {
         /// The state to write. Borrowed: encode it before the next call.
         snapshot: &'e dyn Snapshot,
     },
-    /// Read `len` bytes of a snapshot for a peer, and return [`SnapshotResult::Read`].
+    /// Read `len` bytes of a snapshot, and return [`SnapshotResult::Read`].
     Read {
-        /// The peer that receives the bytes.
+        /// The peer that receives the bytes, or this node: after a restart, it checks the part of a snapshot that
+        /// it had received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -253,6 +294,16 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::De
     /// The outcome of a request that was complete when [`request`](Machine::request) returned. No event
     /// reports such an outcome, and its ticket may equal that of another request.
     fn immediate_outcome(_ticket: &Self::Ticket) -> Option<Self::Outcome> {
+        None
+    }
+
+    /// Why a request was refused, for the error message of a driver.
+    fn explain_refusal(_refusal: &Self::Refusal) -> Option<&dyn fmt::Display> {
+        None
+    }
+
+    /// The problem that an event reports, if a person has to solve it. A driver with a log writes it there.
+    fn problem<'e>(_event: &'e Self::Event<'_>) -> Option<&'e dyn fmt::Display> {
         None
     }
 

@@ -105,6 +105,7 @@ mod application;
 mod batch;
 mod cluster_config;
 pub mod codec;
+mod command;
 pub mod crdt;
 pub mod durable;
 mod durable_machine;
@@ -132,8 +133,9 @@ pub mod transaction;
 pub mod two_phase;
 
 pub use application::{Application, EntryMeta, Timestamp};
-pub use batch::{Batch, Command};
+pub use batch::Batch;
 pub use cluster_config::ClusterConfig;
+pub use command::Command;
 pub use durable::{Pending, Receipt, Write};
 #[cfg(feature = "alloc")]
 pub use durable_machine::FrozenSnapshot;

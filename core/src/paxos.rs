@@ -16,6 +16,7 @@ pub use multi_paxos::MultiPaxos;
 pub use register::Registers;
 
 use core::fmt::Debug;
+use serde::{Serialize, de::DeserializeOwned};
 
 /// A change of a value: a function without side effects, as in CASPaxos (D. Rystsov, 2018).
 ///
@@ -37,7 +38,7 @@ use core::fmt::Debug;
 /// ```
 pub trait Change: Debug + 'static {
     /// The value that it changes. Before the first change, it is the default.
-    type Value: Clone + Default + Debug + 'static;
+    type Value: Clone + Default + Debug + Serialize + DeserializeOwned + 'static;
 
     /// Returns the new value, or `None` if the present one does not allow the change.
     fn apply(&self, value: &Self::Value) -> Option<Self::Value>;
@@ -59,7 +60,7 @@ pub enum Update<V> {
     With(fn(&V) -> Option<V>),
 }
 
-impl<V: Clone + Default + PartialEq + Debug + 'static> Change for Update<V> {
+impl<V: Clone + Default + PartialEq + Debug + Serialize + DeserializeOwned + 'static> Change for Update<V> {
     type Value = V;
 
     fn apply(&self, value: &V) -> Option<V> {

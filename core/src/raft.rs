@@ -61,12 +61,14 @@ pub use progress::FollowerStatus;
 pub use record::Record;
 pub use role::{Role, Status};
 
+use crate::codec::EncodingError;
 use crate::durable::{Epoch, Gated, Ledger};
 use crate::quorum::{NodeSet, Quorum};
 use crate::{
     Command, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, SnapshotId, Space, SplitPoll,
-    Term,
+    Term, command,
 };
+use core::fmt;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
 use read::Reads;
@@ -179,6 +181,9 @@ pub struct Counters {
     /// Rejections of entries that the same peer had acknowledged as durable. A few may be delayed messages.
     /// Many mean that the peer lost its disk: replace it with a new node.
     pub match_regressions: u64,
+    /// Received snapshots whose bytes did not match their digest. Each was requested again. Many mean that the
+    /// storage of the leader or of this node alters bytes.
+    pub damaged_snapshots: u64,
     /// Receipts of other machines, and of earlier runs of this one.
     pub foreign_receipts: u64,
 }
@@ -226,11 +231,32 @@ pub enum Reason {
         /// Maximum size of a command.
         limit_bytes: usize,
     },
+    /// The command could not be read back from the log.
+    Encoding(EncodingError),
     /// The log has no applied entry at the end of this snapshot, or it was already compacted up to there.
     NotCompactable,
     /// The members cannot be changed in this way now.
     Membership(ChangeRefusal),
 }
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotLeader(Some(leader)) => {
+                write!(f, "this node is not the leader: ask node {}", leader.get())
+            }
+            Self::NotLeader(None) => f.write_str("no leader is known: retry later"),
+            Self::LogFull => f.write_str("the log is full: retry after it has been compacted"),
+            Self::LeadershipTransfer => f.write_str("another node is about to lead: retry there"),
+            Self::TooLarge { limit_bytes } => command::explain_too_large(*limit_bytes, f),
+            Self::Encoding(error) => write!(f, "the command cannot be stored, because {error}"),
+            Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
+            Self::Membership(refusal) => write!(f, "the members cannot be changed in this way: {refusal:?}"),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// The role of this node and the progress of its log.

@@ -31,6 +31,7 @@ mod pending;
 mod quiescence;
 mod request;
 mod session;
+mod snapshot_check;
 
 pub use detached::DetachedState;
 pub use durable_machine::Settings;
@@ -38,11 +39,13 @@ pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message, StateSnapshot};
 pub use request::{Failure, Outcome, Reason, Refusal, Request, Ticket};
 pub use session::{Sequence, SessionId};
+pub use snapshot_check::RefusedSnapshot;
 
 use crate::application::{Application, Timestamp};
+use crate::codec;
 use crate::raft::{self, Member, Raft, ReadTicket, Status};
 use crate::space::Window;
-use crate::{Command, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term};
+use crate::{Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term};
 use clock::ClusterClock;
 use durable_machine::Limits;
 use pending::{PendingChange, PendingCommand, PendingCommands, PendingQuery, PendingState};
@@ -158,6 +161,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_writing_snapshot: bool,
     /// A snapshot is due although the log is short, because storage is almost full.
     is_snapshot_requested: bool,
+    /// The last state that was checked for a snapshot, if it failed.
+    refused_snapshot: Option<(Index, RefusedSnapshot)>,
     limits: Limits,
 
     // Large fields.
@@ -224,7 +229,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Maximum size of a command.
-    #[cfg(feature = "alloc")]
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.raft.config().append_bytes.saturating_sub(ENVELOPE_BYTES)
     }
@@ -289,26 +293,39 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.enqueue(true, LogOperation::Apply { session, sequence, acknowledged, command: Some(command) })
     }
 
-    /// The reason to refuse a request, if any.
-    fn refusal_reason(&self, request: &Request<A>) -> Option<Reason> {
-        let (command_bytes, is_own) = match request {
-            Request::Command(command) => (command.size_bytes(), true),
-            Request::Submit { command, .. } => (command.size_bytes(), false),
-            Request::Query(_) => {
-                return (self.pending_queries.len() >= S::REQUESTS).then_some(Reason::Busy);
-            }
-            Request::OpenSession { .. } | Request::CloseSession { .. } => (0, false),
-            Request::ChangeMembership(_) => return self.pending_change.map(|_| Reason::Busy),
+    /// Checks a request. Its command is replaced by the one that other nodes decode, so that all apply the same.
+    fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
+        let (command, is_own) = match request {
+            Request::Command(command) => (Some(command), true),
+            Request::Submit { command, .. } => (Some(command), false),
+            Request::OpenSession { .. } | Request::CloseSession { .. } => (None, false),
+            Request::Query(_) if self.pending_queries.len() >= S::REQUESTS => return Err(Reason::Busy),
+            Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
+            Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
         };
-        let limit_bytes = self.raft.config().append_bytes.saturating_sub(ENVELOPE_BYTES);
+        let command_bytes = command.as_deref().map_or(0, codec::encoded_bytes);
+        let limit_bytes = self.max_command_bytes();
+        // Rule replicated.command.size: A command that does not fit into a message is refused.
         if command_bytes > limit_bytes {
-            return Some(Reason::TooLarge { limit_bytes });
+            return Err(Reason::TooLarge { limit_bytes });
+        }
+        if let Some((_, refused)) = self.last_refused_snapshot()
+            && !self.raft.accepts_command(command_bytes + ENVELOPE_BYTES)
+        {
+            return Err(Reason::Snapshot(refused));
         }
         // One place is reserved for opening the node's own session.
-        let full = self.pending_commands.len() + 1 >= S::REQUESTS
+        let is_full = self.pending_commands.len() + 1 >= S::REQUESTS
             || self.pending_commands.size_bytes() + command_bytes as u64 > self.raft.config().window_bytes
             || is_own && self.own_in_flight() >= REPLIES as u64;
-        full.then_some(Reason::Busy)
+        if is_full {
+            return Err(Reason::Busy);
+        }
+        // Rule replicated.command.decodes: The log holds a command as other nodes decode it, or not at all.
+        if let Some(command) = command {
+            *command = codec::round_trip(command).map_err(Reason::Encoding)?;
+        }
+        Ok(())
     }
 
     fn advance_clock(&mut self, now: Instant) {
@@ -399,9 +416,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     type Record<'a> = raft::Record<'a, StampedOperation<A::Command>>;
     type Event<'a> = Event<'a, A, S, SESSIONS, REPLIES>;
 
-    fn request(&mut self, now: Instant, request: Request<A>) -> Result<Ticket, Refusal<A>> {
+    fn request(&mut self, now: Instant, mut request: Request<A>) -> Result<Ticket, Refusal<A>> {
         self.advance_clock(now);
-        if let Some(reason) = self.refusal_reason(&request) {
+        if let Err(reason) = self.admit(&mut request) {
             return Err(Refusal { request, reason });
         }
         let ticket = match request {
@@ -412,7 +429,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                     .pending_queries
                     .push_back(PendingQuery { ticket, requested_at: self.now, query, read_ticket })
                     .is_ok();
-                assert!(fits, "the queue has space, as `refusal_reason` checked");
+                assert!(fits, "the queue has space, as `admit` checked");
                 ticket
             }
             Request::OpenSession { client_id } => {

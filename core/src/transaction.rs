@@ -54,6 +54,7 @@ pub use durable_machine::{Settings, spread_leaders};
 pub use participant::{InDoubt, Participant};
 pub use transactional::Transactional;
 
+use crate::codec::EncodingError;
 use crate::lock_manager::Mode;
 use crate::multi_raft::output::MultiRaftPlan;
 use crate::multi_raft::{self, MultiRaft, WithGroup};
@@ -67,6 +68,7 @@ use crate::{
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
+use core::fmt;
 use core::time::Duration;
 use held_commands::HeldCommands;
 use task::{Task, TaskKey, TaskKind};
@@ -253,6 +255,10 @@ pub enum Reason {
         /// Largest accepted size.
         limit_bytes: usize,
     },
+    /// The command or a write set could not be read back from the log.
+    Encoding(EncodingError),
+    /// The log of the group is full, and no snapshot can replace it.
+    Snapshot(replicated::RefusedSnapshot),
     /// This node does not host the group.
     NotHosted(GroupId),
     /// The transaction has no write sets.
@@ -265,6 +271,25 @@ pub enum Reason {
         limit: usize,
     },
 }
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Busy => replicated::Reason::Busy.fmt(f),
+            Self::TooLarge { limit_bytes } => replicated::Reason::TooLarge { limit_bytes }.fmt(f),
+            Self::Encoding(error) => replicated::Reason::Encoding(error).fmt(f),
+            Self::Snapshot(refused) => replicated::Reason::Snapshot(refused).fmt(f),
+            Self::NotHosted(group) => write!(f, "this node does not host group {}", group.get()),
+            Self::NoParticipants => f.write_str("the transaction has no write sets"),
+            Self::DuplicateParticipant(group) => {
+                write!(f, "two write sets name group {}: merge them", group.get())
+            }
+            Self::TooManyParticipants { limit } => write!(f, "a transaction has at most {limit} write sets"),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
 
 /// Outcome of a request. Each accepted request has one.
 #[derive(Debug)]
@@ -305,7 +330,8 @@ pub enum Failure {
     TimedOut,
     /// Other transactions held the locks for too long. The request has no effect.
     LockTimeout,
-    /// A group has too many locks or pending operations. The request has no effect.
+    /// A group has too many locks or pending operations, or its leader has a lower limit for the size of a request.
+    /// The request has no effect.
     CapacityExceeded,
 }
 
@@ -445,6 +471,8 @@ where
                 let reason = match refusal.reason {
                     replicated::Reason::Busy | replicated::Reason::Membership(_) => Reason::Busy,
                     replicated::Reason::TooLarge { limit_bytes } => Reason::TooLarge { limit_bytes },
+                    replicated::Reason::Encoding(error) => Reason::Encoding(error),
+                    replicated::Reason::Snapshot(refused) => Reason::Snapshot(refused),
                 };
                 (refusal.request, reason)
             }

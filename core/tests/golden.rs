@@ -18,7 +18,7 @@ type ReplicatedNode = Replicated<Sum, Room>;
 
 const TERM: Term = Term::new(300);
 const LAST_LOG: Position = Position { term: Term::new(2), index: Index::new(5) };
-const SNAPSHOT: SnapshotId = SnapshotId::new(LAST_LOG, 1000);
+const SNAPSHOT: SnapshotId = SnapshotId { digest: 77, ..SnapshotId::new(LAST_LOG, 1000) };
 
 fn round(number: u8) -> Round {
     decode_exact(&[number]).expect("small numbers take one byte")
@@ -107,12 +107,20 @@ fn snapshot_message_bytes_are_stable() {
             offset: 3,
             bytes: b"abc",
         },
-        &[6, 0xAC, 2, 9, 2, 5, 0xE8, 7, 3, 3, b'a', b'b', b'c'],
+        &[6, 0xAC, 2, 9, 2, 5, 0xE8, 7, 77, 3, 3, b'a', b'b', b'c'],
     );
     assert_message_bytes::<RaftNode>(
         &Message::InstallSnapshotReply { term: TERM, round: round(9), snapshot: SNAPSHOT, offset: 6 },
-        &[7, 0xAC, 2, 9, 2, 5, 0xE8, 7, 6],
+        &[7, 0xAC, 2, 9, 2, 5, 0xE8, 7, 77, 6],
     );
+}
+
+/// The check value of CRC-64/ECMA-182.
+#[test]
+fn snapshot_digest_is_stable() {
+    let snapshot = SnapshotId::of(LAST_LOG, b"123456789");
+    assert_eq!((snapshot.size_bytes, snapshot.digest), (9, 0x6C40_DF5F_0B49_7347));
+    assert_eq!(SnapshotId::of(LAST_LOG, b"1234").followed_by(b"56789"), snapshot);
 }
 
 #[test]
@@ -147,7 +155,7 @@ fn record_bytes_are_stable() {
     );
     assert_record_bytes::<RaftNode>(
         &Record::Checkpoint { term: TERM, vote: Some(NodeId::new(3)), snapshot: Some(SNAPSHOT), entries },
-        &[1, 2, 0xAC, 2, 1, 3, 1, 2, 5, 0xE8, 7, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+        &[1, 2, 0xAC, 2, 1, 3, 1, 2, 5, 0xE8, 7, 77, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
     );
     assert_record_bytes::<RaftNode>(
         &Record::Checkpoint { term: TERM, vote: None, snapshot: None, entries: Batch::empty() },
@@ -156,7 +164,7 @@ fn record_bytes_are_stable() {
     let bytes = b"abc";
     assert_record_bytes::<RaftNode>(
         &Record::SnapshotChunk { snapshot: SNAPSHOT, offset: 3, bytes },
-        &[1, 3, 2, 5, 0xE8, 7, 3, 3, b'a', b'b', b'c'],
+        &[1, 3, 2, 5, 0xE8, 7, 77, 3, 3, b'a', b'b', b'c'],
     );
 }
 

@@ -138,6 +138,7 @@ impl Cluster {
                             }
                             RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
                                 if offset == 0 {
+                                    host.snapshots.retain(|(id, _)| *id != snapshot);
                                     host.snapshots.push((snapshot, Vec::new()));
                                 }
                                 let stored = host
@@ -162,7 +163,7 @@ impl Cluster {
                         Some(SnapshotRequest::Write { last_included, snapshot, .. }) => {
                             let mut bytes = Vec::new();
                             snapshot.write(&mut bytes).expect("a vector is never full");
-                            let snapshot = SnapshotId::new(last_included, bytes.len() as u64);
+                            let snapshot = SnapshotId::of(last_included, &bytes);
                             host.snapshots.push((snapshot, bytes));
                             host.snapshot_writes += 1;
                             host.node
@@ -735,7 +736,7 @@ fn run_single_node(node: &mut Node, now: Instant, snapshots: &mut Vec<SnapshotId
                 {
                     let mut bytes = Vec::new();
                     snapshot.write(&mut bytes).expect("a vector is never full");
-                    snapshots.push(SnapshotId::new(last_included, bytes.len() as u64));
+                    snapshots.push(SnapshotId::of(last_included, &bytes));
                 }
             }
         }
@@ -934,7 +935,7 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
 
     let (new, mut bytes, mut record) = (NodeId::new(4), Vec::new(), Vec::new());
     state.snapshot(new).write(&mut bytes).expect("a vector is never full");
-    let (snapshot, checkpoint) = state.checkpoint(bytes.len() as u64);
+    let (snapshot, checkpoint) = state.checkpoint(&bytes);
     Node::encode_record(&checkpoint, &mut record).expect("a vector is never full");
     let stored = [(snapshot, snapshot.size_bytes)];
     let stored = StoredState { records: [&*record].into_iter(), snapshots: &stored };

@@ -156,7 +156,7 @@ fn use_log(log: &mut Log, disk: &MemoryDisk, what: u8, tape: &mut Tape<'_>, hist
         }
         18 | 19 => {
             let of = snapshot_id(group, tape);
-            let finished = log.snapshot_writer(group, of.term, of.index).and_then(|mut writer| {
+            let finished = log.snapshot_writer(group, of.term, of.index, of.digest).and_then(|mut writer| {
                 let _ = writer.write_all(&history::snapshot_bytes(of));
                 writer.finish()
             });
@@ -181,5 +181,6 @@ fn snapshot_id(group: u64, tape: &mut Tape<'_>) -> SnapshotId {
         term: 1 + number / 3,
         index: 10 + number,
         size: [1, 600, 504, 1_300, 2_000, 6_000][number as usize],
+        digest: number,
     }
 }

@@ -27,7 +27,7 @@ impl NodeStore {
     }
 
     pub fn write_snapshot(&mut self, group: GroupId, at: Position, bytes: Vec<u8>) -> SnapshotId {
-        let of = SnapshotId::new(at, bytes.len() as u64).in_group(group);
+        let of = SnapshotId::of(at, &bytes).in_group(group);
         self.snapshots.retain(|(other, _)| *other != of);
         self.snapshots.push((of, bytes));
         of
@@ -52,6 +52,9 @@ impl NodeStore {
                 let stored = &mut found.expect("it is there now").1;
                 let offset = usize::try_from(offset).expect("an offset fits into memory");
                 assert!(offset <= stored.len(), "chunks of a snapshot are written in order");
+                if offset == 0 && (stored.len() as u64) < of.size_bytes {
+                    stored.clear();
+                }
                 let end = offset + bytes.len();
                 stored.resize(stored.len().max(end), 0);
                 stored[offset..end].copy_from_slice(bytes);

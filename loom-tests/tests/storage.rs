@@ -266,7 +266,10 @@ fn close_waits_for_a_snapshot_write() {
         let completion = next(&node.completions, &node.notify);
         assert!(matches!(
             completion,
-            Some(Completion::Finished(FinishedTask { result: TaskResult::Written { size: 1 }, .. }))
+            Some(Completion::Finished(FinishedTask {
+                result: TaskResult::Written(quorate::SnapshotId { size_bytes: 1, .. }),
+                ..
+            }))
         ));
     });
 }

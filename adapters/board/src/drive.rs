@@ -98,7 +98,7 @@ fn drain<M: DurableMachine>(machine: &mut M) -> Result<(), RestoreError> {
                 completed = M::snapshot_request(&event).map(|request| match request {
                     SnapshotRequest::Write { last_included, snapshot, .. } => {
                         black_box(snapshot.write(&mut NullSink).is_ok());
-                        SnapshotResult::Written(SnapshotId::new(last_included, black_box(1)))
+                        SnapshotResult::Written(SnapshotId::of(last_included, black_box(&[])))
                     }
                     SnapshotRequest::Read { to, snapshot: of, offset, .. } => {
                         SnapshotResult::Read { to, snapshot: of, offset, bytes: black_box(&[]) }

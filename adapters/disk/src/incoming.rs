@@ -66,10 +66,11 @@ impl IncomingSnapshots {
         if is_complete {
             return Ok(());
         }
-        if self.partial(id).is_none() {
+        // A chunk at 0 starts the snapshot, also again. Any other one continues it, as checked above.
+        if offset == 0 {
             self.begin(id, preallocated)?;
         }
-        let already_written = bytes.len().min((next - offset) as usize);
+        let already_written = if offset == 0 { 0 } else { bytes.len().min((next - offset) as usize) };
         let name = names::partial_snapshot(id);
         let io = |source| Error::io(&self.directory.path().join(&name), source);
         let Some(partial) = self.partials.get_mut(&id.group) else { return Ok(()) };
@@ -169,7 +170,7 @@ impl IncomingSnapshots {
         Ok(())
     }
 
-    /// Creates the file of a snapshot. Deletes another incomplete snapshot of its group.
+    /// Creates the file of a snapshot. Deletes the incomplete snapshot of its group.
     fn begin(&mut self, id: SnapshotId, preallocated: &Preallocation) -> Result<(), Error> {
         if let Some(other) = self.in_group(id.group) {
             self.remove(other)?;

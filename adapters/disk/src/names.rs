@@ -92,14 +92,14 @@ pub(crate) fn unfinished(kind: &str, number: u64) -> String {
 
 /// The name of a snapshot without its extension.
 fn stem(id: SnapshotId) -> String {
-    let SnapshotId { group, term, index, size } = id;
-    format!("{group:016x}-{term:016x}-{index:016x}-{size:016x}")
+    let SnapshotId { group, term, index, size, digest } = id;
+    format!("{group:016x}-{term:016x}-{index:016x}-{size:016x}-{digest:016x}")
 }
 
 fn snapshot_id(stem: &str) -> Option<SnapshotId> {
     let numbers = stem.split('-').map(number).collect::<Option<Vec<_>>>()?;
     match numbers[..] {
-        [group, term, index, size] => Some(SnapshotId { group, term, index, size }),
+        [group, term, index, size, digest] => Some(SnapshotId { group, term, index, size, digest }),
         _ => None,
     }
 }
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn file_names_round_trip() {
-        let id = SnapshotId { group: 0, term: 3, index: u64::MAX, size: 0 };
+        let id = SnapshotId { group: 0, term: 3, index: u64::MAX, size: 0, digest: 9 };
         let of_another = SnapshotId { group: 5, ..id };
         for (text, name) in [
             (segment(7), FileName::Segment(7)),

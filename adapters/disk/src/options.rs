@@ -93,4 +93,6 @@ pub struct SnapshotId {
     pub index: u64,
     /// Size of the snapshot in bytes.
     pub size: u64,
+    /// Digest of the contents, which the caller computes. Snapshots that differ only in it are kept apart.
+    pub digest: u64,
 }

@@ -88,7 +88,7 @@ mod tests {
         let (data, identity) = (tempfile::tempdir().expect("a directory"), Identity { cluster: 1, node: 2 });
         let path = data.path();
         let (mut log, _) = Log::open(path, identity, options).expect("a new log");
-        let mut writer = log.snapshot_writer(3, 1, 5).expect("there is space");
+        let mut writer = log.snapshot_writer(3, 1, 5, 7).expect("there is space");
         writer.write_all(b"state").expect("there is space");
         let snapshot = writer.finish().expect("there is space");
         log.checkpoint(3, b"checkpoint", Some(snapshot)).expect("it fits");

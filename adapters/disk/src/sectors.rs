@@ -16,8 +16,8 @@ const SECTOR_BYTES: usize = 512;
 const DATA_BYTES: usize = SECTOR_BYTES - 8;
 /// Sectors read at once.
 const CHUNK_SECTORS: usize = 128;
-/// Term, index, size and group.
-const HEADER_FIELDS: usize = 4;
+/// Term, index, size, group and digest.
+const HEADER_FIELDS: usize = 5;
 
 /// Appends to a snapshot file.
 pub(crate) struct Sectors {
@@ -90,8 +90,8 @@ impl Sectors {
 
 /// Writes the header.
 pub(crate) fn write_header(file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<()> {
-    let SnapshotId { group, term, index, size } = id;
-    file.write_at(&encode_header(SNAPSHOT_MAGIC, identity, [term, index, size, group]), 0)
+    let SnapshotId { group, term, index, size, digest } = id;
+    file.write_at(&encode_header(SNAPSHOT_MAGIC, identity, [term, index, size, group, digest]), 0)
 }
 
 /// Reads the owner and the ID of a snapshot.
@@ -102,8 +102,9 @@ pub(crate) fn read_header(file: &dyn DataFile) -> io::Result<Result<(Identity, S
 }
 
 fn decode_snapshot_header(bytes: &[u8]) -> Result<(Identity, SnapshotId), HeaderError> {
-    let (identity, [term, index, size, group]) = decode_header::<HEADER_FIELDS>(SNAPSHOT_MAGIC, bytes)?;
-    Ok((identity, SnapshotId { group, term, index, size }))
+    let (identity, [term, index, size, group, digest]) =
+        decode_header::<HEADER_FIELDS>(SNAPSHOT_MAGIC, bytes)?;
+    Ok((identity, SnapshotId { group, term, index, size, digest }))
 }
 
 /// Reads `bytes` bytes at `offset`. Returns the position of the sector if one is damaged.
@@ -191,13 +192,13 @@ mod tests {
     fn snapshot_header_encoding_is_stable() {
         let disk = crate::memory::MemoryDisk::new();
         let identity = Identity { cluster: 1, node: 2 };
-        let id = SnapshotId { group: 6, term: 3, index: 4, size: 5 };
+        let id = SnapshotId { group: 6, term: 3, index: 4, size: 5, digest: 7 };
         write_header(&*disk.create("file").unwrap(), identity, id).unwrap();
         let written = disk.read("file");
-        let fields = [1, 2, 3, 4, 5, 6].map(u64::to_le_bytes).concat();
+        let fields = [1, 2, 3, 4, 5, 6, 7].map(u64::to_le_bytes).concat();
         assert_eq!((&written[..8], u32_at(&written, 8)), (&b"qrt-snap"[..], 1));
-        assert_eq!(written[16..64], fields);
-        assert_eq!(written[64..], crc32fast::hash(&written[..64]).to_le_bytes());
+        assert_eq!(written[16..72], fields);
+        assert_eq!(written[72..], crc32fast::hash(&written[..72]).to_le_bytes());
         assert_eq!(decode_snapshot_header(&written), Ok((identity, id)));
     }
 

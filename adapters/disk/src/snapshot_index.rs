@@ -30,7 +30,7 @@ impl SnapshotIndex {
 
     /// Snapshots of one group.
     pub(crate) fn in_group(&self, group: u64) -> Vec<SnapshotId> {
-        let first = SnapshotId { group, term: 0, index: 0, size: 0 };
+        let first = SnapshotId { group, term: 0, index: 0, size: 0, digest: 0 };
         let snapshots = self.lock();
         snapshots.range(first..).take_while(|id| id.group == group).copied().collect()
     }

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
-use quorate::Snapshot;
 use quorate::codec::{BufferFull, Sink};
+use quorate::{Snapshot, SnapshotId};
 
 use crate::storage::StorageError;
 
@@ -30,11 +30,23 @@ pub fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
     frame.0.finish().map_err(|_| BufferFull)
 }
 
-/// Returns the encoding of a state from the bytes of its snapshot, which are compressed or not.
+/// Returns the encoding of a state from the stored bytes of its snapshot, which are compressed or not.
 ///
 /// # Errors
-/// The frame is invalid.
-pub fn decompress(snapshot: Vec<u8>) -> Result<Vec<u8>, StorageError> {
+/// The bytes are not those of this snapshot, or the frame is invalid.
+pub fn unpack(of: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
+    // Rule storage.snapshot.digest: A snapshot is loaded only if its bytes match its ID.
+    if !of.matches(&stored) {
+        return Err(StorageError::damaged(format!(
+            "the snapshot of group {} at {} does not match its digest: replace this node with a new one",
+            of.group.get(),
+            of.last_included
+        )));
+    }
+    decompress(stored)
+}
+
+fn decompress(snapshot: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     if !snapshot.starts_with(&MAGIC) {
         return Ok(snapshot);
     }
@@ -55,6 +67,13 @@ mod tests {
         fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
             self.0.chunks(1000).try_for_each(|chunk| sink.put(chunk))
         }
+    }
+
+    #[test]
+    fn snapshot_with_other_bytes_than_its_id_is_damaged() {
+        let of = SnapshotId::of(quorate::Position::ORIGIN, b"ab");
+        assert_eq!(unpack(of, b"ab".to_vec()).expect("these are its bytes"), b"ab");
+        assert!(unpack(of, b"ba".to_vec()).is_err_and(|error| error.is_damaged()));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 
 use quorate::{Input, Instant, NodeId, Output, SnapshotResult, StoredState};
+use tracing::error;
 
 use crate::clock::{Clock, random_seed};
 use crate::frames::{FrameBatch, deliver_frames};
@@ -152,6 +153,9 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
                     if let Some(request) = M::snapshot_request(&event) {
                         snapshots.enqueue(request, metrics)?;
                         continue;
+                    }
+                    if let Some(problem) = M::problem(&event) {
+                        error!(node = %peers.identity.id, "{problem}");
                     }
                     match M::outcome(event) {
                         Ok((ticket, outcome)) => {

@@ -16,7 +16,7 @@ pub struct Limits {
     pub queued_requests: usize,
     /// Requests that the machine is working on. Further requests stay in the mailbox.
     pub in_flight_requests: usize,
-    /// Longest frame in bytes, without its length. Longer messages are dropped. A connection that announces a
+    /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that announces a
     /// longer frame is closed.
     pub frame_bytes: usize,
     /// Bytes buffered for each peer. Messages to the peer are dropped while the buffer holds as many.

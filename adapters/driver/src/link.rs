@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate::NodeId;
 use quorate::codec::{self, BufferFull, FrameHeader};
+use tracing::error;
 
 use crate::frames::LENGTH_BYTES;
 use crate::identity::Identity;
@@ -111,6 +112,8 @@ struct Outgoing {
     bytes: Vec<u8>,
     frames: usize,
     connected: bool,
+    /// Messages that were too long, or could not be encoded.
+    oversize_count: u64,
 }
 
 impl<D: Flush> Link<D> {
@@ -128,7 +131,8 @@ impl<D: Flush> Link<D> {
     /// Encodes a message into the buffer.
     ///
     /// Drops and counts the message if the peer is not connected or cut off, if the buffer is full, or if the
-    /// message is too long. Machines tolerate lost messages and repeat those that still matter.
+    /// message is too long. Machines tolerate lost messages and repeat those that still matter. A message that is
+    /// too long fails each time, so it is also logged: the first one, and then ever fewer.
     pub fn enqueue(
         &self,
         header: FrameHeader,
@@ -156,6 +160,20 @@ impl<D: Flush> Link<D> {
             Ok(_) | Err(_) => {
                 outgoing.bytes.truncate(start);
                 metrics.dropped_oversize.add(1);
+                outgoing.oversize_count += 1;
+                if outgoing.oversize_count.is_power_of_two() {
+                    let (peer, count, limit) = (header.to, outgoing.oversize_count, limits.frame_bytes);
+                    match sealed {
+                        Ok(()) => error!(
+                            %peer, count,
+                            "dropped a message of {len} bytes, since a frame has at most {limit}: raise \
+                             `Limits::frame_bytes` on all nodes, or lower `append_bytes` and `Space::CHUNK`"
+                        ),
+                        Err(BufferFull) => {
+                            error!(%peer, count, "dropped a message, since its `Serialize` failed");
+                        }
+                    }
+                }
             }
         }
     }

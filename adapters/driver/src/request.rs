@@ -103,7 +103,10 @@ impl<M: Driven<Refusal: fmt::Debug>> fmt::Debug for RequestError<M> {
 impl<M: Driven> fmt::Display for RequestError<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(_) => f.write_str("the machine refused the request"),
+            Self::Refused(refusal) => match M::explain_refusal(refusal) {
+                Some(reason) => write!(f, "the request was refused: {reason}"),
+                None => f.write_str("the machine refused the request"),
+            },
             Self::Full(_) => f.write_str("the mailbox is full: wait for an outcome, then retry"),
             Self::NotTaken { reason, .. } => write!(f, "the request has no effect: {reason}"),
             Self::Stopped(reason) => write!(f, "the request may have an effect: {reason}"),

@@ -49,13 +49,16 @@ pub struct SnapshotTask {
     pub bytes: Vec<u8>,
     /// State to encode and write, in the place of `bytes`.
     pub frozen: Option<FrozenSnapshot>,
+    /// The ID of `bytes`, if the thread that encoded them has computed it. That takes too long for the thread of
+    /// the log if the state is large.
+    pub written_as: Option<SnapshotId>,
 }
 
 impl SnapshotTask {
     /// A task that writes these bytes, or reads.
     #[must_use]
     pub const fn new(operation: SnapshotOperation, bytes: Vec<u8>) -> Self {
-        Self { operation, bytes, frozen: None }
+        Self { operation, bytes, frozen: None, written_as: None }
     }
 }
 
@@ -78,10 +81,7 @@ pub struct FinishedTask {
 #[derive(Debug)]
 pub enum TaskResult {
     /// The snapshot is durable.
-    Written {
-        /// Its size in bytes.
-        size: u64,
-    },
+    Written(SnapshotId),
     /// The bytes that were read.
     Bytes(Vec<u8>),
     /// The snapshot does not exist, or is shorter than the requested offset.
@@ -147,7 +147,7 @@ impl SnapshotTasks {
             state.write(&mut bytes)?;
         }
         self.writing = Some(operation);
-        self.ready.push(SnapshotTask { operation, bytes, frozen });
+        self.ready.push(SnapshotTask { frozen, ..SnapshotTask::new(operation, bytes) });
         Ok(())
     }
 
@@ -187,6 +187,14 @@ impl SnapshotOperation {
         }
     }
 
+    /// Last entry of the snapshot that the operation writes.
+    pub(crate) const fn written_position(&self) -> Option<Position> {
+        match *self {
+            Self::Write { at, .. } => Some(at),
+            Self::Read { .. } | Self::Load { .. } => None,
+        }
+    }
+
     /// Group whose snapshot the operation writes.
     const fn written_group(&self) -> Option<GroupId> {
         match *self {
@@ -199,9 +207,7 @@ impl SnapshotOperation {
 impl FinishedTask {
     fn snapshot_result(&self) -> Option<SnapshotResult<'_>> {
         match (self.operation, &self.result) {
-            (SnapshotOperation::Write { group, at: last_included }, TaskResult::Written { size }) => {
-                Some(SnapshotResult::Written(SnapshotId { group, last_included, size_bytes: *size }))
-            }
+            (SnapshotOperation::Write { .. }, TaskResult::Written(of)) => Some(SnapshotResult::Written(*of)),
             // The machine requests no other snapshot of the group before it has a result.
             (SnapshotOperation::Write { group, .. }, TaskResult::Missing | TaskResult::Bytes(_)) => {
                 Some(SnapshotResult::Abandoned(group))
@@ -273,7 +279,7 @@ mod tests {
 
     fn complete_write(tasks: &mut SnapshotTasks, metrics: &Metrics) -> SnapshotOperation {
         let SnapshotTask { operation, bytes, .. } = tasks.ready.remove(0);
-        let finished = FinishedTask { operation, result: TaskResult::Written { size: bytes.len() as u64 } };
+        let finished = FinishedTask { operation, result: TaskResult::Written(SnapshotId::of(at(9), &bytes)) };
         assert!(matches!(tasks.complete(&finished, metrics), Some(SnapshotResult::Written(_))));
         operation
     }

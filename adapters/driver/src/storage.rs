@@ -64,7 +64,8 @@ pub trait Storage: Send + 'static {
         Vec::new()
     }
 
-    /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated.
+    /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated. A chunk at offset 0
+    /// starts an incomplete snapshot again: its stored bytes are dropped.
     ///
     /// # Errors
     /// The disk is full, or the device failed.

@@ -100,6 +100,9 @@ pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
 }
 
 impl<const BYTES: u64> Application for Keyspace<BYTES> {
+    /// The state takes gigabytes. Tests cover its encoding.
+    const CHECKS_SNAPSHOTS: bool = false;
+
     type Command = Command;
     type Reply = Reply;
     type Query = Query;

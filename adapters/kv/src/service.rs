@@ -189,6 +189,9 @@ const DIGEST_ROWS: u64 = 256;
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
+    /// The state takes gigabytes. Tests cover its encoding.
+    const CHECKS_SNAPSHOTS: bool = false;
+
     type Command = Command;
     type Reply = Reply;
     type Query = Query;

@@ -195,7 +195,9 @@ impl<F: NorFlash> Flash<F> {
         if self.writer.snapshots.iter().flatten().any(|held| held.id == of && held.is_complete()) {
             return Ok(());
         }
-        let incoming = self.writer.snapshots.get(INCOMING).copied().flatten().filter(|held| held.id == of);
+        // A chunk at 0 starts the snapshot again.
+        let is_continued = |held: &StoredSnapshot| held.id == of && offset > 0;
+        let incoming = self.writer.snapshots.get(INCOMING).copied().flatten().filter(is_continued);
         let received = incoming.map_or(0, |held| held.stored_bytes);
         let next = u64::from(received);
         let end = offset.checked_add(bytes.len() as u64).filter(|end| *end <= u64::from(size));
@@ -223,6 +225,16 @@ impl<F: NorFlash> Flash<F> {
             return Err(FlashError::Full);
         }
         self.write_guarded(|writer| writer.append_snapshot_chunk(head, new))
+    }
+}
+
+/// A sink that computes the ID of a snapshot.
+struct Identified(SnapshotId);
+
+impl Sink for Identified {
+    fn put(&mut self, bytes: &[u8]) -> core::result::Result<(), BufferFull> {
+        self.0 = self.0.followed_by(bytes);
+        Ok(())
     }
 }
 
@@ -286,9 +298,11 @@ impl<F: NorFlash> Store for Flash<F> {
     }
 
     fn write_snapshot(&mut self, at: Position, image: &dyn Snapshot) -> Result<SnapshotId, F> {
-        let size = self.writer.measure(&mut |sink| image.write(sink))?;
-        let len = Self::check_len(size.into(), self.options.snapshot_bytes)?;
-        let of = SnapshotId::new(at, size.into());
+        let mut identified = Identified(SnapshotId::new(at, 0));
+        let written = image.write(&mut identified);
+        let Identified(of) = identified;
+        // A state that cannot be encoded fits no limit.
+        let len = Self::check_len(written.map_or(u64::MAX, |()| of.size_bytes), self.options.snapshot_bytes)?;
         if !self.writer.snapshots.iter().flatten().any(|stored| stored.id == of && stored.is_complete()) {
             self.write_guarded(|writer| writer.write_local_snapshot(of, len, image))?;
         }

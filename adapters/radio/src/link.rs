@@ -188,7 +188,10 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                     }
                     return true;
                 }
-                Err(EnqueueError::TooLong) => return false,
+                Err(EnqueueError::TooLong) => {
+                    increment(&mut self.counters.too_long);
+                    return false;
+                }
                 Err(EnqueueError::QueueFull) => {
                     if !self.evict_oldest(to) {
                         return false;

@@ -7,7 +7,7 @@
 use crate::{Link, MessageBuffer, MessageKind, Radio, Received, StartError, Store};
 use core::fmt::Debug;
 use quorate::Unrestored;
-use quorate::codec::BufferFull;
+use quorate::codec::{BufferFull, Malformed};
 use quorate::{
     DurableMachine, Input, Instant, NodeId, Output, Receipt, RestoreError, SnapshotId, SnapshotRequest,
     SnapshotResult, Write,
@@ -33,6 +33,9 @@ pub enum NodeEvent<'t, M: DurableMachine + 't> {
     /// A request from a client or a reply to one: [`MessageKind::Request`] or [`MessageKind::Reply`]. Send
     /// the reply after `poll` has returned, with [`Node::enqueue`].
     Message(Received<'t>),
+    /// The link has dropped a message that is too long for it, and will do so each time that the message is repeated.
+    /// Raise the link's `MESSAGE`, or lower `append_bytes` and `Space::CHUNK`.
+    MessageTooLong,
 }
 
 /// The reason why a node stopped. The node has dropped its machine: reopen the store and start again, or
@@ -85,6 +88,8 @@ pub struct Node<
     store: S,
     scratch: &'n mut [u8],
     dropped: DroppedInputs,
+    /// The count of messages that were too long, when the last was reported.
+    reported_too_long: u32,
 }
 
 /// The input that follows an output, once the output is no longer borrowed.
@@ -115,7 +120,15 @@ impl<
         store: S,
         scratch: &'n mut [u8],
     ) -> Self {
-        Self { machine: None, link, radio, store, scratch, dropped: DroppedInputs::default() }
+        Self {
+            machine: None,
+            link,
+            radio,
+            store,
+            scratch,
+            dropped: DroppedInputs::default(),
+            reported_too_long: 0,
+        }
     }
 
     /// Restores the machine in place from the store. `seed` must differ between incarnations and between
@@ -201,6 +214,10 @@ impl<
         }
         let is_drained = self.process_outputs(now, on_event)?;
         self.link.transmit(now, &mut self.radio).map_err(NodeError::Radio)?;
+        let too_long = self.link.counters().too_long;
+        if core::mem::replace(&mut self.reported_too_long, too_long) != too_long {
+            on_event(NodeEvent::MessageTooLong);
+        }
         if more || !is_drained {
             return Ok(Some(now));
         }
@@ -307,8 +324,12 @@ impl<
             self.dropped.stale_snapshot_requests = self.dropped.stale_snapshot_requests.saturating_add(1);
             return Ok(());
         }
+        let result = done(bytes);
+        if matches!(result, SnapshotResult::Loaded { bytes, .. } if !of.matches(bytes)) {
+            return Err(NodeError::InvalidSnapshot(Malformed::Checksum.into()));
+        }
         let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-        machine.handle_snapshot_result(now, done(bytes)).map_err(NodeError::InvalidSnapshot)
+        machine.handle_snapshot_result(now, result).map_err(NodeError::InvalidSnapshot)
     }
 }
 
@@ -348,6 +369,7 @@ impl<M: DurableMachine + Debug> Debug for NodeEvent<'_, M> {
         match self {
             Self::Ended { ticket, outcome } => write!(f, "Ended({ticket:?}, {outcome:?})"),
             Self::Machine(_) => f.write_str("Event"),
+            Self::MessageTooLong => f.write_str("MessageTooLong"),
             Self::Message(received) => write!(f, "{received:?}"),
         }
     }

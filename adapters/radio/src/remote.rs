@@ -6,7 +6,9 @@
 //! ```text
 //! request: number | command            MessageKind::Request; numbers are varints that grow
 //! reply:   number | next | 0 | reply   MessageKind::Reply: the command was applied; `next` is 0, or 1 and a node ID
-//!          number | next | 1           the command was refused or its outcome is unknown: retry
+//!          number | next | 1           the node is busy, or the outcome is unknown: retry
+//!          number | next | 2           the command is malformed or too long, and has no effect
+//!          number | next | 3           the command was applied, but its reply is too long
 //! ```
 //!
 //! Frames get lost, so a [`Client`] retries, and after some retries tries another node. Every node accepts
@@ -36,8 +38,12 @@ use serde::{Serialize, de::DeserializeOwned};
 pub enum RequestOutcome<R> {
     /// The command was applied.
     Replied(R),
-    /// The command was refused, or its outcome is unknown.
+    /// The node is busy, or the outcome of the command is unknown.
     Unknown,
+    /// The command is malformed, or too long for the [`ReplyCache`] or the log. A retry fails again.
+    Invalid,
+    /// The command was applied, but its reply is too long for the [`ReplyCache`].
+    ReplyTooLong,
 }
 
 impl<R: Serialize + DeserializeOwned> RequestOutcome<R> {
@@ -52,6 +58,8 @@ impl<R: Serialize + DeserializeOwned> RequestOutcome<R> {
                 codec::encode(reply, sink)
             }
             Self::Unknown => sink.put(&[1]),
+            Self::Invalid => sink.put(&[2]),
+            Self::ReplyTooLong => sink.put(&[3]),
         }
     }
 
@@ -63,6 +71,8 @@ impl<R: Serialize + DeserializeOwned> RequestOutcome<R> {
         match bytes.split_first() {
             Some((0, reply)) => codec::decode_exact(reply).map(Self::Replied),
             Some((1, [])) => Ok(Self::Unknown),
+            Some((2, [])) => Ok(Self::Invalid),
+            Some((3, [])) => Ok(Self::ReplyTooLong),
             _ => Err(Malformed::Content),
         }
     }

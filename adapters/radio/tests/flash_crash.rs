@@ -45,11 +45,12 @@ impl CrashOracle {
         self.check(&mut flash);
         for _ in 0..write_count {
             let write = self.model.next_write(rng, flash.needs_checkpoint());
+            self.in_flight = Some(write.clone());
+            perform(&mut flash, &write)?;
+            // A first chunk that is interrupted may leave the earlier snapshot, with the pages that it has used.
             if matches!(write, StoreWrite::SnapshotChunk { offset: 0, .. }) {
                 self.incarnations = 0;
             }
-            self.in_flight = Some(write.clone());
-            perform(&mut flash, &write)?;
             self.model = self.model.after(&write);
             self.in_flight = None;
         }

@@ -53,7 +53,7 @@ fn oversized_message_is_rejected_and_counted() {
     let mut one = link(1, 1);
     assert!(!enqueue(&mut one, 2, &message(601)));
     assert!(!enqueue(&mut one, 1, b"to myself"));
-    assert_eq!(one.counters().rejected, 2);
+    assert_eq!((one.counters().rejected, one.counters().too_long), (2, 1));
     assert_eq!(one.deadline(), None);
 }
 
@@ -372,7 +372,7 @@ fn message_of_over_128_fragments_is_rejected() {
     let (frames, _) = transmit_all(&mut one, 16);
     let received: Vec<_> = frames.iter().filter_map(|frame| receive(&mut two, frame)).collect();
     assert_eq!(received, [(1, MessageKind::Peer, message(100))]);
-    assert_eq!(one.counters().rejected, 1);
+    assert_eq!((one.counters().rejected, one.counters().too_long), (1, 1));
 }
 
 #[test]

@@ -65,6 +65,7 @@ impl EventHandler {
                 replicated::Event::Status(status) => self.on_status(event.group, status),
                 replicated::Event::RequestCompleted { .. }
                 | replicated::Event::Notification(_)
+                | replicated::Event::SnapshotRefused(_)
                 | replicated::Event::WriteSnapshot { .. }
                 | replicated::Event::LoadSnapshot { .. }
                 | replicated::Event::ReadSnapshot { .. } => {}

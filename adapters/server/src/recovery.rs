@@ -248,7 +248,7 @@ impl FirstNode {
         self.replace_nodes(id, &mut state)?;
         let (mut bytes, mut record) = (Vec::new(), Vec::new());
         state.snapshot(self.id).write(&mut bytes).map_err(full)?;
-        let (snapshot, inner) = state.checkpoint(bytes.len() as u64);
+        let (snapshot, inner) = state.checkpoint(&bytes);
         MultiRaft::<Group>::encode_record(&WithGroup { group: id, inner }, &mut record).map_err(full)?;
         self.disk.begin_snapshot(snapshot.in_group(id))?(&bytes)?;
         self.disk.checkpoint(id, &record, Some(snapshot.in_group(id)))?;

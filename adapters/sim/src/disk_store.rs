@@ -1,6 +1,6 @@
 //! The contents of a node's disk. A crash keeps synced writes, and a prefix of the unsynced ones.
 
-use crate::workload::{At, BrokenInvariant, Check, Workload};
+use crate::workload::{At, BrokenInvariant, Check, Workload, ensure};
 use quorate::{
     DurableMachine, GroupId, Instant, Pending, Position, Receipt, RecordKind, SnapshotId, SnapshotRequest,
     SnapshotResult, Write,
@@ -147,7 +147,7 @@ impl SimDisk {
         };
         let offset = offset as usize;
         if offset == 0 {
-            self.snapshots[at].first_write = self.last_write + 1;
+            self.restart_snapshot(at);
         }
         let held = &mut self.snapshots[at].bytes;
         if offset > held.len() {
@@ -157,6 +157,23 @@ impl SimDisk {
         held.resize(held.len().max(end), 0);
         held[offset..end].copy_from_slice(bytes);
         Ok(UnsyncedWrite::SnapshotChunk { of, end })
+    }
+
+    /// Handles the first chunk of a snapshot, which drops the bytes of an earlier attempt.
+    fn restart_snapshot(&mut self, at: usize) {
+        let snapshot = &mut self.snapshots[at];
+        snapshot.first_write = self.last_write + 1;
+        if snapshot.bytes.len() as u64 == snapshot.id.size_bytes {
+            return;
+        }
+        (snapshot.bytes, snapshot.durable_bytes) = (Vec::new(), 0);
+        for write in &mut self.unsynced {
+            if let UnsyncedWrite::SnapshotChunk { of, end } = write
+                && *of == snapshot.id
+            {
+                *end = 0;
+            }
+        }
     }
 
     /// The bytes of the last record in the log.
@@ -281,7 +298,7 @@ impl SimDisk {
 
     /// Adds a complete, durable snapshot.
     pub(crate) fn add_snapshot(&mut self, group: GroupId, at: Position, bytes: Vec<u8>) -> SnapshotId {
-        let id = SnapshotId::new(at, bytes.len() as u64).in_group(group);
+        let id = SnapshotId::of(at, &bytes).in_group(group);
         self.snapshots.retain(|snapshot| snapshot.id != id);
         self.snapshots.push(StoredSnapshot {
             id,
@@ -291,6 +308,22 @@ impl SimDisk {
         });
         id
     }
+}
+
+/// The bytes that a node stores for a state. Each node has its own, of the same size, as if the state were a hash map.
+/// So parts from two nodes do not fit together.
+fn to_stored_form(node: quorate::NodeId, state: &[u8]) -> Vec<u8> {
+    let mask = node.get() as u8;
+    std::iter::once(mask).chain(state.iter().map(|byte| byte ^ mask)).collect()
+}
+
+fn from_stored_form(stored: &[u8]) -> Vec<u8> {
+    stored.split_first().map_or_else(Vec::new, |(mask, state)| state.iter().map(|byte| byte ^ mask).collect())
+}
+
+/// Returns true if a chunk that is read at this time gets a wrong bit, which no checksum of a disk or a frame covers.
+const fn is_read_damaged(now: Instant) -> bool {
+    now.as_micros() % 127 == 1
 }
 
 /// A snapshot request in progress.
@@ -367,9 +400,11 @@ impl SnapshotJob {
         (machine, now): (&mut M, Instant),
         (workload, at): (&mut impl Workload<M>, At),
     ) -> Result<Option<Self>, BrokenInvariant> {
+        let mut buffer;
         let result = match self {
-            Self::Write { group, at, bytes } => {
-                return Ok(Some(Self::Written(disk.add_snapshot(group, at, bytes))));
+            Self::Write { group, at: last_included, bytes } => {
+                let stored = to_stored_form(at.node, &bytes);
+                return Ok(Some(Self::Written(disk.add_snapshot(group, last_included, stored))));
             }
             Self::Written(id) => SnapshotResult::Written(id),
             Self::Abandoned(group) => SnapshotResult::Abandoned(group),
@@ -378,12 +413,18 @@ impl SnapshotJob {
                 let Some(bytes) = disk.snapshot(of).and_then(|all| all.get(from..from + len)) else {
                     return Ok(None);
                 };
-                SnapshotResult::Read { to, snapshot: of, offset, bytes }
+                buffer = bytes.to_vec();
+                if let Some(first) = buffer.first_mut().filter(|_| is_read_damaged(at.now)) {
+                    *first ^= 1;
+                }
+                SnapshotResult::Read { to, snapshot: of, offset, bytes: &buffer }
             }
             Self::Load { of } => {
-                let Some(bytes) = disk.snapshot(of) else { return Ok(None) };
-                workload.on_load(at, of, bytes)?;
-                SnapshotResult::Loaded { snapshot: of, bytes }
+                let Some(stored) = disk.snapshot(of) else { return Ok(None) };
+                ensure(of.matches(stored), "a complete snapshot matches its digest", || format!("{of:?}"))?;
+                buffer = from_stored_form(stored);
+                workload.on_load(at, of, &buffer)?;
+                SnapshotResult::Loaded { snapshot: of, bytes: &buffer }
             }
         };
         let handled = machine.handle_snapshot_result(now, result);
@@ -449,7 +490,7 @@ mod tests {
     #[test]
     fn checkpoint_drops_only_its_own_group() {
         let (mut store, other) = (SimDisk::default(), GroupId::new(7));
-        let of = SnapshotId::new(Position::ORIGIN, 1);
+        let of = SnapshotId::of(Position::ORIGIN, &[0]);
         for group in [FIRST, other] {
             store.add_snapshot(group, of.last_included, vec![0]);
             write_in(&mut store, group, RecordKind::Log, b"first");

@@ -323,6 +323,9 @@ impl Workload<Machine> for Operators {
     ) -> Check {
         let (ticket, outcome) = match event {
             Event::RequestCompleted { ticket, outcome } => (ticket, outcome),
+            Event::SnapshotRefused(refused) => {
+                return Err(BrokenInvariant::new("a valid state is not refused", refused));
+            }
             Event::SnapshotLoaded { .. } => {
                 self.hit(Path::Loaded);
                 return Ok(());

@@ -195,6 +195,9 @@ impl Clients {
                 }
                 (link, sent.known_length)
             }
+            Outcome::Refused(error) => {
+                return Err(BrokenInvariant::new("a valid value is not refused", error));
+            }
             Outcome::TimedOut => {
                 self.hit(Path::TimedOut);
                 self.histories[usize::from(sent.register)].ineffective.extend(change);

@@ -231,6 +231,9 @@ impl<
     T: TermsStorage,
 > Application for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
+    /// Tests cover the encoding, and a chip has no memory for a second table.
+    const CHECKS_SNAPSHOTS: bool = false;
+
     type Command = Command<NAME, T>;
     type Reply = Reply;
     type Query = Query<NAME>;

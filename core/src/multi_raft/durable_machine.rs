@@ -294,6 +294,17 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         record.group
     }
 
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn core::fmt::Display> {
+        match refusal {
+            super::Refusal::NotHosted(_) => Some(&"this node does not host the group"),
+            super::Refusal::RefusedByGroup { refusal, .. } => M::explain_refusal(refusal),
+        }
+    }
+
+    fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn core::fmt::Display> {
+        M::problem(&event.inner)
+    }
+
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
         let group = event.group;
         M::snapshot_request(&event.inner).map(|errand| match errand {

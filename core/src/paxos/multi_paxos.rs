@@ -35,6 +35,8 @@ pub use message::{Entry, Message, Record};
 
 use super::synod::{Ballot, Conflict, Proposer};
 use crate::batch::WindowSlot;
+use crate::codec::EncodingError;
+use crate::command::{checked_copy, checked_size_bytes};
 use crate::durable::{Epoch, Gated, Ledger};
 use crate::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
@@ -46,6 +48,8 @@ use crate::{
 
 /// Largest number of entries in a message.
 const BATCH_ENTRIES: u64 = 64;
+/// Size of the largest command, so that a message has at most 1 MiB of them.
+const COMMAND_BYTES: usize = (1 << 20) / BATCH_ENTRIES as usize;
 /// Heartbeats within an election timeout.
 const HEARTBEATS: u32 = 5;
 
@@ -126,7 +130,29 @@ pub enum Reason {
     NotLeader(Option<NodeId>),
     /// The log is full, and stays so.
     LogFull,
+    /// The command does not fit into a message.
+    TooLarge {
+        /// Maximum size of a command.
+        limit_bytes: usize,
+    },
+    /// The command could not be read back from the log.
+    Encoding(EncodingError),
 }
+
+impl core::fmt::Display for Reason {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        match *self {
+            Self::NotLeader(leader) => crate::raft::Reason::NotLeader(leader).fmt(f),
+            Self::LogFull => f.write_str("the log is full, and is never compacted"),
+            Self::TooLarge { limit_bytes } => {
+                write!(f, "the command is too large: split it into parts of {limit_bytes} bytes")
+            }
+            Self::Encoding(error) => crate::raft::Reason::Encoding(error).fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
 
 impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn without_records(config: ClusterConfig<S>, now: Instant) -> Self {
@@ -469,7 +495,14 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
             Role::Follower { leader } => Reason::NotLeader(leader),
             Role::Candidate(_) => Reason::NotLeader(None),
             Role::Leader if is_full => Reason::LogFull,
+            Role::Leader if checked_size_bytes(&command) > COMMAND_BYTES => {
+                Reason::TooLarge { limit_bytes: COMMAND_BYTES }
+            }
             Role::Leader => {
+                let command = match checked_copy(&command) {
+                    Ok(copy) => copy.unwrap_or(command),
+                    Err(error) => return Err(Refusal { request: command, reason: Reason::Encoding(error) }),
+                };
                 let is_put = self.put(index, Entry { ballot: self.promised, command });
                 assert!(is_put, "there is room for another entry");
                 let before = core::mem::replace(&mut self.matched, index);

@@ -196,6 +196,12 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
 
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
+        // Every answer about an unchanged register carries this value.
+        if crate::codec::round_trip(&C::Value::default()).is_err() {
+            return Err(RestoreError::InvalidSettings(
+                "the default value does not decode: try `codec::round_trip`",
+            ));
+        }
         // Nodes with the same seed must not wait for the same time after a conflict.
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
         self.ledger = Ledger::new(self.rng.next());
@@ -309,10 +315,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             Phase::Proposing(proposer) if proposer.has_quorum() && proposer.is_proposing() => {
                 self.on_chosen(at);
             }
-            Phase::Proposing(proposer) if proposer.has_quorum() => {
-                operation.propose();
-                self.send(at);
-            }
+            Phase::Proposing(proposer) if proposer.has_quorum() => self.send_proposal(at),
             Phase::Proposing(proposer) if proposer.is_lost() => {
                 // After a conflict each proposer waits for a random time, so that one of them succeeds.
                 let delay_micros = self.rng.below(operation.retry_micros(&self.config));
@@ -372,8 +375,15 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             }
             Proposer::new(ballot, self.quorum)
         });
-        operation.propose();
-        self.send(at);
+        self.send_proposal(at);
+    }
+
+    /// Sends the request of a proposer's next phase, unless the value that it would propose cannot be stored.
+    fn send_proposal(&mut self, at: usize) {
+        match self.operations.get_mut(at).map(Operation::propose) {
+            Some(Err(error)) => self.finish(at, Outcome::Refused(error)),
+            Some(Ok(())) | None => self.send(at),
+        }
     }
 
     /// Sends the request of an operation's phase to all acceptors, including that of this node.

@@ -17,7 +17,7 @@ use crate::{
 use core::convert::Infallible;
 use serde::{Serialize, de::DeserializeOwned};
 
-impl<C: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Raft<C, S> {
+impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     type Settings = Config<S>;
     type Outcome = Infallible;
 
@@ -58,6 +58,10 @@ impl<C: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Raf
     /// Raft reports committed entries instead of outcomes.
     fn outcome(event: Self::Event<'_>) -> Result<(Ticket, Infallible), Self::Event<'_>> {
         Err(event)
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn core::fmt::Display> {
+        Some(&refusal.reason)
     }
 
     fn record_kind<'r>(record: &'r Record<'_, C>) -> RecordKind<'r> {
@@ -143,7 +147,7 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
 }
 
 /// The number of numeric fields at the front of each message, by tag.
-const NUMERIC_FIELDS: [usize; 11] = [4, 3, 6, 3, 5, 1, 6, 6, 2, 3, 2];
+const NUMERIC_FIELDS: [usize; 11] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2];
 
 fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
@@ -179,12 +183,12 @@ fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C
         }
         5 => Message::HigherTerm { term },
         6 => {
-            let snapshot = SnapshotId::new(position(b, c), d);
-            Message::InstallSnapshot { term, round: Round(a), snapshot, offset: e, bytes: decode(input)? }
+            let (snapshot, offset) = (decode_snapshot_id(input)?, decode(input)?);
+            Message::InstallSnapshot { term, round: Round(a), snapshot, offset, bytes: decode(input)? }
         }
         7 => {
-            let snapshot = SnapshotId::new(position(b, c), d);
-            Message::InstallSnapshotReply { term, round: Round(a), snapshot, offset: e }
+            let (snapshot, offset) = (decode_snapshot_id(input)?, decode(input)?);
+            Message::InstallSnapshotReply { term, round: Round(a), snapshot, offset }
         }
         8 => Message::ReadIndex { term, id: a },
         9 => Message::ReadIndexReply { term, id: a, index: Index::new(b) },
@@ -199,15 +203,13 @@ const fn position(term: u64, index: u64) -> Position {
 }
 
 fn encode_snapshot_id(snapshot: SnapshotId, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    encode_numbers(
-        &[snapshot.last_included.term.get(), snapshot.last_included.index.get(), snapshot.size_bytes],
-        sink,
-    )
+    let Position { term, index } = snapshot.last_included;
+    encode_numbers(&[term.get(), index.get(), snapshot.size_bytes, snapshot.digest], sink)
 }
 
 fn decode_snapshot_id(input: &mut &[u8]) -> Result<SnapshotId, Malformed> {
-    let [term, index, size] = decode_numbers(input)?;
-    Ok(SnapshotId::new(position(term, index), size))
+    let [term, index, size, digest] = decode_numbers(input)?;
+    Ok(SnapshotId { digest, ..SnapshotId::new(position(term, index), size) })
 }
 
 fn encode_record<C: Serialize>(record: &Record<'_, C>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
@@ -219,7 +221,8 @@ fn encode_record<C: Serialize>(record: &Record<'_, C>, sink: &mut dyn Sink) -> R
             encode_batch(entries, sink)
         }
         Record::Checkpoint { term, vote, snapshot, entries } => {
-            encode(&(2_u8, term, vote, snapshot), sink)?;
+            encode(&(2_u8, term, vote, snapshot.is_some()), sink)?;
+            snapshot.map_or(Ok(()), |snapshot| encode_snapshot_id(snapshot, sink))?;
             encode_batch(entries, sink)
         }
         Record::SnapshotChunk { snapshot, offset, bytes } => {
@@ -245,7 +248,8 @@ fn decode_record<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, C>,
         }
         1 => Record::Append { after: decode(input)?, entries: decode_batch(input)? },
         2 => {
-            let (term, vote, snapshot) = decode(input)?;
+            let (term, vote, has_snapshot): (_, _, bool) = decode(input)?;
+            let snapshot = has_snapshot.then(|| decode_snapshot_id(input)).transpose()?;
             Record::Checkpoint { term, vote, snapshot, entries: decode_batch(input)? }
         }
         3 => {

@@ -2,10 +2,10 @@
 //! which of those are durable.
 
 use super::{Content, Entry};
-use crate::batch::{Batch, Command, WindowSlot};
+use crate::batch::{Batch, WindowSlot};
 use crate::durable::{Epoch, Ledger};
 use crate::space::Window;
-use crate::{Index, Position, Space, Term};
+use crate::{Command, Index, Position, Space, Term};
 
 /// The entries after `base`. A snapshot covers `base` and everything before it.
 #[derive(Debug)]

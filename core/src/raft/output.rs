@@ -41,7 +41,8 @@ pub enum Event<'a, C> {
     /// Read a chunk of a snapshot, and pass it to [`handle_snapshot_chunk`](Raft::handle_snapshot_chunk).
     /// Repeated until it is answered.
     ReadSnapshot {
-        /// The peer that receives the chunk.
+        /// The peer that receives the chunk, or this node: after a restart, it checks the part of a snapshot that
+        /// it had received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -88,7 +89,7 @@ pub enum MessagePlan {
     AppendEntriesConflict { prev_index: Index, hint: Position, round: Round },
     HigherTerm,
     InstallSnapshot { round: Round },
-    InstallSnapshotReply { snapshot: SnapshotId, offset: u64, round: Round },
+    InstallSnapshotReply { round: Round },
     ReadIndex { id: u64 },
     ReadIndexReply { id: u64, index: Index },
     TimeoutNow { last: Index },
@@ -252,9 +253,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             MessagePlan::HigherTerm => Message::HigherTerm { term },
             MessagePlan::InstallSnapshot { round } => self.build_install_snapshot(round),
-            MessagePlan::InstallSnapshotReply { snapshot, offset, round } => {
-                Message::InstallSnapshotReply { term, round, snapshot, offset }
-            }
+            MessagePlan::InstallSnapshotReply { round } => self.build_install_snapshot_reply(round),
             MessagePlan::ReadIndex { id } => Message::ReadIndex { term, id },
             MessagePlan::ReadIndexReply { id, index } => Message::ReadIndexReply { term, id, index },
             MessagePlan::TimeoutNow { last } => Message::TimeoutNow { term, last },

@@ -6,6 +6,7 @@ use super::output::MessagePlan;
 use super::progress::ProgressState;
 use super::role::{Follower, RoleState, Transfer};
 use super::{Raft, Reason, log};
+use crate::command::{checked_copy, checked_size_bytes};
 use crate::{Batch, Command, Index, Position, Space};
 
 /// Why a follower appends no further entries of a message.
@@ -18,14 +19,21 @@ enum Stop {
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Appends a command to the leader's log. `poll` then returns the record and the messages for it.
-    pub(super) fn append_command(&mut self, command: C) -> Result<Position, (C, Reason)> {
-        let limit_bytes = self.config.append_bytes;
-        if command.size_bytes() > limit_bytes {
+    pub(super) fn append_command(&mut self, mut command: C) -> Result<Position, (C, Reason)> {
+        let (size_bytes, limit_bytes) = (checked_size_bytes(&command), self.config.append_bytes);
+        // Rule raft.command.size: A command that does not fit into a message is refused.
+        if size_bytes > limit_bytes {
             return Err((command, Reason::TooLarge { limit_bytes }));
         }
-        if !self.accepts_command(command.size_bytes()) {
+        if !self.accepts_command(size_bytes) {
             let reason = if self.is_transferring() { Reason::LeadershipTransfer } else { Reason::LogFull };
             return Err((command, reason));
+        }
+        // Rule raft.command.decodes: The log holds a command as other nodes decode it, or not at all.
+        match checked_copy(&command) {
+            Ok(Some(copy)) => command = copy,
+            Ok(None) => {}
+            Err(error) => return Err((command, Reason::Encoding(error))),
         }
         Ok(self.append_entry(Content::Command(command)))
     }
@@ -340,9 +348,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         if follower.snapshot_reply_due {
             follower.snapshot_reply_due = false;
-            if let Some(have) = self.incoming.as_ref().map(|incoming| incoming.durable_bytes(&self.ledger)) {
-                let (snapshot, offset) = have;
-                return Some(MessagePlan::InstallSnapshotReply { snapshot, offset, round });
+            if self.incoming.is_some() {
+                return Some(MessagePlan::InstallSnapshotReply { round });
             }
         }
         self.reads.plan_read_index()

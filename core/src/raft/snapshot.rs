@@ -4,6 +4,10 @@
 //! The leader requests a chunk from its driver and sends it. When the follower reports that it is durable,
 //! the next one follows. The follower always reports how many bytes it has. So a transfer resumes after lost
 //! messages, a restart or a change of leader. Heartbeats repeat lost requests.
+//!
+//! Equal states need not have equal bytes, so only a transfer with the same digest resumes. The follower computes
+//! the digest of what it receives, and saves the last chunk only if that matches. So a complete snapshot in a store
+//! is a checked one. After a restart, the follower first reads the stored part back to continue the digest.
 
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
@@ -13,7 +17,7 @@ use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
 use crate::durable_machine::RestoreError;
 use crate::space::List;
-use crate::{Command, Instant, NodeId, Position, SnapshotId, Space};
+use crate::{Command, Instant, NodeId, Position, SnapshotId, Space, Term};
 
 /// A snapshot that is being received.
 #[derive(Debug)]
@@ -24,6 +28,12 @@ pub(super) struct IncomingSnapshot<S: Space> {
     pub(super) offset: u64,
     pub(super) is_chunk_saved: bool,
     epoch: Epoch,
+    /// Size and digest of the first received bytes. It lags only after a restart.
+    checked: SnapshotId,
+    /// The driver has to read the stored bytes after those.
+    is_read_due: bool,
+    /// The term of the leader that sent the first chunk. Unknown after a restart.
+    sender_term: Option<Term>,
 }
 
 impl<S: Space> IncomingSnapshot<S> {
@@ -36,7 +46,23 @@ impl<S: Space> IncomingSnapshot<S> {
             offset: durable_bytes,
             is_chunk_saved: true,
             epoch: ledger.epoch(),
+            checked: SnapshotId::new(id.last_included, 0),
+            is_read_due: false,
+            sender_term: None,
         }
+    }
+
+    /// Returns true if the chunks of this snapshot from the leader of `term` fit to the received ones.
+    fn is_continued_by(&self, snapshot: SnapshotId, term: Term) -> bool {
+        let is_complete = self.received_bytes() == snapshot.size_bytes;
+        // Rule raft.snapshot.sender: Without a digest, only the chunks of one leader are known to fit together.
+        self.id == snapshot && (snapshot.has_digest() || is_complete || self.sender_term == Some(term))
+    }
+
+    /// The position and the length of the next stored bytes that the digest lacks.
+    fn unchecked_chunk(&self) -> Option<(u64, usize)> {
+        let (offset, len) = (self.checked.size_bytes, self.received_bytes() - self.checked.size_bytes);
+        (len > 0).then_some((offset, len.min(S::CHUNK as u64) as usize))
     }
 
     /// Number of received bytes.
@@ -157,14 +183,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         // Rule raft.snapshot.newer: A leader's snapshots only advance, so a chunk of an earlier one is late.
         let is_newer = |at: Position| at.term == self.term && at.index > snapshot.last_included.index;
-        if self
-            .incoming
-            .as_ref()
-            .is_none_or(|incoming| incoming.id != snapshot && !is_newer(incoming.id.last_included))
-        {
-            self.incoming = Some(IncomingSnapshot::new(snapshot, 0, &self.ledger));
+        self.incoming.take_if(|incoming| {
+            !incoming.is_continued_by(snapshot, self.term) && !is_newer(incoming.id.last_included)
+        });
+        let incoming = self.incoming.get_or_insert_with(|| IncomingSnapshot::new(snapshot, 0, &self.ledger));
+        if incoming.id == snapshot && incoming.unchecked_chunk().is_some() {
+            // The reply follows when the stored bytes are read. The leader repeats its chunk until then.
+            (incoming.is_read_due, follower.snapshot_reply_due) = (true, false);
+            return;
         }
-        let Some(incoming) = &mut self.incoming else { return };
         // Rule raft.snapshot.order: The chunks of a snapshot are accepted in order.
         if incoming.id != snapshot || incoming.received_bytes() != offset || !incoming.is_chunk_saved {
             // The chunk is out of order, or the previous one is not saved yet. Report the durable bytes, so
@@ -173,7 +200,15 @@ impl<C: Command, S: Space> Raft<C, S> {
             follower.snapshot_reply_due = incoming.is_durable(&self.ledger);
             return;
         }
-        incoming.offset = offset;
+        let checked = incoming.checked.followed_by(bytes);
+        let is_last = checked.size_bytes == snapshot.size_bytes;
+        // Rule raft.snapshot.digest: A snapshot that does not match its digest is never completed, but received again.
+        if is_last && snapshot.has_digest() && checked.digest != snapshot.digest {
+            self.counters.damaged_snapshots += 1;
+            *incoming = IncomingSnapshot::new(snapshot, 0, &self.ledger);
+            return;
+        }
+        (incoming.offset, incoming.checked, incoming.sender_term) = (offset, checked, Some(self.term));
         incoming.chunk = S::Chunk::from_items(bytes.iter().copied());
         incoming.is_chunk_saved = false;
         incoming.epoch = self.ledger.stage();
@@ -286,6 +321,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         bytes: &[u8],
     ) {
         self.advance_clock(now);
+        if to == self.config.id {
+            return self.on_stored_chunk(snapshot, offset, bytes);
+        }
         let Some(to) = self.peer_index(to) else { return };
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get(to) else { return };
@@ -306,6 +344,23 @@ impl<C: Command, S: Space> Raft<C, S> {
         let bytes = S::Chunk::from_items(bytes.iter().copied());
         self.outgoing = Some(OutgoingChunk { to, snapshot, offset, bytes, is_sent: false });
         self.peers_due.insert(to);
+    }
+
+    /// Continues the digest with bytes that were received before a restart. After the last ones, the transfer
+    /// resumes.
+    fn on_stored_chunk(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
+        let Some(incoming) = &mut self.incoming else { return };
+        if incoming.id != snapshot || incoming.unchecked_chunk() != Some((offset, bytes.len())) {
+            return;
+        }
+        incoming.checked = incoming.checked.followed_by(bytes);
+        incoming.is_read_due = incoming.unchecked_chunk().is_some();
+        if let RoleState::Follower(follower) = &mut self.state
+            && let Some(leader) = follower.leader.filter(|_| !incoming.is_read_due)
+        {
+            follower.snapshot_reply_due = true;
+            self.peers_due.insert(leader);
+        }
     }
 
     pub(super) fn plan_install_snapshot(&mut self, to: usize) -> Option<MessagePlan> {
@@ -331,8 +386,24 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// The message that reports the durable bytes of the incoming snapshot.
+    pub(super) fn build_install_snapshot_reply(&self, round: Round) -> Message<'_, C> {
+        match self.incoming.as_ref().map(|incoming| incoming.durable_bytes(&self.ledger)) {
+            Some((snapshot, offset)) => {
+                Message::InstallSnapshotReply { term: self.term, round, snapshot, offset }
+            }
+            None => Message::HigherTerm { term: self.term },
+        }
+    }
+
     /// The next chunk to request from the driver.
     pub(super) fn plan_read_snapshot(&mut self) -> Option<EventPlan> {
+        if let Some(incoming) = &mut self.incoming
+            && core::mem::take(&mut incoming.is_read_due)
+            && let Some((offset, len)) = incoming.unchecked_chunk()
+        {
+            return Some(EventPlan::ReadSnapshot { to: self.config.id, snapshot: incoming.id, offset, len });
+        }
         let RoleState::Leader(leader) = &mut self.state else { return None };
         while let Some(to) = leader.chunk_reads_due.next_wrapping(self.next_peer) {
             leader.chunk_reads_due.remove(to);

@@ -117,10 +117,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 entry: EntryMeta { index: *index, time: *time },
             },
             Dedup::Failed(failure) => CommandOutcome::Failed(*failure),
-            // The request expired, and the number of its command was skipped.
-            Dedup::Duplicate(CachedReply { reply: None, .. }) | Dedup::Gap | Dedup::New => {
-                CommandOutcome::Failed(Failure::TimedOut)
-            }
+            // The number of the command was skipped. An expired request gets no second outcome, so the leader did that.
+            Dedup::Duplicate(CachedReply { reply: None, .. }) => CommandOutcome::Failed(Failure::TooLarge),
+            Dedup::Gap | Dedup::New => CommandOutcome::Failed(Failure::TimedOut),
         };
         let is_match = |pending: &LogOperation<A::Command>| pending.command_id() == Some((session, sequence));
         if is_own {
@@ -149,6 +148,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied = last_included;
         self.commit_index = self.commit_index.max(last_included.index);
         self.is_snapshot_loaded = true;
+        self.refused_snapshot = None;
         if let OwnSession::Opening(client) = self.own_session
             && let Some(session) = self.sessions.find_by_client(client)
         {

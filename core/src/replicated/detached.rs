@@ -71,9 +71,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         snapshot
     }
 
-    /// The first record of that node, and the ID of the snapshot, which has `size_bytes`.
-    pub fn checkpoint(&self, size_bytes: u64) -> (SnapshotId, Record<'_, StampedOperation<A::Command>>) {
-        let snapshot = SnapshotId::new(self.0.applied, size_bytes);
+    /// The first record of that node, and the ID of the snapshot, which is stored as `bytes`.
+    pub fn checkpoint(&self, bytes: &[u8]) -> (SnapshotId, Record<'_, StampedOperation<A::Command>>) {
+        let snapshot = SnapshotId::of(self.0.applied, bytes);
         let (term, entries) = (self.0.raft.status().term, Batch::empty());
         (snapshot, Record::Checkpoint { term, vote: None, snapshot: Some(snapshot), entries })
     }

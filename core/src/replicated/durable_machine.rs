@@ -13,6 +13,7 @@ use crate::{
     DurableMachine, GroupId, Index, Instant, Machine, NodeId, Position, RecordKind, Records, RestoreError,
     Rng, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
+use core::fmt::Display;
 use core::time::Duration;
 
 /// The configuration of a node, constant while it runs.
@@ -116,6 +117,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             last_stamp: Timestamp::default(),
             is_writing_snapshot: false,
             is_snapshot_requested: false,
+            refused_snapshot: None,
             limits: settings.limits(),
         }
     }
@@ -188,11 +190,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             Event::RequestCompleted { ticket, outcome } => Ok((ticket, outcome)),
             other @ (Event::Notification(_)
             | Event::SnapshotLoaded { .. }
+            | Event::SnapshotRefused(_)
             | Event::Status(_)
             | Event::WriteSnapshot { .. }
             | Event::LoadSnapshot { .. }
             | Event::ReadSnapshot { .. }) => Err(other),
         }
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn Display> {
+        Some(&refusal.reason)
+    }
+
+    fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn Display> {
+        if let Event::SnapshotRefused(refused) = event { Some(refused) } else { None }
     }
 
     fn record_kind<'r>(record: &'r Record<'_, StampedOperation<A::Command>>) -> RecordKind<'r> {
@@ -213,6 +224,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             Event::RequestCompleted { .. }
             | Event::Notification(_)
             | Event::SnapshotLoaded { .. }
+            | Event::SnapshotRefused(_)
             | Event::Status(_) => None,
         }
     }

@@ -1,8 +1,10 @@
 //! Entries of the replicated log.
 
 use super::{Sequence, SessionId};
+use crate::codec::encoded_bytes;
 use crate::{Command, Timestamp};
-use serde::{Deserialize, Serialize};
+use core::fmt::Debug;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// An entry of the replicated log: an operation and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,12 +38,16 @@ pub enum LogOperation<C> {
         sequence: Sequence,
         /// The client has received all replies up to this number.
         acknowledged: Sequence,
-        /// The command. `None` skips the number of a command whose request expired.
+        /// The command. `None` skips the number of a command whose request expired, or that is too large for
+        /// the leader.
         command: Option<C>,
     },
 }
 
-impl<C: Command> Command for StampedOperation<C> {
+impl<C: Clone + Debug + Serialize + DeserializeOwned + 'static> Command for StampedOperation<C> {
+    /// The node that accepted the command has checked it, and its size is measured.
+    const IS_VERIFIED: bool = true;
+
     fn size_bytes(&self) -> usize {
         8 + self.operation.size_bytes()
     }
@@ -57,12 +63,14 @@ impl<C> LogOperation<C> {
     }
 }
 
-impl<C: Command> Command for LogOperation<C> {
-    fn size_bytes(&self) -> usize {
+impl<C: Serialize> LogOperation<C> {
+    /// The size of the command, and an allowance for the numbers, which change while it is pending.
+    pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,
             Self::OpenSession { .. } | Self::CloseSession { .. } => 10,
-            Self::Apply { command, .. } => 16 + command.as_ref().map_or(0, Command::size_bytes),
+            // Rule replicated.size: Logs and batches count the measured size of a command.
+            Self::Apply { command, .. } => 16 + command.as_ref().map_or(0, encoded_bytes),
         }
     }
 }

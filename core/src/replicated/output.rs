@@ -2,10 +2,12 @@
 
 use super::pending::PendingChange;
 use super::session::Sessions;
-use super::{Failure, LogOperation, Outcome, OwnSession, Replicated, StampedOperation, Ticket};
+use super::{
+    Failure, LogOperation, Outcome, OwnSession, RefusedSnapshot, Replicated, StampedOperation, Ticket,
+};
 use crate::application::{Application, Timestamp};
 use crate::batch::Batch;
-use crate::codec::{BufferFull, Sink, VERSION, encode};
+use crate::codec::{BufferFull, Sink, VERSION, encode, encoded_bytes};
 use crate::raft::output::{EventPlan, RaftPlan};
 use crate::raft::{self, Content, Member, Status};
 use crate::space::Window;
@@ -38,6 +40,9 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         /// The last entry that the state covers.
         last_included: Position,
     },
+    /// A snapshot was due, but could not have been read back. The node keeps its log, and refuses commands once
+    /// that is full. Correct the encoding and restart the node.
+    SnapshotRefused(RefusedSnapshot),
     /// The role, the term or the leader changed.
     Status(Status),
     /// Write this snapshot, so that the log can be compacted.
@@ -52,9 +57,9 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         /// The snapshot to read.
         snapshot: SnapshotId,
     },
-    /// Read a chunk of a snapshot for a peer.
+    /// Read a chunk of a snapshot.
     ReadSnapshot {
-        /// The peer that receives the chunk.
+        /// The peer that receives the chunk, or this node.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -75,6 +80,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> fmt:
             }
             Self::Notification(notification) => write!(f, "Notification({notification:?})"),
             Self::SnapshotLoaded { last_included } => write!(f, "SnapshotLoaded({last_included})"),
+            Self::SnapshotRefused(refused) => write!(f, "SnapshotRefused({refused:?})"),
             Self::Status(status) => write!(f, "{status:?}"),
             Self::WriteSnapshot { last_included, .. } => write!(f, "WriteSnapshot({last_included})"),
             Self::LoadSnapshot { snapshot } => write!(f, "LoadSnapshot({snapshot:?})"),
@@ -143,6 +149,7 @@ pub enum ReplicatedPlan<A: Application> {
     RequestCompleted { ticket: Ticket, outcome: Outcome<A> },
     Notification(A::Notification),
     SnapshotLoaded,
+    SnapshotRefused(RefusedSnapshot),
     WriteSnapshot,
 }
 
@@ -200,6 +207,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             ReplicatedPlan::SnapshotLoaded => {
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
             }
+            ReplicatedPlan::SnapshotRefused(refused) => Output::Event(Event::SnapshotRefused(refused)),
             ReplicatedPlan::WriteSnapshot => {
                 Output::Event(Event::WriteSnapshot { last_included: self.applied, snapshot: self.snapshot() })
             }
@@ -307,7 +315,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) {
             return;
         }
-        let _ = operations.try_for_each_owned(|operation| {
+        let _ = operations.try_for_each_owned(|mut operation| {
+            if let LogOperation::Apply { command, .. } = &mut operation {
+                // Rule replicated.forward.size: The leader skips the number of a command that is too large for it.
+                // The sender then reports that, and its later commands go on.
+                command.take_if(|command| encoded_bytes(command) > self.max_command_bytes());
+            }
             if self.is_applied(&operation) || self.propose(operation) { Ok(()) } else { Err(()) }
         });
     }
@@ -376,6 +389,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.is_writing_snapshot || !self.is_snapshot_due() || self.raft.is_checkpointing() {
             return None;
         }
+        // Rule replicated.snapshot.decodes: A snapshot that cannot be read back does not replace the log.
+        if let Err(refused) = self.check_snapshot() {
+            return Some(ReplicatedPlan::SnapshotRefused(refused));
+        }
         self.is_writing_snapshot = true;
         Some(ReplicatedPlan::WriteSnapshot)
     }
@@ -385,7 +402,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let (len, size_bytes) = self.raft.window_usage();
         let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
-        if len < entries && size_bytes < bytes && !is_awaited {
+        if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed() {
             return false;
         }
         let (base, last_size) = self

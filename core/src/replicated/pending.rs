@@ -10,7 +10,7 @@ use crate::batch::{Batch, WindowSlot};
 use crate::durable::Epoch;
 use crate::raft::ReadTicket;
 use crate::space::Window;
-use crate::{Command, Instant, Position, Space};
+use crate::{Instant, Position, Space};
 
 /// A query that waits for its read index.
 #[derive(Debug)]
@@ -148,7 +148,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.client_session_count += usize::from(!command.is_own_session);
         let slot = WindowSlot { item: operation, epoch: Epoch::default(), end_bytes: self.size_bytes };
         let fits = self.commands.push_back(command).is_ok() && self.operations.push_back(slot).is_ok();
-        assert!(fits, "the queue has space, as `refusal_reason` checked");
+        assert!(fits, "the queue has space, as `admit` checked");
     }
 
     pub(super) fn get(&self, at: usize) -> Option<(&PendingCommand<A>, &LogOperation<A::Command>)> {

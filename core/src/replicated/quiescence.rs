@@ -30,6 +30,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
             ReplicatedPlan::RequestCompleted { .. }
             | ReplicatedPlan::Notification(_)
             | ReplicatedPlan::SnapshotLoaded
+            | ReplicatedPlan::SnapshotRefused(_)
             | ReplicatedPlan::WriteSnapshot => None,
         }
     }

@@ -1,8 +1,11 @@
 //! Requests of the application, and their outcomes.
 
-use super::{Sequence, SessionId};
+use super::{RefusedSnapshot, Sequence, SessionId};
 use crate::application::{Application, EntryMeta};
+use crate::codec::EncodingError;
+use crate::command;
 use crate::raft::{self, MembershipChange};
+use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// A request of the application.
@@ -55,9 +58,27 @@ pub enum Reason {
         /// Maximum size of a command.
         limit_bytes: usize,
     },
+    /// The command could not be read back from the log.
+    Encoding(EncodingError),
+    /// The log is full, and no snapshot can replace it.
+    Snapshot(RefusedSnapshot),
     /// The members cannot be changed on this node, or not now.
     Membership(raft::Reason),
 }
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Busy => f.write_str("too many requests are pending: retry when some have completed"),
+            Self::TooLarge { limit_bytes } => command::explain_too_large(*limit_bytes, f),
+            Self::Encoding(error) => raft::Reason::Encoding(*error).fmt(f),
+            Self::Snapshot(refused) => write!(f, "the log is full: {refused}"),
+            Self::Membership(reason) => reason.fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
 
 /// The outcome of a request.
 #[derive(Debug)]
@@ -92,4 +113,7 @@ pub enum Failure {
     /// The client has acknowledged the reply to this command before, or the command is too far ahead of its
     /// acknowledgements.
     OutOfOrder,
+    /// The command had no effect: it is too large for the leader, whose `append_bytes` is less than that of this
+    /// node.
+    TooLarge,
 }

@@ -1,7 +1,9 @@
 //! Client sessions, which execute each command once and in order (Raft 8, thesis 6.3).
 
 use super::{Failure, LogOperation};
-use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
+use crate::codec::{
+    self, BufferFull, EncodingError, Malformed, Sink, decode, decode_numbers, encode, encode_numbers,
+};
 use crate::id::name;
 use crate::space::{List, Window};
 use crate::{EntryMeta, Index, Space, Timestamp};
@@ -152,6 +154,15 @@ where
         let cached = CachedReply { reply, index: entry.index, time: entry.time };
         let fits = session.replies.push_back(cached).is_ok();
         assert!(fits, "a command beyond the cache of its session is not executed");
+    }
+
+    /// Checks that each cached reply can be decoded from a snapshot.
+    pub(super) fn check_replies(&self) -> Result<(), EncodingError> {
+        let queues = self.list.iter().map(|session| &session.replies);
+        let cached = queues.flat_map(|replies| (0..replies.len()).filter_map(|at| replies.get(at)));
+        cached
+            .filter_map(|cached| cached.reply.as_ref())
+            .try_for_each(|reply| codec::round_trip(reply).map(drop))
     }
 
     pub(super) fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {

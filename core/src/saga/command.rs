@@ -1,6 +1,5 @@
 //! Commands, replies and notifications.
 
-use crate::codec::{ByteCounter, encode};
 use crate::lock_service::{Name, Token, Ttl};
 use core::fmt::Debug;
 use core::ops::Deref;
@@ -146,11 +145,4 @@ pub struct Notification<T = Name> {
     pub queue: T,
 }
 
-impl<T: Text, const LENGTH: usize> crate::Command for Command<T, LENGTH> {
-    fn size_bytes(&self) -> usize {
-        let mut counter = ByteCounter::default();
-        let counted = encode(self, &mut counter);
-        assert!(counted.is_ok(), "a counter is never full");
-        counter.0
-    }
-}
+impl<T: Text, const LENGTH: usize> crate::Command for Command<T, LENGTH> {}

@@ -1,7 +1,7 @@
 //! Log entries of a group: the application's commands, and the steps of transactions.
 
 use super::Key;
-use crate::{Command as Weighed, GroupId, Timestamp, TxId, TxTimestamp};
+use crate::{GroupId, Timestamp, TxId, TxTimestamp};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -85,31 +85,11 @@ pub enum Command<C, W> {
     },
 }
 
-impl<C: Weighed, W: Weighed> Weighed for Command<C, W> {
-    fn size_bytes(&self) -> usize {
-        1 + match self {
-            Self::Application(command) => command.size_bytes(),
-            Self::OnePhaseCommit(write_set) => write_set.size_bytes(),
-            Self::AcquireReadLocks(keys) => keys.iter().map(|key| key.len() + 4).sum(),
-            Self::Prepare { write_set, .. } => TX_ID_BYTES + 30 + write_set.size_bytes(),
-            Self::Decide { participants, .. } => return decide_bytes(participants.len()),
-            Self::PrepareAndDecide { write_set, participants, .. } => {
-                return prepare_and_decide_bytes(participants.len()) + write_set.size_bytes();
-            }
-            Self::ExecuteQueued { .. }
-            | Self::ApplyDecision { .. }
-            | Self::RecoverDecision { .. }
-            | Self::DecideHeuristically { .. } => TX_ID_BYTES + 10,
-            Self::End(all) => return end_bytes(all.len()),
-        }
-    }
-}
-
 /// Largest encoded size of a transaction ID.
 const TX_ID_BYTES: usize = 20;
 
 /// Largest encoded size of [`Command::Decide`] for this many groups.
-pub(super) const fn decide_bytes(groups: usize) -> usize {
+const fn decide_bytes(groups: usize) -> usize {
     11 + TX_ID_BYTES + 10 * groups
 }
 

@@ -9,6 +9,7 @@ use super::{
     CLOCK_SLACK, Failure, MAX_COORDINATED, MAX_END_BATCH, MAX_PARTICIPANTS, Outcome, PREPARE_TIMEOUT,
     QUEUE_TIMEOUT, Reason, Refusal, Request, TASK_POLL_INTERVAL, Ticket, TransactionManager, Transactional,
 };
+use crate::codec::{encoded_bytes, round_trip};
 use crate::raft::Role;
 use crate::{GroupId, Instant, Space, TxId, TxTimestamp, replicated};
 use alloc::vec::Vec;
@@ -56,8 +57,10 @@ where
             let (limit, overhead) = (machine.max_command_bytes(), prepare_and_decide_bytes(write_sets.len()));
             let limit_bytes = limit.saturating_sub(overhead);
             // Rule transaction.size: Any participant has room for the decision besides its operations.
-            (crate::Command::size_bytes(write_set) + overhead > limit)
-                .then_some(Reason::TooLarge { limit_bytes })
+            if encoded_bytes(write_set) + overhead > limit {
+                return Some(Reason::TooLarge { limit_bytes });
+            }
+            round_trip(write_set).err().map(Reason::Encoding)
         };
         let unfit =
             write_sets.iter().enumerate().find_map(duplicate).or_else(|| write_sets.iter().find_map(error));

@@ -9,6 +9,7 @@ use crate::{
     SnapshotResult, Space, StoredState, TxTimestamp, replicated,
 };
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use core::fmt::Display;
 
 /// Settings of all groups of a node.
 pub type Settings<S> = multi_raft::Settings<replicated::Settings<S>>;
@@ -123,6 +124,17 @@ where
         match ticket {
             Ticket::Immediate => Some(Outcome::Done),
             Ticket::SingleGroup(..) | Ticket::Transaction(_) | Ticket::Held(_) => None,
+        }
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn Display> {
+        Some(&refusal.reason)
+    }
+
+    fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn Display> {
+        match event {
+            Event::Group(event) => Groups::<A, S, SESSIONS, REPLIES>::problem(event),
+            Event::Ended { .. } | Event::Notification { .. } | Event::HeuristicMixed { .. } => None,
         }
     }
 

@@ -10,7 +10,8 @@ use super::{
     GroupRequest, MAX_PENDING_BYTES, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket, TransactionManager,
     Transactional, visit_keys,
 };
-use crate::{Command as _, GroupId, Instant, Space, replicated};
+use crate::codec::{encoded_bytes, round_trip};
+use crate::{GroupId, Instant, Space, replicated};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -44,7 +45,7 @@ impl<A: Transactional<Query: Clone>> HeldCommands<A> {
             self.keys.insert(Box::from(key));
         });
         if let replicated::Request::Command(command) = &command.request {
-            self.bytes = self.bytes.saturating_add(command.size_bytes());
+            self.bytes = self.bytes.saturating_add(encoded_bytes(command));
         }
         self.commands.push(command);
     }
@@ -61,10 +62,6 @@ where
         let (replicated::Request::Command(command), Some(machine)) = (request, self.groups.get(group)) else {
             return false;
         };
-        // The group refuses it.
-        if command.size_bytes() > machine.max_command_bytes() {
-            return false;
-        }
         let (participant, held) = (machine.application(), self.held_commands.get(&group));
         let mut must_hold = false;
         visit_keys(request, &mut |key, _| {
@@ -73,7 +70,8 @@ where
             // Rule transaction.hold: A command does not join the queue behind other commands.
             must_hold = must_hold || participant.has_queued_command(key);
         });
-        must_hold
+        // The group refuses an invalid command at once.
+        must_hold && encoded_bytes(command) <= machine.max_command_bytes() && round_trip(command).is_ok()
     }
 
     /// Returns whether this node can hold back no more commands for a group.

@@ -161,6 +161,8 @@ fn collect_keys(visit: impl FnOnce(&mut dyn FnMut(&[u8], Mode))) -> Vec<(Key, Mo
 }
 
 impl<A: Transactional<Query: Clone>> Application for Participant<A> {
+    const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS;
+
     type Command = CommandOf<A>;
     type Reply = ReplyOf<A>;
     type Query = Query<A::Query>;

@@ -282,6 +282,9 @@ where
                 return self.report_reply(ticket, group, reply, entry);
             }
             replicated::Outcome::Queried(QueryReply::Application(reply)) => Outcome::Queried(reply),
+            replicated::Outcome::Failed(replicated::Failure::TooLarge) => {
+                Outcome::Failed(Failure::CapacityExceeded)
+            }
             replicated::Outcome::Failed(_)
             | replicated::Outcome::Opened(_)
             | replicated::Outcome::Closed

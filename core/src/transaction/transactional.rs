@@ -1,7 +1,7 @@
 //! Interface between transactions and the application.
 
 use crate::lock_manager::Mode;
-use crate::{Application, Command, EntryMeta, TxId};
+use crate::{Application, EntryMeta, TxId};
 use core::fmt::Debug;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// command or query runs in between.
 pub trait Transactional: Application {
     /// Operations of a transaction in one group.
-    type WriteSet: Command + Serialize + DeserializeOwned;
+    type WriteSet: Clone + Debug + Serialize + DeserializeOwned + 'static;
     /// Result of a prepared write set. The client gets it when the transaction has committed.
     type PreparedResult: Clone + Debug + Serialize + DeserializeOwned + 'static;
     /// Reason to abort the transaction.

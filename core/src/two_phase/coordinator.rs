@@ -11,6 +11,8 @@ use super::record::Record;
 use super::transaction::{Transaction, TransactionParticipant};
 use super::transaction_table::TransactionTable;
 use super::{Config, Counters};
+use crate::codec::EncodingError;
+use crate::command::checked_size_bytes;
 use crate::durable::{Epoch, Ledger};
 use crate::quorum::NodeSet;
 use crate::{
@@ -138,11 +140,33 @@ pub enum Reason {
         /// Largest accepted size.
         limit_bytes: usize,
     },
+    /// A write set could not be read back from a message or a record.
+    Encoding(EncodingError),
     /// No such transaction is active here.
     UnknownTransaction,
     /// The transaction is already decided.
     AlreadyDecided,
 }
+
+impl core::fmt::Display for Reason {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        match self {
+            Self::Busy => f.write_str("too many transactions are active: retry when one has ended"),
+            Self::UnknownNode(node) => write!(f, "node {} is not in `nodes`", node.get()),
+            Self::TooLarge { limit_bytes } => {
+                write!(
+                    f,
+                    "a write set is too large: keep it to {limit_bytes} bytes, or raise `write_set_bytes`"
+                )
+            }
+            Self::Encoding(error) => write!(f, "a write set cannot be stored, because {error}"),
+            Self::UnknownTransaction => f.write_str("no such transaction is active on this node"),
+            Self::AlreadyDecided => f.write_str("the transaction is already decided"),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
 
 /// Outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -225,7 +249,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 if !self.config.nodes.contains(&node) {
                     Some(Reason::UnknownNode(node))
                 } else {
-                    (write_set.size_bytes() > limit_bytes).then_some(Reason::TooLarge { limit_bytes })
+                    (checked_size_bytes(write_set) > limit_bytes).then_some(Reason::TooLarge { limit_bytes })
                 }
             }),
             Request::Cancel(tx) => match self.transactions.find(*tx).and_then(|at| self.transactions.get(at))
@@ -417,10 +441,16 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
     type Record<'a> = Record<'a, W>;
     type Event<'a> = Event;
 
-    fn request(&mut self, now: Instant, request: Request<W, S>) -> Result<Ticket, Refusal<W, S>> {
+    fn request(&mut self, now: Instant, mut request: Request<W, S>) -> Result<Ticket, Refusal<W, S>> {
         self.now = self.now.max(now);
         if let Some(reason) = self.refusal_reason(&request) {
             return Err(Refusal { request, reason });
+        }
+        // Rule two-phase.write-set.decodes: A participant prepares a write set as it decodes it, or not at all.
+        if let Request::Begin(transaction) = &mut request
+            && let Err(error) = transaction.check_write_sets()
+        {
+            return Err(Refusal { request, reason: Reason::Encoding(error) });
         }
         let ticket = match request {
             Request::Begin(transaction) => Ticket::Begun(self.begin(transaction)),

@@ -13,7 +13,7 @@ use crate::{
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Coordinator and participant have separate logs, so a checkpoint of one keeps the records of the other.
-impl<W: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Node<W, S> {
+impl<W: Command, S: Space> DurableMachine for Node<W, S> {
     type Settings = Config<S>;
     /// Outcome of a transaction; `None` for other requests.
     type Outcome = Option<coordinator::Outcome>;
@@ -36,6 +36,13 @@ impl<W: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Nod
             })
         })?;
         self.start_incarnation(seed)
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn core::fmt::Display> {
+        match refusal {
+            ByRole::Coordinator(refusal) => Some(&refusal.reason),
+            ByRole::Participant(_) => None,
+        }
     }
 
     fn encode_message(message: &Message<'_, W>, sink: &mut impl Sink) -> Result<(), BufferFull> {

@@ -1,6 +1,8 @@
 //! Transactions that an application gives to a coordinator.
 
 use super::message::PrepareId;
+use crate::codec::EncodingError;
+use crate::command::checked_copy;
 use crate::space::List;
 use crate::{Command, NodeId, Space, TxTimestamp};
 
@@ -83,6 +85,16 @@ impl<W: Command, S: Space> Transaction<W, S> {
     #[must_use]
     pub fn with_timestamp(self, timestamp: TxTimestamp) -> Self {
         Self { timestamp: Some(timestamp), ..self }
+    }
+
+    /// Replaces each write set by the one that a participant decodes.
+    pub(super) fn check_write_sets(&mut self) -> Result<(), EncodingError> {
+        for write_set in self.participants.iter_mut().filter_map(|part| part.write_set.as_mut()) {
+            if let Some(copy) = checked_copy(write_set)? {
+                *write_set = copy;
+            }
+        }
+        Ok(())
     }
 
     /// The participants and their write sets.

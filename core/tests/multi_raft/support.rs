@@ -363,7 +363,7 @@ fn run_snapshot_request(
         SnapshotRequest::Write { group, last_included, snapshot } => {
             let mut bytes = Vec::new();
             snapshot.write(&mut bytes).expect("a vector is never full");
-            let of = SnapshotId::new(last_included, bytes.len() as u64).in_group(group);
+            let of = SnapshotId::of(last_included, &bytes).in_group(group);
             snapshots.push((of, bytes));
             images.push(of);
             (of, None, None)

@@ -9,21 +9,16 @@ use quorate::paxos::synod::Ballot;
 use quorate::paxos::{Change, Update};
 use quorate::space::{Fixed, Heap};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, RecordKind, RestoreError};
-use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;
 
 type Space = Fixed<3, 12, 1, 4>;
 type Node = Registers<Update<u32>, Space, 2>;
 
-fn cluster<C: Change<Value: Serialize + DeserializeOwned>>() -> Cluster<Registers<C, Space, 2>> {
+fn cluster<C: Change>() -> Cluster<Registers<C, Space, 2>> {
     Cluster::new(3, Config::new)
 }
 
-fn change<C: Change<Value: Serialize + DeserializeOwned>>(
-    cluster: &mut Cluster<Registers<C, Space, 2>>,
-    node: u64,
-    change: C,
-) -> Ticket {
+fn change<C: Change>(cluster: &mut Cluster<Registers<C, Space, 2>>, node: u64, change: C) -> Ticket {
     let now = cluster.now;
     cluster.node(node).request(now, Request::Change { register: 1, change }).expect("there is room")
 }
@@ -237,9 +232,37 @@ fn lock_in_a_register_has_one_holder() {
     assert_eq!((holders.count(), cluster.outcomes.len()), (1, 3));
     let tokens = cluster.outcomes.iter().map(|(_, _, outcome)| match outcome {
         Outcome::Applied(lock) | Outcome::Current(lock) => lock.token,
-        Outcome::TimedOut | Outcome::Unknown => 0,
+        Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_) => 0,
     });
     assert_eq!(tokens.collect::<Vec<_>>(), [1; 3], "the others learn who holds it");
+}
+
+#[test]
+fn value_that_does_not_decode_is_refused() {
+    #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Setting {
+        #[serde(skip_serializing_if = "Clone::clone")]
+        is_off: bool,
+    }
+    let mut cluster = cluster::<Update<Setting>>();
+    // The second change waits for the first one.
+    for is_off in [true, false] {
+        change(&mut cluster, 1, Update::Set(Setting { is_off }));
+    }
+    cluster.settle();
+    let outcomes: Vec<_> = cluster.outcomes.iter().map(|(_, _, outcome)| *outcome).collect();
+    let refused = Outcome::Refused(quorate::codec::EncodingError::SkippedField("is_off"));
+    assert_eq!(outcomes, [refused, Outcome::Applied(Setting { is_off: false })]);
+
+    #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Label {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u8>,
+    }
+    let (id, nothing) = (NodeId::new(1), quorate::StoredState { records: [].into_iter(), snapshots: &[] });
+    let node =
+        Registers::<Update<Label>, Space, 2>::restore(&Config::new(id, &[id]), 1, cluster.now, nothing);
+    assert!(matches!(node, Err(RestoreError::InvalidSettings(_))), "the default value does not decode");
 }
 
 #[test]

@@ -35,35 +35,27 @@ fn in_flight_bytes_per_peer_are_bounded() {
 #[test]
 fn follower_restarts_mid_snapshot_and_resumes() {
     let mut cluster = cluster_with_lagging_follower();
-    let mut chunks = 0;
-    for _ in 0..200 {
-        cluster.advance(Duration::from_millis(1));
-        let have: usize = cluster.host(3).disk.snapshots.values().map(Vec::len).sum();
-        if have >= 48 {
-            chunks = have;
-            break;
-        }
-        if cluster.in_flight.is_empty() && have == 0 {
-            cluster.advance(Duration::from_millis(20));
-        }
-    }
-    let sent_before = cluster.sent_messages;
+    begin_transfer(&mut cluster);
     cluster.restart(3);
-    cluster.advance(Duration::from_secs(2));
-    assert_eq!(cluster.values(3), [31], "{chunks} bytes were there");
-    assert!(cluster.sent_messages > sent_before);
+    assert_eq!(finish_transfer(&mut cluster), (vec![1; 160], false));
 }
 
 /// A cluster in which node 3 needs entries that the others have compacted.
 fn cluster_with_lagging_follower() -> Cluster {
+    lagging_behind(SnapshotId::of, [&[1; 160], &[1; 160]])
+}
+
+/// The same, where nodes 1 and 2 have encoded their state to these bytes.
+fn lagging_behind(identify: fn(Position, &[u8]) -> SnapshotId, encodings: [&[u8]; 2]) -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     for value in 1..=30 {
         cluster.propose(1, value);
         cluster.run_dropping(|envelope| envelope.to == node(3));
     }
-    cluster.compact(1, 160);
-    cluster.compact(2, 160);
+    for (id, bytes) in (1..).zip(encodings) {
+        cluster.compact_to(id, identify(cluster.raft(id).applied(), bytes), bytes.to_vec());
+    }
     cluster.propose(1, 31);
     cluster.run_dropping(|envelope| envelope.to == node(3));
     cluster
@@ -90,17 +82,61 @@ fn snapshot_transfer_survives_lost_and_duplicate_chunks() {
     assert_eq!(cluster.values(3), [31]);
 }
 
-/// hashicorp#212: the leader changed during a transfer.
-#[test]
-fn new_leader_finishes_the_snapshot_transfer() {
-    let mut cluster = cluster_with_lagging_follower();
+/// Lets node 3 receive the first 64 bytes of the snapshot of node 1.
+fn begin_transfer(cluster: &mut Cluster) {
     cluster.advance_dropping(
         Duration::from_millis(400),
         |envelope| matches!(envelope.message(), Message::InstallSnapshot { offset, .. } if offset > 60),
     );
-    cluster.host(1).is_up = false;
-    cluster.advance(Duration::from_secs(5));
+    assert_eq!(cluster.host(3).disk.snapshots.values().map(Vec::len).sum::<usize>(), 64);
+}
+
+/// Runs until node 3 has caught up. Returns the bytes of its snapshot, and whether it was sent the second chunk.
+fn finish_transfer(cluster: &mut Cluster) -> (Vec<u8>, bool) {
+    let is_repeated = Cell::new(false);
+    cluster.advance_dropping(Duration::from_secs(5), |envelope| {
+        is_repeated
+            .update(|is| is || matches!(envelope.message(), Message::InstallSnapshot { offset: 16, .. }));
+        false
+    });
     assert_eq!(cluster.values(3), [31]);
+    let snapshot = cluster.raft(3).snapshot().expect("the snapshot is installed");
+    (cluster.host(3).disk.snapshots[&support::key(snapshot)].clone(), is_repeated.get())
+}
+
+/// hashicorp#212: the leader changed during a transfer.
+#[test]
+fn new_leader_finishes_the_snapshot_transfer() {
+    let mut cluster = cluster_with_lagging_follower();
+    begin_transfer(&mut cluster);
+    cluster.host(1).is_up = false;
+    assert_eq!(finish_transfer(&mut cluster), (vec![1; 160], false));
+}
+
+#[test]
+fn follower_never_joins_the_encodings_of_two_leaders() {
+    let without_digest = |at, bytes: &[u8]| SnapshotId::new(at, bytes.len() as u64);
+    for identify in [SnapshotId::of, without_digest] {
+        for restarts in [false, true] {
+            let mut cluster = lagging_behind(identify, [&[1; 160], &[2; 160]]);
+            begin_transfer(&mut cluster);
+            cluster.host(1).is_up = false;
+            if restarts {
+                cluster.restart(3);
+            }
+            assert_eq!(finish_transfer(&mut cluster), (vec![2; 160], true));
+        }
+    }
+}
+
+#[test]
+fn snapshot_that_fails_its_digest_is_received_again() {
+    let mut cluster = cluster_with_lagging_follower();
+    begin_transfer(&mut cluster);
+    cluster.host(3).disk.snapshots.values_mut().for_each(|bytes| bytes[20] ^= 1);
+    cluster.restart(3);
+    assert_eq!(finish_transfer(&mut cluster), (vec![1; 160], true));
+    assert_eq!(cluster.raft(3).counters().damaged_snapshots, 1);
 }
 
 /// camunda#6092, RedisLabs/raft#49: a delayed snapshot truncated a log that was already ahead of it.

@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 15384755080768786666), (2, 5797255434336352899), (3, 14745697224204316549)];
+    [(1, 0xc71429334bd3c15b), (2, 0x7819e349e5cfca38), (3, 0x121b21849a067ab1)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {

@@ -39,10 +39,15 @@ pub struct Disk {
     pub snapshots: BTreeMap<SnapshotIdKey, Vec<u8>>,
 }
 
-type SnapshotIdKey = (u64, u64, u64);
+type SnapshotIdKey = (u64, u64, u64, u64);
 
 pub fn key(snapshot: SnapshotId) -> SnapshotIdKey {
-    (snapshot.last_included.index.get(), snapshot.last_included.term.get(), snapshot.size_bytes)
+    (
+        snapshot.last_included.index.get(),
+        snapshot.last_included.term.get(),
+        snapshot.size_bytes,
+        snapshot.digest,
+    )
 }
 
 pub struct Host {
@@ -308,11 +313,16 @@ impl Cluster {
 
     /// Compacts the log of a node up to its last applied entry.
     pub fn compact(&mut self, id: u64, size: u64) -> SnapshotId {
-        let (now, at) = (self.now, self.raft(id).applied());
-        let snapshot = SnapshotId::new(at, size);
+        let bytes: Vec<u8> = (0..size).map(|byte| byte as u8).collect();
+        self.compact_to(id, SnapshotId::of(self.raft(id).applied(), &bytes), bytes)
+    }
+
+    /// Compacts the log of a node with a snapshot that has these bytes.
+    pub fn compact_to(&mut self, id: u64, snapshot: SnapshotId, bytes: Vec<u8>) -> SnapshotId {
+        let (now, at) = (self.now, snapshot.last_included);
         self.members.insert(key(snapshot), self.raft(id).members_at(at.index).to_vec());
         let host = self.host(id);
-        host.disk.snapshots.insert(key(snapshot), (0..size).map(|byte| byte as u8).collect());
+        host.disk.snapshots.insert(key(snapshot), bytes);
         host.raft.request(now, Request::Compact(snapshot)).expect("the entries are applied");
         self.drain_and_sync(id);
         snapshot
@@ -348,8 +358,9 @@ pub fn restore(
     disk: &Disk,
 ) -> Result<Node, quorate::RestoreError> {
     let records = disk.records.iter().take(disk.durable_records).map(Vec::as_slice);
-    let id = |&(index, term, size): &SnapshotIdKey| {
-        SnapshotId::new(Position { term: quorate::Term::new(term), index: quorate::Index::new(index) }, size)
+    let id = |&(index, term, size, digest): &SnapshotIdKey| {
+        let at = Position { term: quorate::Term::new(term), index: quorate::Index::new(index) };
+        SnapshotId { digest, ..SnapshotId::new(at, size) }
     };
     let snapshots: Vec<_> = disk.snapshots.iter().map(|(key, bytes)| (id(key), bytes.len() as u64)).collect();
     <Node as DurableMachine>::restore(settings, seed, now, StoredState { records, snapshots: &snapshots })

@@ -1,7 +1,7 @@
 //! A small application for tests.
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::{Application, Command, EntryMeta, Timestamp};
+use quorate::{Application, EntryMeta, Timestamp};
 use std::time::Duration;
 
 /// Adds numbers, and has an alarm in cluster time.
@@ -18,7 +18,6 @@ pub enum SumCommand {
     Add(u64),
     Alarm(Duration),
 }
-impl Command for SumCommand {}
 
 impl Application for Sum {
     type Command = SumCommand;

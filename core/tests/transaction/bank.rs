@@ -3,7 +3,7 @@
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::lock_manager::Mode;
 use quorate::transaction::Transactional;
-use quorate::{Application, Command, EntryMeta, Timestamp, TxId};
+use quorate::{Application, EntryMeta, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,9 +20,6 @@ pub enum BankWriteSet {
     /// Changes an account that nobody else uses, so it needs no lock.
     PayWithoutLock(Pay),
 }
-
-impl Command for Pay {}
-impl Command for BankWriteSet {}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overdrawn;

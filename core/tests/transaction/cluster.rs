@@ -156,7 +156,7 @@ impl Cluster {
                             Some(SnapshotRequest::Write { group, last_included, snapshot }) => {
                                 let mut bytes = Vec::new();
                                 snapshot.write(&mut bytes).expect("a vector has no limit");
-                                let of = SnapshotId::new(last_included, bytes.len() as u64).in_group(group);
+                                let of = SnapshotId::of(last_included, &bytes).in_group(group);
                                 node.snapshots.push((of, bytes));
                                 done.push((of, None));
                             }

@@ -3,7 +3,7 @@
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::lock_manager::Mode;
 use quorate::transaction::Transactional;
-use quorate::{Application, Command, EntryMeta, Timestamp, TxId};
+use quorate::{Application, EntryMeta, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -19,16 +19,6 @@ pub struct BalanceChange {
 pub enum BankOperation {
     Pay(BalanceChange),
     ReadBalances(Vec<u8>),
-}
-
-impl Command for BalanceChange {}
-impl Command for BankOperation {
-    fn size_bytes(&self) -> usize {
-        match self {
-            Self::Pay(_) => 4,
-            Self::ReadBalances(accounts) => 4 + accounts.len(),
-        }
-    }
 }
 
 /// The balance is too low.

@@ -25,12 +25,12 @@ fn failed_write_or_sync_poisons_the_log() {
         log.append(0, b"not synced").unwrap();
         fail_next(&disk, change, kind);
         assert!(log.sync().is_err());
-        let id = SnapshotId { group: 0, term: 1, index: 1, size: 1 };
+        let id = SnapshotId { group: 0, term: 1, index: 1, size: 1, digest: 7 };
         assert!(matches!(log.sync(), Err(Error::Poisoned)));
         assert!(matches!(log.append(0, b"x"), Err(Error::Poisoned)));
         assert!(matches!(log.checkpoint(0, b"x", None), Err(Error::Poisoned)));
         assert!(matches!(log.write_snapshot_chunk(id, 0, b"x"), Err(Error::Poisoned)));
-        assert!(matches!(log.snapshot_writer(0, 1, 1), Err(Error::Poisoned)));
+        assert!(matches!(log.snapshot_writer(0, 1, 1, 7), Err(Error::Poisoned)));
         assert_eq!(records(&log)[0], b"synced");
     }
 }
@@ -54,7 +54,7 @@ fn batch_with_failed_sync_is_rewritten_before_reading() {
 fn snapshot_with_failed_sync_is_not_resumed() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let id = SnapshotId { group: 0, term: 1, index: 9, size: 4000 };
+    let id = SnapshotId { group: 0, term: 1, index: 9, size: 4000, digest: 7 };
     log.write_snapshot_chunk(id, 0, &[1; 1000]).unwrap();
     fail_next(&disk, 0, ErrorKind::Other);
     assert!(log.sync().is_err());
@@ -67,7 +67,7 @@ fn snapshot_with_failed_sync_is_not_resumed() {
 fn surviving_snapshot_is_rewritten_before_it_is_resumed() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let id = SnapshotId { group: 0, term: 1, index: 5, size: 2000 };
+    let id = SnapshotId { group: 0, term: 1, index: 5, size: 2000, digest: 7 };
     log.write_snapshot_chunk(id, 0, &[7; 1200]).unwrap();
     // The sync fails, and so does deleting the file.
     disk.inject_fault(Some(InjectedFault {
@@ -174,7 +174,7 @@ fn log_that_fills_the_disk_leaves_space_for_the_next_snapshot() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let write_snapshot = |log: &Log, index| {
-        let mut writer = log.snapshot_writer(0, 1, index)?;
+        let mut writer = log.snapshot_writer(0, 1, index, 7)?;
         writer.write_all(&[7; 20_000]).expect("the writer reports failures at the end");
         writer.finish()
     };
@@ -195,12 +195,12 @@ fn reserve_holds_one_snapshot_until_the_next_checkpoint() {
     let reserve = SMALL_OPTIONS.reserve_bytes as usize;
     // One snapshot fits with the help of the reserve, and the next does not.
     disk.set_capacity(Some(disk.used_bytes() + 1536));
-    let mut writer = log.snapshot_writer(0, 1, 5).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 5, 7).unwrap();
     writer.write_all(&vec![7; 504 + reserve]).unwrap();
     let id = writer.finish().unwrap();
     assert_eq!(id.size as usize, 504 + reserve);
     assert!(!disk.file_names().contains(&"reserve".into()));
-    let mut writer = log.snapshot_writer(0, 1, 6).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 6, 7).unwrap();
     writer.write_all(&[7; 5000]).unwrap();
     assert!(matches!(writer.finish(), Err(Error::DiskFull { .. })));
     disk.set_capacity(None);
@@ -214,7 +214,7 @@ fn reserve_holds_one_snapshot_until_the_next_checkpoint() {
 fn chunk_rejected_by_a_full_disk_can_be_retried() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let id = SnapshotId { group: 0, term: 1, index: 9, size: 4000 };
+    let id = SnapshotId { group: 0, term: 1, index: 9, size: 4000, digest: 7 };
     log.write_snapshot_chunk(id, 0, &[1; 100]).unwrap();
     disk.set_capacity(Some(disk.used_bytes()));
     assert!(matches!(log.write_snapshot_chunk(id, 100, &[2; 3900]), Err(Error::DiskFull { .. })));
@@ -232,8 +232,8 @@ fn snapshot_that_could_not_be_replaced_is_still_synced() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let (id, other) = (
-        SnapshotId { group: 0, term: 1, index: 5, size: 3 },
-        SnapshotId { group: 0, term: 1, index: 6, size: 3 },
+        SnapshotId { group: 0, term: 1, index: 5, size: 3, digest: 7 },
+        SnapshotId { group: 0, term: 1, index: 6, size: 3, digest: 7 },
     );
     log.write_snapshot_chunk(id, 0, b"one").unwrap();
     // Copy-on-write file systems need free space to delete a file.

@@ -172,12 +172,12 @@ fn snapshots_belong_to_their_groups() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let made = [0, 1, 2].map(|group| {
-        let mut writer = log.snapshot_writer(group, 3, 40).unwrap();
+        let mut writer = log.snapshot_writer(group, 3, 40, 7).unwrap();
         writer.write_all(&[group as u8; 600]).unwrap();
         writer.finish().unwrap()
     });
     // Two groups receive a snapshot at the same time.
-    let incoming = [1, 2].map(|group| SnapshotId { group, term: 3, index: 90, size: 1000 });
+    let incoming = [1, 2].map(|group| SnapshotId { group, term: 3, index: 90, size: 1000, digest: 7 });
     for offset in [0, 400] {
         for id in incoming {
             log.write_snapshot_chunk(id, offset, &[id.group as u8; 400]).unwrap();
@@ -204,7 +204,7 @@ fn snapshots_belong_to_their_groups() {
 fn hundreds_of_incoming_snapshots_are_resumed() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let id = |group| SnapshotId { group, term: 1, index: 9, size: 1000 };
+    let id = |group| SnapshotId { group, term: 1, index: 9, size: 1000, digest: 7 };
     for group in 0..300 {
         log.write_snapshot_chunk(id(group), 0, &[group as u8; 700]).unwrap();
     }

@@ -10,7 +10,7 @@ use crate::memory::{MemoryDisk, chooser};
 use crate::names;
 use crate::options::{Options, SnapshotId};
 
-const SNAPSHOT: SnapshotId = SnapshotId { group: 0, term: 2, index: 40, size: 3000 };
+const SNAPSHOT: SnapshotId = SnapshotId { group: 0, term: 2, index: 40, size: 3000, digest: 7 };
 
 fn contents() -> Vec<u8> {
     (0..SNAPSHOT.size).map(|at| (at * 7 + at / 504) as u8).collect()
@@ -29,6 +29,22 @@ fn partial(bytes: usize) -> Arc<MemoryDisk> {
     log.sync().unwrap();
     assert_eq!(log.durable_snapshot_bytes(SNAPSHOT), bytes as u64);
     disk
+}
+
+#[test]
+fn snapshots_with_different_digests_share_no_bytes() {
+    let disk = MemoryDisk::new();
+    let (mut log, _) = open(&disk).unwrap();
+    log.write_snapshot_chunk(SNAPSHOT, 0, &[1; 600]).unwrap();
+    let other = SnapshotId { digest: 8, ..SNAPSHOT };
+    assert!(matches!(
+        log.write_snapshot_chunk(other, 600, &[2; 600]),
+        Err(Error::ChunkOutOfOrder { next: 0, .. })
+    ));
+    log.write_snapshot_chunk(other, 0, &[2; 300]).unwrap();
+    log.sync().unwrap();
+    drop(log);
+    assert_eq!(open(&disk).unwrap().1.snapshots, [(other, 300)]);
 }
 
 #[test]
@@ -88,12 +104,20 @@ fn chunk_that_leaves_a_gap_or_is_too_long_is_rejected() {
 #[test]
 fn repeated_chunk_changes_nothing() {
     let (mut log, _) = open(&partial(260)).unwrap();
-    for range in [0..130, 100..260, 100..300, 0..3000, 0..3000, 2990..3000] {
+    for range in [1..130, 100..260, 100..300, 1..3000, 1..3000, 2990..3000] {
         log.write_snapshot_chunk(SNAPSHOT, range.start as u64, &contents()[range]).unwrap();
     }
     log.sync().unwrap();
     log.write_snapshot_chunk(SNAPSHOT, 0, &contents()).unwrap();
     assert_eq!(log.read_snapshot(SNAPSHOT, 0, 9999).unwrap(), contents());
+}
+
+#[test]
+fn first_chunk_starts_a_partial_snapshot_again() {
+    let (mut log, _) = open(&partial(260)).unwrap();
+    log.write_snapshot_chunk(SNAPSHOT, 0, b"other").unwrap();
+    log.sync().unwrap();
+    assert_eq!(log.read_snapshot(SNAPSHOT, 0, 9999).unwrap(), b"other");
 }
 
 #[test]
@@ -119,7 +143,7 @@ fn damage_fails_complete_and_shortens_partial_snapshots() {
         let (log, _) = open(&damaged).unwrap();
         damaged.tamper(&names::snapshot(SNAPSHOT), |bytes| bytes[at] ^= 4);
         let read = log.read_snapshot(SNAPSHOT, 0, 3000);
-        let used = !(68..512).contains(&at);
+        let used = !(76..512).contains(&at);
         assert_eq!(read.is_err(), used, "at {at}");
         drop(log);
         assert_eq!(open(&damaged).is_err(), used, "at {at}");
@@ -143,7 +167,7 @@ fn damage_fails_complete_and_shortens_partial_snapshots() {
 fn snapshot_is_written_while_the_log_continues() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let mut writer = log.snapshot_writer(0, SNAPSHOT.term, SNAPSHOT.index).unwrap();
+    let mut writer = log.snapshot_writer(0, SNAPSHOT.term, SNAPSHOT.index, 7).unwrap();
     let writing = std::thread::spawn(move || {
         writer.write_all(&contents()).unwrap();
         writer.finish().unwrap()
@@ -161,7 +185,7 @@ fn dropped_snapshot_writer_leaves_no_file() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk).unwrap();
     let files = disk.file_names();
-    let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
     writer.write_all(&[1; 100_000]).unwrap();
     let died = disk.after_process_death();
     drop(writer);
@@ -176,7 +200,7 @@ fn last_checkpoint_decides_which_snapshots_are_kept() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let make = |log: &Log, index| {
-        let mut writer = log.snapshot_writer(0, 1, index).unwrap();
+        let mut writer = log.snapshot_writer(0, 1, index, 7).unwrap();
         writer.write_all(b"state").unwrap();
         writer.finish().unwrap()
     };
@@ -195,12 +219,12 @@ fn last_checkpoint_decides_which_snapshots_are_kept() {
 fn durable_checkpoint_deletes_all_other_snapshots() {
     let disk = partial(3000);
     let (mut log, _) = open(&disk).unwrap();
-    let mut writer = log.snapshot_writer(0, 9, 99).unwrap();
+    let mut writer = log.snapshot_writer(0, 9, 99, 7).unwrap();
     writer.write_all(b"newer").unwrap();
     let newer = writer.finish().unwrap();
-    let unfinished = SnapshotId { group: 0, term: 9, index: 100, size: 10 };
+    let unfinished = SnapshotId { group: 0, term: 9, index: 100, size: 10, digest: 7 };
     log.write_snapshot_chunk(unfinished, 0, b"begun").unwrap();
-    let missing = SnapshotId { group: 0, term: 9, index: 101, size: 1 };
+    let missing = SnapshotId { group: 0, term: 9, index: 101, size: 1, digest: 7 };
     assert!(
         matches!(log.checkpoint(0, b"state", Some(missing)), Err(Error::SnapshotNotFound(of)) if of == missing)
     );
@@ -217,7 +241,7 @@ fn durable_checkpoint_deletes_all_other_snapshots() {
 fn large_files_are_synced_while_they_are_written() {
     let (disk, options) = (MemoryDisk::new(), Options { segment_bytes: 5 << 20, ..Options::default() });
     let (log, _) = disk.open_log(IDENTITY, Options { max_record_bytes: 1 << 20, ..options }).unwrap();
-    let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
     writer.write_all(&vec![7; 5 << 20]).unwrap();
     writer.finish().unwrap();
     assert!(disk.used_bytes() > 5 << 20);

@@ -7,7 +7,7 @@ use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
 use quorate_disk::{Error, Identity, Log, LogReader, Options, replace_file};
 
 use super::{Contents, SnapshotWriter, Storage, StorageError};
-use crate::compression::decompress;
+use crate::compression::unpack;
 use crate::lineage::{ClusterKey, LineageFile};
 
 /// Name of the file for the incarnations of a node and its peers.
@@ -99,7 +99,7 @@ impl DiskReader {
     /// # Errors
     /// It does not exist or is damaged, or the device failed.
     pub fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
-        decompress(self.log.read_snapshot(to_disk(of))?)
+        unpack(of, self.log.read_snapshot(to_disk(of))?)
     }
 }
 
@@ -182,6 +182,7 @@ impl Storage for DiskStorage {
             of.group.get(),
             of.last_included.term.get(),
             of.last_included.index.get(),
+            of.digest,
         )?;
         Ok(Box::new(move |bytes| {
             writer.write_all(bytes).map_err(|error| match error.kind() {
@@ -214,14 +215,20 @@ impl From<Error> for StorageError {
 }
 
 const fn to_disk(of: SnapshotId) -> quorate_disk::SnapshotId {
-    let SnapshotId { group, last_included: Position { term, index }, size_bytes } = of;
-    quorate_disk::SnapshotId { group: group.get(), term: term.get(), index: index.get(), size: size_bytes }
+    let SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } = of;
+    quorate_disk::SnapshotId {
+        group: group.get(),
+        term: term.get(),
+        index: index.get(),
+        size: size_bytes,
+        digest,
+    }
 }
 
 const fn from_disk(of: quorate_disk::SnapshotId) -> SnapshotId {
-    let quorate_disk::SnapshotId { group, term, index, size: size_bytes } = of;
+    let quorate_disk::SnapshotId { group, term, index, size: size_bytes, digest } = of;
     let last_included = Position { term: Term::new(term), index: Index::new(index) };
-    SnapshotId { group: GroupId::new(group), last_included, size_bytes }
+    SnapshotId { group: GroupId::new(group), last_included, size_bytes, digest }
 }
 
 impl std::fmt::Debug for DiskStorage {
@@ -244,11 +251,12 @@ mod tests {
             ..Options::default()
         };
         let open = || DiskStorage::open(directory.path(), ClusterId::new(7), NodeId::new(1), options);
-        let of = SnapshotId::new(Position { term: Term::new(1), index: Index::new(5) }, 6);
+        let of = SnapshotId::of(Position { term: Term::new(1), index: Index::new(5) }, b"abcdef");
         let mut storage = open().expect("the log opens");
-        storage.write_snapshot_chunk(of, 0, b"ab").expect("the chunk is new");
-        storage.write_snapshot_chunk(of, 0, b"ab").expect("the chunk is repeated");
-        storage.write_snapshot_chunk(of, 0, b"abcd").expect("a part of the chunk is repeated");
+        storage.write_snapshot_chunk(of, 0, b"xyz").expect("the chunk is new");
+        storage.write_snapshot_chunk(of, 0, b"ab").expect("the snapshot starts again");
+        storage.write_snapshot_chunk(of, 1, b"b").expect("the chunk is repeated");
+        storage.write_snapshot_chunk(of, 1, b"bcd").expect("a part of the chunk is repeated");
         assert!(storage.write_snapshot_chunk(of, 5, b"f").is_err(), "the chunk leaves a gap");
         storage.write_snapshot_chunk(of, 4, b"ef").expect("the chunk is new");
         // The snapshot was not synced yet. The sync of the checkpoint makes both durable.

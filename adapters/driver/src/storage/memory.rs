@@ -296,7 +296,10 @@ impl DiskState {
         let snapshot = self.snapshots.iter_mut().find(|(id, _)| *id == of).map(|(_, bytes)| bytes);
         let gap = || StorageError::new("a snapshot chunk begins after the end of the snapshot");
         let (Some(snapshot), Ok(offset)) = (snapshot, usize::try_from(offset)) else { return Err(gap()) };
-        // A repeated chunk does not truncate the snapshot.
+        if offset == 0 && (snapshot.len() as u64) < of.size_bytes {
+            snapshot.clear();
+        }
+        // Another repeated chunk does not truncate the snapshot.
         let behind = snapshot.get(offset + chunk.len()..).unwrap_or_default().to_vec();
         if offset > snapshot.len() {
             return Err(gap());

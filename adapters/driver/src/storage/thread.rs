@@ -13,7 +13,7 @@ use quorate::{FrozenSnapshot, GroupId, Receipt, SnapshotId};
 use tracing::{info, warn};
 
 use super::{Storage, StorageError};
-use crate::compression::{compress, decompress};
+use crate::compression::{compress, unpack};
 use crate::metrics::Metrics;
 use crate::reason::{StartError, StopReason};
 use crate::snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
@@ -259,13 +259,13 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
                 (self.deliver)(Completion::CheckpointDue(candidates));
             }
         }
-        let Some(SnapshotTask { operation, bytes, frozen }) = task else { return Ok(()) };
+        let Some(SnapshotTask { operation, bytes, frozen, written_as }) = task else { return Ok(()) };
         if let Some(frozen) = frozen {
             return self.encode(operation, frozen, Arc::clone(channel));
         }
         match operation {
-            SnapshotOperation::Write { group, at: last_included } => {
-                let of = SnapshotId { group, last_included, size_bytes: bytes.len() as u64 };
+            SnapshotOperation::Write { group, at } => {
+                let of = written_as.unwrap_or_else(|| SnapshotId::of(at, &bytes)).in_group(group);
                 self.write_snapshot(of, operation, bytes, Arc::clone(channel))?;
             }
             SnapshotOperation::Read { of, offset, len, .. } => self.read(operation, of, offset, len)?,
@@ -297,8 +297,9 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         let deliver = self.deliver.clone();
         self.spawn_writer(move || match catch_unwind(AssertUnwindSafe(move || compress(&*frozen))) {
             Ok(Ok(bytes)) => {
+                let written_as = operation.written_position().map(|at| SnapshotId::of(at, &bytes));
                 let mut queue = lock(&channel.queue);
-                queue.tasks.push_back(SnapshotTask::new(operation, bytes));
+                queue.tasks.push_back(SnapshotTask { written_as, ..SnapshotTask::new(operation, bytes) });
                 channel.wake(queue);
             }
             Ok(Err(BufferFull)) => deliver(Completion::Failed(StorageError::new("cannot encode a snapshot"))),
@@ -335,10 +336,9 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         let body = move || {
             let result = catch_unwind(AssertUnwindSafe(|| write.and_then(|write| write(&bytes))));
             deliver(match result {
-                Ok(Ok(())) => Completion::Finished(FinishedTask {
-                    operation,
-                    result: TaskResult::Written { size: of.size_bytes },
-                }),
+                Ok(Ok(())) => {
+                    Completion::Finished(FinishedTask { operation, result: TaskResult::Written(of) })
+                }
                 Ok(Err(error)) if error.is_full() => {
                     warn!(code = "Q204", group = %of.group, bytes = of.size_bytes, "cannot write a snapshot; trying again: {error}");
                     channel.pause();
@@ -355,7 +355,7 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
     fn load(&mut self, operation: SnapshotOperation, of: SnapshotId) -> Result<(), StorageError> {
         let length = usize::try_from(of.size_bytes).unwrap_or(usize::MAX);
         let result = match self.storage.read_snapshot(of, 0, length)? {
-            Some(bytes) if bytes.len() == length => TaskResult::Bytes(decompress(bytes)?),
+            Some(bytes) if bytes.len() == length => TaskResult::Bytes(unpack(of, bytes)?),
             Some(_) | None => TaskResult::Missing,
         };
         (self.deliver)(Completion::Finished(FinishedTask { operation, result }));

@@ -211,7 +211,10 @@ fn invalid_hello_gets_a_verdict_and_is_rejected() {
         stream.read_to_end(&mut reply).expect("the node replies and closes");
         assert_eq!((reply.len(), reply[32]), (33, verdict));
     }
-    wait_until("all refusals are counted", || node.handle().counters().refused_node == 1);
+    wait_until("all refusals are counted", || {
+        let counters = node.handle().counters();
+        counters.refused_protocol + counters.refused_cluster + counters.refused_node == 3
+    });
     let counters = node.handle().counters();
     assert_eq!((counters.refused_protocol, counters.refused_cluster, counters.connections), (1, 1, 0));
 }

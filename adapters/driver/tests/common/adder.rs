@@ -326,7 +326,8 @@ impl DurableMachine for Adder {
                     &(1_u8, keep.last_included.index.get(), keep.size_bytes, sums.len() as u64),
                     sink,
                 )?;
-                Sums(sums.clone()).write(sink)
+                Sums(sums.clone()).write(sink)?;
+                codec::encode(&keep.digest, sink)
             }
         }
     }
@@ -397,7 +398,8 @@ impl Record {
             let (of, sequence, total): (u64, u64, u64) = codec::decode(&mut bytes)?;
             sums.push(NodeSum { of: NodeId::new(of), sequence, total });
         }
-        Ok(Self::Checkpoint { keep: SnapshotId::new(at, b), sums })
+        let keep = SnapshotId { digest: codec::decode(&mut bytes)?, ..SnapshotId::new(at, b) };
+        Ok(Self::Checkpoint { keep, sums })
     }
 }
 

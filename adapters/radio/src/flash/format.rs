@@ -12,7 +12,7 @@ pub(super) const VERSION: u32 = 1;
 pub(super) const HEADER_BYTES: usize = 56;
 
 /// Length of an optional snapshot name.
-pub(super) const SNAPSHOT_NAME_BYTES: usize = 25;
+pub(super) const SNAPSHOT_NAME_BYTES: usize = 33;
 
 /// The owner of the flash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +156,7 @@ pub(super) fn encode_snapshot_name(snapshot: Option<SnapshotId>) -> [u8; SNAPSHO
         of.last_included.term.get(),
         of.last_included.index.get(),
         of.size_bytes,
+        of.digest,
     ]) {
         *to = number.to_le_bytes();
     }
@@ -166,9 +167,9 @@ pub(super) fn encode_snapshot_name(snapshot: Option<SnapshotId>) -> [u8; SNAPSHO
 pub(super) fn decode_snapshot_name(bytes: &[u8; SNAPSHOT_NAME_BYTES]) -> Option<SnapshotId> {
     let (&first, rest) = bytes.split_first()?;
     let mut numbers = rest.as_chunks::<8>().0.iter().map(|number| u64::from_le_bytes(*number));
-    let (term, index, size) = (numbers.next()?, numbers.next()?, numbers.next()?);
+    let (term, index, size, digest) = (numbers.next()?, numbers.next()?, numbers.next()?, numbers.next()?);
     let at = Position { term: quorate::Term::new(term), index: quorate::Index::new(index) };
-    (first == 1).then_some(SnapshotId::new(at, size))
+    (first == 1).then_some(SnapshotId { digest, ..SnapshotId::new(at, size) })
 }
 
 /// Writes the fields of a header one after the other.
@@ -255,7 +256,7 @@ mod tests {
     #[test]
     fn snapshot_name_round_trips() {
         let at = Position { term: quorate::Term::new(3), index: quorate::Index::new(70) };
-        for snapshot in [None, Some(SnapshotId::new(at, 900))] {
+        for snapshot in [None, Some(SnapshotId::of(at, b"state"))] {
             assert_eq!(decode_snapshot_name(&encode_snapshot_name(snapshot)), snapshot);
         }
     }

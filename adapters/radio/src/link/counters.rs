@@ -19,6 +19,8 @@ pub struct Counters {
 
     /// Messages that were not queued: too long, addressed to this node, or the queue was full.
     pub rejected: u32,
+    /// Those of them that are longer than `MESSAGE`, or need too many fragments. They fail each time.
+    pub too_long: u32,
     /// Queued messages that were dropped for a newer one.
     pub evicted: u32,
     /// Messages that were queued for longer than their lifetime.

@@ -206,5 +206,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     fn reject(&mut self, waiting: &QueuedMessage) {
         self.queue.remove(waiting);
         increment(&mut self.counters.rejected);
+        increment(&mut self.counters.too_long);
     }
 }

@@ -1,5 +1,6 @@
 //! The node's side of requests: it executes each once and caches the last reply to each client.
 
+use super::RequestOutcome;
 use super::client::split_request_number;
 use heapless::Vec;
 use quorate::NodeId;
@@ -59,7 +60,7 @@ impl<T: Copy + Eq, const CLIENTS: usize, const BYTES: usize> ReplyCache<T, CLIEN
     }
 
     /// Takes in a request. It is dropped if it is malformed, older than another of the same client, or if the
-    /// cache is full.
+    /// cache is full. One that is too long gets [`RequestOutcome::Invalid`].
     pub fn handle_request(&mut self, client: NodeId, message: &[u8]) {
         self.request_count = self.request_count.wrapping_add(1);
         if self.try_handle_request(client, message).is_none() {
@@ -94,13 +95,20 @@ impl<T: Copy + Eq, const CLIENTS: usize, const BYTES: usize> ReplyCache<T, CLIEN
         }
     }
 
-    /// Stores the reply to the client's last request. A reply that does not fit is not sent.
+    /// Stores the reply to the client's last request. If it does not fit, the client gets
+    /// [`RequestOutcome::ReplyTooLong`].
     pub fn reply(&mut self, client: NodeId, put: impl FnOnce(&mut Vec<u8, BYTES>) -> Result<(), BufferFull>) {
         let leader = self.leader;
         let Some(entry) = self.entry(client) else { return };
         entry.bytes.clear();
-        let put = codec::encode(&(entry.request_number, leader), &mut entry.bytes)
-            .and_then(|()| put(&mut entry.bytes));
+        let put = codec::encode(&(entry.request_number, leader), &mut entry.bytes).and_then(|()| {
+            let header_bytes = entry.bytes.len();
+            // Without any reply, the client would retry, and its command would be applied again and again.
+            put(&mut entry.bytes).or_else(|BufferFull| {
+                entry.bytes.truncate(header_bytes);
+                RequestOutcome::<()>::ReplyTooLong.put(&mut entry.bytes)
+            })
+        });
         entry.state = if put.is_ok() { RequestState::ReplyPending } else { RequestState::Rejected };
     }
 
@@ -119,19 +127,23 @@ impl<T: Copy + Eq, const CLIENTS: usize, const BYTES: usize> ReplyCache<T, CLIEN
 
     fn try_handle_request(&mut self, client: NodeId, message: &[u8]) -> Option<()> {
         let (number, body) = split_request_number(message)?;
-        let bytes = Vec::from_slice(body).ok()?;
         let at = self.entry_or_evict(client)?;
         let received = self.request_count;
         let entry = self.entries.get_mut(at)?;
         entry.last_used = received;
+        let is_current = number >= entry.request_number;
         let is_new = number > entry.request_number
             || number == entry.request_number && entry.state == RequestState::Rejected;
         if is_new {
-            (entry.request_number, entry.bytes, entry.state) = (number, bytes, RequestState::Received);
+            (entry.request_number, entry.state) = (number, RequestState::Received);
+            match Vec::from_slice(body) {
+                Ok(bytes) => entry.bytes = bytes,
+                Err(_) => self.reply(client, |reply| RequestOutcome::<()>::Invalid.put(reply)),
+            }
         } else if number == entry.request_number && entry.state == RequestState::Replied {
             entry.state = RequestState::ReplyPending;
         }
-        (number >= entry.request_number).then_some(())
+        is_current.then_some(())
     }
 
     fn entry(&mut self, client: NodeId) -> Option<&mut CacheEntry<T, BYTES>> {

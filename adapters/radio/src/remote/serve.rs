@@ -3,7 +3,7 @@
 use super::{ReplyCache, RequestOutcome};
 use crate::{MessageKind, Node, NodeEvent, Radio, Store};
 use quorate::codec::{self, Sink};
-use quorate::replicated::{Outcome, Replicated, Request, Ticket};
+use quorate::replicated::{Outcome, Reason, Replicated, Request, Ticket};
 use quorate::{Application, Instant, Space};
 
 impl<const CLIENTS: usize, const BYTES: usize> ReplyCache<Ticket, CLIENTS, BYTES> {
@@ -61,14 +61,20 @@ impl<const CLIENTS: usize, const BYTES: usize> ReplyCache<Ticket, CLIENTS, BYTES
         // This ends, since each request is returned once.
         while let Some((client, request)) = self.next_request() {
             served = true;
-            // A malformed command gets no reply.
-            let Ok(command) = codec::decode_exact(request) else { continue };
-            match node.request(now, Request::Command(command)) {
-                Some(Ok(ticket)) => self.begin(client, ticket),
-                Some(Err(_)) | None => {
-                    self.reply(client, |answer| RequestOutcome::<A::Reply>::Unknown.put(answer));
+            let submit = |command| node.request(now, Request::Command(command));
+            let outcome: RequestOutcome<()> = match codec::decode_exact(request).map(submit) {
+                Ok(Some(Ok(ticket))) => {
+                    self.begin(client, ticket);
+                    continue;
                 }
-            }
+                Ok(Some(Err(refusal))) => match refusal.reason {
+                    Reason::TooLarge { .. } | Reason::Encoding(_) => RequestOutcome::Invalid,
+                    Reason::Busy | Reason::Snapshot(_) | Reason::Membership(_) => RequestOutcome::Unknown,
+                },
+                Ok(None) => RequestOutcome::Unknown,
+                Err(_) => RequestOutcome::Invalid,
+            };
+            self.reply(client, |answer| outcome.put(answer));
         }
         while let Some((client, answer)) = self.next_reply() {
             served = true;

@@ -104,6 +104,23 @@ fn retry_gets_the_cached_reply() {
 }
 
 #[test]
+fn request_or_reply_that_is_too_long_is_answered() {
+    let mut cache = ReplyCache::<u8, 2, 16>::default();
+    let outcome =
+        |reply: Option<(NodeId, &[u8])>| RequestOutcome::<u8>::take(&reply.expect("a reply").1[2..]);
+    cache.handle_request(CLIENT, &[1; 18]);
+    assert_eq!(cache.next_request(), None);
+    assert_eq!(outcome(cache.next_reply()), Ok(RequestOutcome::Invalid));
+
+    cache.handle_request(CLIENT, &[2, 5]);
+    cache.next_request().expect("it is new");
+    cache.reply(CLIENT, |reply| reply.put(&[0; 16]));
+    assert_eq!(outcome(cache.next_reply()), Ok(RequestOutcome::ReplyTooLong));
+    cache.handle_request(CLIENT, &[2, 5]);
+    assert_eq!(cache.next_request(), None, "a retry is not executed again");
+}
+
+#[test]
 fn rejected_request_can_be_retried() {
     let mut cache = ReplyCache::<u8, 2, 16>::default();
     for _ in 0..2 {

@@ -24,12 +24,6 @@ pub struct NumberLog(pub Vec<u32>);
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AppendNumber(pub u32);
 
-impl quorate::Command for AppendNumber {
-    fn size_bytes(&self) -> usize {
-        5
-    }
-}
-
 impl Application for NumberLog {
     type Command = AppendNumber;
     type Reply = u32;
@@ -268,6 +262,7 @@ impl TestCluster {
                 }
             }
             NodeEvent::Machine(_) => {}
+            NodeEvent::MessageTooLong => panic!("a message is too long for the link"),
             NodeEvent::Message(message) => panic!("unexpected client message: {message:?}"),
         });
         if let Err(stopped) = turned {

@@ -112,5 +112,6 @@ impl Snapshot for SnapshotContent {
 
 /// The ID of a snapshot.
 pub fn snapshot_id(index: u64, size: u64) -> SnapshotId {
-    SnapshotId::new(Position { term: Term::new(1), index: Index::new(index) }, size)
+    let at = Position { term: Term::new(1), index: Index::new(index) };
+    SnapshotId::of(at, &SnapshotContent(SnapshotId::new(at, size)).bytes(0, size as usize))
 }

@@ -6,7 +6,7 @@
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
 use quorate::transaction::Transactional;
-use quorate::{Application, Command, EntryMeta, Index, Timestamp, TxId};
+use quorate::{Application, EntryMeta, Index, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -25,8 +25,6 @@ pub struct BankWriteSet {
     /// Further accounts to read.
     pub reads: Vec<u8>,
 }
-
-impl Command for BankWriteSet {}
 
 /// The balance of an account would become negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,11 +29,7 @@ pub struct AccountStep {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AccountSteps(pub(super) Vec<AccountStep>);
 
-impl Command for AccountSteps {
-    fn size_bytes(&self) -> usize {
-        self.0.len() * size_of::<AccountStep>()
-    }
-}
+impl Command for AccountSteps {}
 
 impl AccountSteps {
     pub(super) fn writes(&self) -> bool {

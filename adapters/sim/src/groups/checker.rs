@@ -30,6 +30,11 @@ impl CounterChecker {
         self.pending.remove(&id);
     }
 
+    /// The increment is known to have no effect.
+    pub(crate) fn on_refused(&mut self, id: u64) {
+        self.additions -= u64::from(self.pending.remove(&id).is_some());
+    }
+
     /// A client receives a total.
     pub(crate) fn on_reply(&mut self, group: GroupId, id: u64, total: u64) -> Check {
         let Some((adds, known)) = self.pending.remove(&id) else { return Ok(()) };

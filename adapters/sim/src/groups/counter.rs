@@ -1,7 +1,7 @@
 //! The application of each group: a counter with an alarm.
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::{Application, Command, EntryMeta, Timestamp};
+use quorate::{Application, EntryMeta, Timestamp};
 use std::time::Duration;
 
 /// A counter and its alarm.
@@ -19,9 +19,15 @@ pub enum CounterCommand {
     Add,
     /// Adds one, and sets an alarm. The group stays active until the alarm.
     SetAlarm(Duration),
+    /// Adds one. Its size varies, and it does not always decode.
+    AddWithNote {
+        /// Without it, the encoding of the command is incomplete.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        author: Option<u8>,
+        /// Any text.
+        note: String,
+    },
 }
-
-impl Command for CounterCommand {}
 
 impl Application for CounterApplication {
     type Command = CounterCommand;

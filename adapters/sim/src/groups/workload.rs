@@ -9,12 +9,15 @@ use crate::node_list::{NodeList, config_of, first_voters};
 use crate::raft::{Configuration, History};
 use crate::replicated::{GroupHistories, random_settings};
 use crate::rng::SimRng;
-use crate::workload::{At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext};
+use crate::workload::{
+    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
+};
+use quorate::codec::ByteCounter;
 use quorate::multi_raft::{Message, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
-use quorate::replicated::{self, Event, Outcome, StampedOperation};
+use quorate::replicated::{self, Event, Outcome, Reason, StampedOperation};
 use quorate::space::Heap;
-use quorate::{GroupId, Instant, NodeId, Replicated, Rng, raft};
+use quorate::{DurableMachine, GroupId, Instant, NodeId, Replicated, Rng, raft};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,6 +36,10 @@ const MEMBERS_TIMER: u64 = MAX_GROUPS;
 const NODE_REQUEST: u64 = 0;
 /// A group that no node hosts.
 const UNHOSTED_GROUP: GroupId = GroupId::new(77);
+/// The `append_bytes` of most nodes. Every third node has half of it.
+const APPEND_BYTES: usize = 1_200;
+/// The longest message that a driver would send for these nodes.
+const MESSAGE_BYTES: usize = APPEND_BYTES + 100;
 /// The time without messages that ends the liveness phase.
 const QUIET_MICROS: u64 = 1_500_000;
 
@@ -65,6 +72,12 @@ crate::paths! {
         TransferRefused = "groups: leadership transfer refused",
         /// A node received a request for a group that it does not host.
         NotHosted = "groups: request to a node that does not host the group",
+        /// A node refused a command that is too large.
+        TooLarge = "groups: command too large",
+        /// A leader skipped a forwarded command that is too large for it.
+        TooLargeForLeader = "groups: forwarded command too large",
+        /// A node refused a command that does not decode.
+        Undecodable = "groups: command does not decode",
         /// A node loaded a snapshot.
         Loaded = "groups: snapshot loaded",
         /// The outcome of a request is unknown.
@@ -212,6 +225,11 @@ impl BurstClients {
         self.last_id += 1;
         let id = self.last_id;
         let (adds, request) = match context.rng.below(20) {
+            0..4 if self.liveness.is_none() => {
+                let author = (context.rng.below(16) > 0).then_some(1);
+                let note = "n".repeat(context.rng.below(APPEND_BYTES as u64 * 5 / 4) as usize);
+                (true, replicated::Request::Command(CounterCommand::AddWithNote { author, note }))
+            }
             0..12 => (true, replicated::Request::Command(CounterCommand::Add)),
             12 if self.liveness.is_none() => {
                 let delay = Duration::from_millis(context.rng.below(1_000));
@@ -246,6 +264,11 @@ impl BurstClients {
         let total = match outcome {
             Outcome::Applied { reply, .. } => *reply,
             Outcome::Queried(total) => *total,
+            Outcome::Failed(replicated::Failure::TooLarge) => {
+                self.hit(Path::TooLargeForLeader);
+                self.group(group).checker.on_refused(id);
+                return Ok(());
+            }
             Outcome::Failed(_) => {
                 self.hit(Path::Unconfirmed);
                 self.on_lost(id);
@@ -399,6 +422,7 @@ impl Workload<Machine> for BurstClients {
             if rng.below(2) == 0 && node != nodes[group.get() as usize % nodes.len()] {
                 config.election_timeout *= 2;
             }
+            config.append_bytes = if node.get().is_multiple_of(3) { APPEND_BYTES / 2 } else { APPEND_BYTES };
             let settings = random_settings(config, &mut rng);
             if nodes.contains(&node) {
                 groups.push((group, settings));
@@ -487,9 +511,15 @@ impl Workload<Machine> for BurstClients {
                 self.hit(Path::NotHosted);
                 self.on_lost(id);
             }
-            SubmitResult::Refused(Refusal::RefusedByGroup { .. }) | SubmitResult::Unreachable => {
-                self.on_lost(id)
+            SubmitResult::Refused(Refusal::RefusedByGroup { refusal, .. }) => {
+                match refusal.reason {
+                    Reason::TooLarge { .. } => self.hit(Path::TooLarge),
+                    Reason::Encoding(_) => self.hit(Path::Undecodable),
+                    Reason::Busy | Reason::Snapshot(_) | Reason::Membership(_) => {}
+                }
+                self.on_lost(id);
             }
+            SubmitResult::Unreachable => self.on_lost(id),
         }
         Ok(())
     }
@@ -500,6 +530,11 @@ impl Workload<Machine> for BurstClients {
         to: NodeId,
         message: &Message<'_, replicated::Message<'_, CounterCommand>>,
     ) -> Check {
+        let mut size = ByteCounter::default();
+        let fits = Machine::encode_message(message, &mut size).is_ok() && size.0 <= MESSAGE_BYTES;
+        ensure(fits, "a message fits into a frame", || {
+            format!("{} sends {} bytes to {to}", at.node, size.0)
+        })?;
         let Message::Group { group, message } = message else { return Ok(()) };
         // A removed node that finds no member asks for votes for ever.
         if self.group(*group).nodes.contains(&at.node) {
@@ -577,6 +612,9 @@ impl Workload<Machine> for BurstClients {
             Event::SnapshotLoaded { .. } => {
                 self.hit(Path::Loaded);
                 Ok(())
+            }
+            Event::SnapshotRefused(refused) => {
+                Err(BrokenInvariant::new("a valid state is not refused", refused))
             }
             Event::Notification(_)
             | Event::WriteSnapshot { .. }

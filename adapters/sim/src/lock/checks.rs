@@ -58,7 +58,7 @@ impl Clients {
                 self.hit(Path::Evicted);
                 self.replace_client(client, &mut context.rng);
             }
-            Outcome::Failed(Failure::OutOfOrder) => {
+            Outcome::Failed(Failure::OutOfOrder | Failure::TooLarge) => {
                 return Err(BrokenInvariant::new(
                     "a client's next command is in order",
                     format!("{doing:?}"),

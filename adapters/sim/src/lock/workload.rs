@@ -346,6 +346,9 @@ impl Workload<Machine> for Clients {
             Event::WriteSnapshot { last_included: of, snapshot } => {
                 self.on_snapshot(at, of.index, hash_snapshot(&snapshot))
             }
+            Event::SnapshotRefused(refused) => {
+                Err(BrokenInvariant::new("a valid state is not refused", refused))
+            }
             Event::SnapshotLoaded { .. } => {
                 self.hit(Path::Loaded);
                 self.changed.insert((at.node, None));

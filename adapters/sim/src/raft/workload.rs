@@ -243,6 +243,7 @@ impl Workload<Machine> for Proposals {
                 Reason::LogFull => self.hit(Path::WindowFull),
                 Reason::NotLeader(_) => self.hit(Path::NotLeader),
                 Reason::TooLarge { .. }
+                | Reason::Encoding(_)
                 | Reason::NotCompactable
                 | Reason::LeadershipTransfer
                 | Reason::Membership(_) => {}

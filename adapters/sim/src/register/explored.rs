@@ -140,6 +140,9 @@ impl Workload<ExploredMachine> for Changes {
                 list
             }
             Outcome::Current(list) => list,
+            Outcome::Refused(error) => {
+                return Err(BrokenInvariant::new("a valid value is not refused", error));
+            }
             Outcome::TimedOut => {
                 self.timed_out.insert(number);
                 return self.check_chosen();

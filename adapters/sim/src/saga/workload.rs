@@ -397,6 +397,9 @@ impl Workload<Machine> for Clients {
         match event {
             Event::RequestCompleted { ticket, outcome } => self.on_outcome(at, ticket, outcome, context)?,
             Event::WriteSnapshot { .. } => self.hit(Path::Snapshot),
+            Event::SnapshotRefused(refused) => {
+                return Err(BrokenInvariant::new("a valid state is not refused", refused));
+            }
             Event::SnapshotLoaded { .. } => self.hit(Path::Loaded),
             Event::Notification(_)
             | Event::Status(_)

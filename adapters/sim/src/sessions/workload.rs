@@ -403,6 +403,9 @@ impl Workload<Machine> for Clients {
             Event::Notification(Notification::Expired { session }) => {
                 self.leases.on_expired(SessionId::new(session.get() * self.groups + group.get()), now)
             }
+            Event::SnapshotRefused(refused) => {
+                Err(BrokenInvariant::new("a valid state is not refused", refused))
+            }
             Event::SnapshotLoaded { .. } => {
                 self.hit(Path::Loaded);
                 Ok(())

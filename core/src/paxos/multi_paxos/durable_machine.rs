@@ -10,9 +10,8 @@ use crate::{
     StoredState,
 };
 use core::convert::Infallible;
-use serde::{Serialize, de::DeserializeOwned};
 
-impl<C: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for MultiPaxos<C, S> {
+impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
     type Settings = ClusterConfig<S>;
     type Outcome = Infallible;
 
@@ -39,6 +38,10 @@ impl<C: Command + Serialize + DeserializeOwned, S: Space> DurableMachine for Mul
             })
         })?;
         self.start(seed)
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn core::fmt::Display> {
+        Some(&refusal.reason)
     }
 
     fn encode_message(message: &Message<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {

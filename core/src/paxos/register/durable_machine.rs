@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 impl<C, S, const N: usize> DurableMachine for Registers<C, S, N>
 where
-    C: Change<Value: Serialize + DeserializeOwned>,
+    C: Change,
     S: Space,
 {
     type Settings = Config<S>;

@@ -1,6 +1,7 @@
 //! The progress of one request.
 
 use super::{AcceptorRequest, Config, Contents, Event, Message, Outcome, Ticket};
+use crate::codec::{self, EncodingError};
 use crate::paxos::Change;
 use crate::paxos::synod::{Ballot, Proposer, Reader};
 use crate::quorum::NodeSet;
@@ -77,20 +78,23 @@ impl<C: Change, S: Space> Operation<C, S> {
     }
 
     /// Starts phase 2 if a majority has promised the ballot.
-    pub(super) fn propose(&mut self) {
-        let Phase::Proposing(proposer) = &mut self.phase else { return };
+    pub(super) fn propose(&mut self) -> Result<(), EncodingError> {
+        let Phase::Proposing(proposer) = &mut self.phase else { return Ok(()) };
         if !proposer.has_quorum() {
-            return;
+            return Ok(());
         }
         let (ballot, mut contents) = (proposer.ballot(), proposer.value().clone());
         // Rule register.settle: While an earlier attempt may still take effect, a proposer only repeats the value that it
         // has found. Once that is chosen, it shows whether the change is part of it.
         let change = self.change.as_ref().filter(|_| self.attempt.is_none());
         if let Some(value) = change.and_then(|change| change.apply(&contents.value)) {
+            // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.
+            let value = codec::round_trip(&value)?;
             contents.update(ballot, value.clone());
             self.attempt = Some((ballot, value));
         }
         proposer.propose(contents);
+        Ok(())
     }
 
     /// Waits until `retry_at` before the next attempt, and ignores further answers to this one.

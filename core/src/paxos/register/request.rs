@@ -56,4 +56,6 @@ pub enum Outcome<V> {
     TimedOut,
     /// No majority confirmed the change in time. It may still take effect, at most once.
     Unknown,
+    /// The new value could not have been read back from a message or a record. The change has had no effect.
+    Refused(crate::codec::EncodingError),
 }

@@ -5,8 +5,9 @@ use super::super::transactional::Transactional;
 use super::super::{CLOCK_SLACK, PREPARE_TIMEOUT, RECOVERY_DELAY, RECOVERY_RETRY_MAX, RECOVERY_RETRY_MIN};
 use super::transaction_table::{ParticipantState, ParticipantTransaction, PendingEntry, TransactionRecord};
 use super::{MAX_TRANSACTIONS, Participant, ReplyOf, collect_keys, is_queued_request};
+use crate::codec::encoded_bytes;
 use crate::lock_manager::RequestStatus;
-use crate::{Command as _, EntryMeta, GroupId, Timestamp, TxId};
+use crate::{EntryMeta, GroupId, Timestamp, TxId};
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -28,7 +29,7 @@ impl<A: Transactional> Participant<A> {
             // Rule transaction.decided: A transaction that is already decided is not prepared again.
             return Reply::Decided(Some(record.is_commit()));
         }
-        if !self.transactions.has_room(transaction.write_set.size_bytes()) {
+        if !self.transactions.has_room(encoded_bytes(&transaction.write_set)) {
             return Reply::CapacityExceeded;
         }
         let keys = collect_keys(|visit| A::keys(&transaction.write_set, visit));

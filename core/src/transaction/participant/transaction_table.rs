@@ -2,7 +2,8 @@
 
 use super::super::transactional::Transactional;
 use super::super::{MAX_PENDING_BYTES, RECOVERY_DELAY};
-use crate::{Command, GroupId, Timestamp, TxId, TxTimestamp};
+use crate::codec::encoded_bytes;
+use crate::{GroupId, Timestamp, TxId, TxTimestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -103,9 +104,9 @@ impl<A: Transactional> PendingEntry<A> {
 
     pub(super) fn size_bytes(&self) -> usize {
         match self {
-            Self::Participant(transaction) => transaction.write_set.size_bytes(),
-            Self::Command(_, command) => command.size_bytes(),
-            Self::OnePhaseCommit(_, write_set) => write_set.size_bytes(),
+            Self::Participant(transaction) => encoded_bytes(&transaction.write_set),
+            Self::Command(_, command) => encoded_bytes(command),
+            Self::OnePhaseCommit(_, write_set) => encoded_bytes(write_set),
             Self::ReadLocks(_) => 0,
         }
     }

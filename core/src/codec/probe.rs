@@ -1,0 +1,128 @@
+//! A serializer that writes nothing, and finds a field that `#[serde(skip_serializing_if)]` leaves out.
+//!
+//! Decoding does not always reveal such a field: the bytes of the later fields may take its place. For a type
+//! without the attribute, the compiler removes the whole search.
+
+use super::EncodingError;
+use core::fmt::Display;
+use serde::ser::{self, Serialize};
+
+type Probed = Result<(), EncodingError>;
+
+/// Fails with the first field that `item` leaves out.
+pub(super) fn find_skipped_field<T: Serialize + ?Sized>(item: &T) -> Probed {
+    item.serialize(Probe)
+}
+
+struct Probe;
+
+impl ser::Error for EncodingError {
+    fn custom<T: Display>(_: T) -> Self {
+        Self::Unencodable
+    }
+}
+
+/// Methods for values without parts.
+macro_rules! leaves {
+    ($($method:ident($($argument:ty),*))*) => {$(
+        #[inline]
+        fn $method(self, $(_: $argument),*) -> Probed {
+            Ok(())
+        }
+    )*};
+}
+
+/// Methods for values that wrap another.
+macro_rules! wrappers {
+    ($($method:ident($($argument:ty),*))*) => {$(
+        fn $method<T: Serialize + ?Sized>(self, $(_: $argument,)* inner: &T) -> Probed {
+            find_skipped_field(inner)
+        }
+    )*};
+}
+
+/// Methods that begin a value with several parts.
+macro_rules! compounds {
+    ($($method:ident($($argument:ty),*))*) => {$(
+        #[inline]
+        fn $method(self, $(_: $argument),*) -> Result<Self, EncodingError> {
+            Ok(self)
+        }
+    )*};
+}
+
+impl ser::Serializer for Probe {
+    type Ok = ();
+    type Error = EncodingError;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    leaves! {
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_f32(f32) serialize_f64(f64) serialize_bool(bool) serialize_char(char)
+        serialize_str(&str) serialize_bytes(&[u8]) serialize_none() serialize_unit()
+        serialize_unit_struct(&'static str) serialize_unit_variant(&'static str, u32, &'static str)
+    }
+
+    wrappers! {
+        serialize_some()
+        serialize_newtype_struct(&'static str)
+        serialize_newtype_variant(&'static str, u32, &'static str)
+    }
+
+    compounds! {
+        serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
+        serialize_tuple_struct(&'static str, usize) serialize_struct(&'static str, usize)
+        serialize_tuple_variant(&'static str, u32, &'static str, usize)
+        serialize_struct_variant(&'static str, u32, &'static str, usize)
+    }
+
+    fn collect_str<T: Display + ?Sized>(self, _: &T) -> Probed {
+        Ok(())
+    }
+
+    /// As for postcard, so that a type takes the same form.
+    #[inline]
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// The traits for the parts of a value. Only parts with a name can be left out.
+macro_rules! parts {
+    ($($kind:ident: $($method:ident($($name:ty)?))+ $(, $skip:ident)?;)*) => {$(
+        impl ser::$kind for Probe {
+            type Ok = ();
+            type Error = EncodingError;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? part: &T) -> Probed {
+                find_skipped_field(part)
+            })+
+
+            $(fn $skip(&mut self, name: &'static str) -> Probed {
+                Err(EncodingError::SkippedField(name))
+            })?
+
+            #[inline]
+            fn end(self) -> Probed {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq: serialize_element();
+    SerializeTuple: serialize_element();
+    SerializeTupleStruct: serialize_field();
+    SerializeTupleVariant: serialize_field();
+    SerializeMap: serialize_key() serialize_value();
+    SerializeStruct: serialize_field(&'static str), skip_field;
+    SerializeStructVariant: serialize_field(&'static str), skip_field;
+}
