@@ -13,7 +13,7 @@ pub(crate) fn run(machine: &SimulatedMachine, bytes: &[u8]) {
     let (seed, nodes) = (head.byte().into(), head.choose(&[3, 3, 5, 3, 2, 3, 4, 1]));
     let duration = Duration::from_millis(100 + 8 * u64::from(head.byte()));
     let mut rng = SimRng::taped(seed, head.rest().to_vec());
-    let faults = Faults { duration, ..Faults::random(&mut rng) };
+    let faults = Faults { duration, outage: Duration::ZERO, ..Faults::random(&mut rng) };
     let mut simulation = Simulation::with_rng(rng, seed, nodes, faults);
     if !cfg!(fuzzing) && std::env::var_os("TRACE").is_some() {
         simulation = simulation.trace_to(std::io::stderr());

@@ -2,7 +2,7 @@
 
 use quorate::Instant;
 
-const MILLION: i128 = 1_000_000;
+const MILLION: i64 = 1_000_000;
 
 /// Converts the simulated time to the time that a node reads.
 #[derive(Clone, Copy, Debug)]
@@ -13,30 +13,35 @@ pub(crate) struct SkewedClock {
     shown_micros: u64,
     /// Drift against the simulated time, in parts per million. A positive drift makes the clock faster.
     drift_ppm: i32,
+    has_jumped: bool,
 }
 
 impl SkewedClock {
     pub(crate) const fn new(now_micros: u64, shown_micros: u64, drift_ppm: i32) -> Self {
-        Self { set_at_micros: now_micros, shown_micros, drift_ppm }
+        Self { set_at_micros: now_micros, shown_micros, drift_ppm, has_jumped: false }
     }
 
     pub(crate) fn read(&self, now_micros: u64) -> Instant {
-        let passed = i128::from(now_micros.saturating_sub(self.set_at_micros))
-            * (MILLION + i128::from(self.drift_ppm))
-            / MILLION;
-        Instant::from_micros(self.shown_micros + passed as u64)
+        let passed = now_micros.saturating_sub(self.set_at_micros);
+        let drift = (passed as i64 * i64::from(self.drift_ppm)).div_euclid(MILLION);
+        Instant::from_micros((self.shown_micros + passed).saturating_add_signed(drift))
+    }
+
+    /// The reading, unless the clock has ever jumped back.
+    pub(crate) fn read_if_steady(&self, now_micros: u64) -> Option<Instant> {
+        (!self.has_jumped).then(|| self.read(now_micros))
     }
 
     /// The simulated time at which the clock reads `moment`.
     pub(crate) fn world_micros_at(&self, moment: Instant) -> u64 {
-        let passed = i128::from(moment.as_micros().saturating_sub(self.shown_micros)) * MILLION;
-        let rate = MILLION + i128::from(self.drift_ppm);
+        let passed = i128::from(moment.as_micros().saturating_sub(self.shown_micros)) * i128::from(MILLION);
+        let rate = i128::from(MILLION + i64::from(self.drift_ppm));
         self.set_at_micros.saturating_add(u64::try_from((passed + rate - 1) / rate).unwrap_or(u64::MAX))
     }
 
     pub(crate) fn jump_back(&mut self, now_micros: u64, micros: u64) {
         let shown = self.read(now_micros).as_micros().saturating_sub(micros);
-        *self = Self::new(now_micros, shown, self.drift_ppm);
+        *self = Self { has_jumped: true, ..Self::new(now_micros, shown, self.drift_ppm) };
     }
 }
 

@@ -122,6 +122,16 @@ paths! {
         Flapping = "flapping partition",
         /// No group of connected nodes had a majority.
         QuorumLost = "loss of quorum",
+        /// A node was cut off, alone or with a minority.
+        Minority = "minority cut off",
+        /// A frame was lost with all others of its kind or its group.
+        KindDropped = "frame lost with all of its kind",
+        /// A fault lasted longer than five seconds.
+        Outage = "long outage",
+        /// A fault hit a node just after a critical moment.
+        Aimed = "fault at a critical moment",
+        /// A driver called `checkpoint`, `checkpoint_group` or `free_storage`.
+        CheckpointRequested = "checkpoint requested",
         /// A node crashed after it created a record and before it wrote it.
         CrashBeforeWrite = "crash before a write",
         /// A node crashed after a write and before the sync.

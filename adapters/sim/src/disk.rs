@@ -6,8 +6,11 @@ use crate::event_queue::SimEvent;
 use crate::node::SimNode;
 use crate::workload::{Check, Workload};
 use crate::world::{Environment, World};
-use quorate::{DurableMachine, Input};
+use quorate::{DurableMachine, GroupId, Input};
 use std::collections::VecDeque;
+
+/// A checkpoint names one of this many groups. The machine need not host it.
+const MAX_GROUPS: u64 = 5;
 
 impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Starts a sync if there are unsynced writes and the disk accepts another sync.
@@ -85,10 +88,31 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         {
             return Ok(());
         }
-        let SimNode { machine, receipts, clock, .. } = &mut self.nodes[node];
+        let SimNode { machine, receipts, .. } = &mut self.nodes[node];
         let (Some(machine), Some(receipt)) = (machine, receipts.pop_front()) else { return Ok(()) };
-        machine.handle(clock.read(self.environment.queue.now_micros()), Input::Saved(receipt));
+        machine.handle(self.environment.read_clock(node), Input::Saved(receipt));
         self.after_input(node)
+    }
+
+    /// Asks a machine to shorten its stored log, as a driver does whose storage fills up.
+    pub(crate) fn request_checkpoint(&mut self, index: usize) {
+        let Self { nodes, environment, .. } = self;
+        let SimNode { id, machine: Some(machine), jobs, has_external_snapshots, .. } = &mut nodes[index]
+        else {
+            return;
+        };
+        // The checkpoint would delete a snapshot of which the machine does not know yet.
+        if *has_external_snapshots && jobs.iter().any(SnapshotJob::is_write) {
+            return;
+        }
+        environment.hit(Fault::CheckpointRequested);
+        environment.trace.log(environment.queue.now_micros(), || format!("{id} is short of storage"));
+        let now = environment.read_clock(index);
+        match environment.rng.below(3) {
+            0 => machine.checkpoint(now),
+            1 => machine.checkpoint_group(now, GroupId::new(environment.rng.below(MAX_GROUPS))),
+            _ => machine.free_storage(now),
+        }
     }
 
     /// Completes a snapshot request.
@@ -99,11 +123,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         let Self { nodes, environment, workload, .. } = self;
-        let SimNode { id, machine: Some(machine), jobs, store, clock, .. } = &mut nodes[index] else {
+        let SimNode { id, machine: Some(machine), jobs, store, .. } = &mut nodes[index] else {
             return Ok(());
         };
         let Some(job) = jobs.pop_front() else { return Ok(()) };
-        let now = clock.read(environment.queue.now_micros());
+        let now = environment.read_clock(index);
         match job.complete(store, (machine, now), (workload, environment.at(*id)))? {
             Some(next) => environment.begin_snapshot_job(index, incarnation, jobs, next),
             None => self.after_input(index)?,

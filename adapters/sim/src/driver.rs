@@ -36,7 +36,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Passes a frame to the machine unless the codec rejects it. Returns whether the machine received it.
     fn deliver(&mut self, node: usize, frame: &[u8], damaged: bool) -> Result<bool, BrokenInvariant> {
         let Self { nodes, environment, workload, .. } = self;
-        let SimNode { id, machine, clock, .. } = &mut nodes[node];
+        let SimNode { id, machine, .. } = &mut nodes[node];
         let Some(machine) = machine else { return Ok(false) };
         match codec::decode_frame(frame, CLUSTER, *id) {
             Ok(_) if damaged => {
@@ -51,7 +51,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                     format!("{id} <- {from}: {}", workload.describe(TraceItem::Message(&message)))
                 });
                 workload.on_delivered(environment.at(*id), from, &message)?;
-                machine.handle(clock.read(environment.queue.now_micros()), Input::Message { from, message });
+                machine.handle(environment.read_clock(node), Input::Message { from, message });
                 Ok(true)
             }
             Err(Malformed::Cluster(_)) => {
@@ -91,8 +91,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 workload.describe(TraceItem::Request(&submitted.request))
             )
         });
-        let answer = match machine.request(node.clock.read(environment.queue.now_micros()), submitted.request)
-        {
+        let answer = match machine.request(environment.read_clock(index), submitted.request) {
             Ok(ticket) => SubmitResult::Accepted(ticket),
             Err(refusal) => SubmitResult::Refused(refusal),
         };
@@ -106,7 +105,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let is_busy = node.is_busy();
         let Some(machine) = node.machine.as_mut().filter(|_| !is_busy) else { return Ok(()) };
         self.environment.trace.log(now, || format!("{id} receives a call"));
-        call(machine, node.clock.read(now));
+        call(machine, self.environment.read_clock(node_index(id)));
         self.after_input(node_index(id))
     }
 
@@ -121,7 +120,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         node.wake_at_micros = None;
         let deadline = node.machine.as_ref().and_then(M::deadline);
         let Some(deadline) = deadline.filter(|_| node.pace != Pace::Paused) else { return false };
-        if node.clock.read(now) >= deadline {
+        if environment.read_clock(index) >= deadline {
             return true;
         }
         let early = environment.happens(environment.faults.early_wakes);
@@ -134,9 +133,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     }
 
     pub(crate) fn on_wake(&mut self, index: usize) -> Check {
-        let SimNode { machine, clock, .. } = &mut self.nodes[index];
-        let Some(machine) = machine else { return Ok(()) };
-        machine.handle(clock.read(self.environment.queue.now_micros()), Input::Wake);
+        let Some(machine) = &mut self.nodes[index].machine else { return Ok(()) };
+        machine.handle(self.environment.read_clock(index), Input::Wake);
         self.after_input(index)
     }
 
@@ -160,6 +158,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     /// Polls the machine after an input, immediately or later.
     pub(crate) fn after_input(&mut self, node: usize) -> Check {
+        if self.environment.happens(self.environment.faults.checkpoints) {
+            self.request_checkpoint(node);
+        }
         let Self { nodes, environment, .. } = self;
         let driven = &mut nodes[node];
         if driven.poll_is_due {
@@ -265,6 +266,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                         // one open request, which limits the jobs.
                         SnapshotRequest::Write { group, .. }
                             if is_full
+                                || environment.happens(environment.faults.disk.snapshot_failure)
                                 || jobs.iter().any(|job| job.writes_another_group(group))
                                     && environment.rng.below(2) == 0 =>
                         {
@@ -293,7 +295,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let node = &mut nodes[index];
         let Some(deadline) = node.machine.as_ref().and_then(M::deadline) else { return };
         let now = environment.queue.now_micros();
-        let mut at = node.clock.world_micros_at(deadline).max(now + 1);
+        let mut at = environment.clocks[index].world_micros_at(deadline).max(now + 1);
         if node.wake_at_micros.is_some_and(|scheduled| scheduled <= at) {
             return;
         }
@@ -355,6 +357,10 @@ impl Environment {
         self.trace.mix(u64::from(sum));
         if held {
             return Some(index);
+        }
+        if self.network.drop_if_selected(index, self.queue.now_micros()) {
+            self.hit(Fault::KindDropped);
+            return None;
         }
         self.network.dispatch(index, fate, &mut self.queue, &mut self.rng, &mut self.coverage);
         None

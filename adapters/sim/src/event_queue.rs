@@ -29,6 +29,10 @@ pub(crate) enum SimEvent {
     Timer { timer: u64 },
     /// The next process fault.
     Nemesis,
+    /// A process fault hits a node shortly after a critical moment.
+    AimedFault { node: u8 },
+    /// The long fault of the run starts.
+    Outage,
     /// A partition ends. A flapping partition starts or ends once more.
     Partition { generation: u32, flaps_left: u8 },
     /// A clogged link releases its frames.

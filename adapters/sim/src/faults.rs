@@ -78,6 +78,8 @@ pub struct DiskFaults {
     pub overlapped: bool,
     /// Probability that a sync fails.
     pub sync_failure: PartsPerMillion,
+    /// Probability that the driver abandons a snapshot instead of writing it.
+    pub snapshot_failure: PartsPerMillion,
     /// A crash keeps a random prefix of the unsynced writes. Otherwise it loses all of them.
     pub keeps_unsynced_prefix: bool,
     /// Syncs report success, but a crash loses the data. Machines cannot tolerate this, so no seed selects
@@ -93,6 +95,7 @@ impl DiskFaults {
         batched: false,
         overlapped: false,
         sync_failure: 0,
+        snapshot_failure: 0,
         keeps_unsynced_prefix: false,
         loses_synced_writes: false,
     };
@@ -112,7 +115,7 @@ pub enum ProcessFault {
     Pause,
     /// A node needs extra time for each input, for a while.
     Slow,
-    /// A disk completes no sync for up to four seconds.
+    /// A disk completes no sync for a while.
     DiskStall,
     /// The nodes are split into two groups.
     Partition,
@@ -124,6 +127,10 @@ pub enum ProcessFault {
     FlappingPartition,
     /// No group of connected nodes has a majority.
     QuorumLoss,
+    /// A node is cut off, alone or with a minority. A leader is then deposed, and keeps some followers.
+    MinorityPartition,
+    /// All messages of one kind, or of one group, are lost for a while.
+    SelectiveLoss,
     /// A link holds all frames, then releases them at once.
     LinkClog,
     /// A clock jumps back.
@@ -131,7 +138,7 @@ pub enum ProcessFault {
 }
 
 impl ProcessFault {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 15] = [
         Self::Crash,
         Self::RestartStorm,
         Self::RestartAll,
@@ -143,16 +150,44 @@ impl ProcessFault {
         Self::BridgePartition,
         Self::FlappingPartition,
         Self::QuorumLoss,
+        Self::MinorityPartition,
+        Self::SelectiveLoss,
         Self::LinkClog,
         Self::ClockJump,
+    ];
+
+    /// The faults that are aimed at a node.
+    pub(crate) const AIMED: [Self; 6] = [
+        Self::Crash,
+        Self::Pause,
+        Self::DiskStall,
+        Self::Partition,
+        Self::OneWayPartition,
+        Self::MinorityPartition,
+    ];
+
+    /// The faults that can be an outage.
+    pub(crate) const LASTING: [Self; 9] = [
+        Self::Crash,
+        Self::Pause,
+        Self::DiskStall,
+        Self::OneWayPartition,
+        Self::BridgePartition,
+        Self::QuorumLoss,
+        Self::MinorityPartition,
+        Self::SelectiveLoss,
+        Self::LinkClog,
     ];
 }
 
 /// All faults of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults {
-    /// Duration of the phase with faults. The liveness phase follows.
+    /// Duration of the phase with faults, without the outage. The liveness phase follows.
     pub duration: Duration,
+    /// Duration of one fault that outlasts the timeouts of the machines, or zero. Other faults last up to four
+    /// seconds.
+    pub outage: Duration,
     /// Upper limits for the faults of the links. Each link selects its own probabilities below them.
     pub network: NetworkFaults,
     /// Faults of the disks.
@@ -161,6 +196,11 @@ pub struct Faults {
     pub processes: Vec<ProcessFault>,
     /// Time between two process faults.
     pub interval: MicrosRange,
+    /// Probability that a fault hits a node just after it has restarted, or has passed
+    /// [a critical moment](crate::Workload::take_critical_node).
+    pub aimed: PartsPerMillion,
+    /// Probability that a driver asks for a checkpoint or for free storage after an input.
+    pub checkpoints: PartsPerMillion,
     /// Probability that a driver delays a poll. Half as often, it stops before the machine has no more
     /// outputs.
     pub partial_polls: PartsPerMillion,
@@ -180,10 +220,13 @@ impl Faults {
     pub const fn none() -> Self {
         Self {
             duration: Duration::ZERO,
+            outage: Duration::ZERO,
             network: NetworkFaults::NONE,
             disk: DiskFaults::NONE,
             processes: Vec::new(),
             interval: MicrosRange::new(1_000_000, 1_000_000),
+            aimed: 0,
+            checkpoints: 0,
             partial_polls: 0,
             max_drift_ppm: 0,
             max_wake_delay_micros: 0,
@@ -199,7 +242,8 @@ impl Faults {
         let likelihood = if rng.below(2) == 0 { 7 } else { 2 };
         let mut is_enabled = |rng: &mut SimRng| rng.below(10) < likelihood;
         Self {
-            duration: Duration::from_millis(2_000 + rng.below(8_000)),
+            duration: Duration::from_millis(1_500 + rng.below(6_000)),
+            outage: Duration::from_millis(if rng.below(6) == 0 { 5_500 + rng.below(6_000) } else { 0 }),
             network: Self::network(rng, &mut is_enabled),
             disk: Self::disk(rng, &mut is_enabled),
             processes: ProcessFault::ALL.into_iter().filter(|_| is_enabled(rng)).collect(),
@@ -208,6 +252,8 @@ impl Faults {
             } else {
                 MicrosRange::new(200_000, 2_000_000)
             },
+            aimed: if rng.below(2) == 0 { rng.below(700_000) as u32 } else { 0 },
+            checkpoints: if is_enabled(rng) { rng.below(20_000) as u32 } else { 0 },
             partial_polls: if is_enabled(rng) { rng.below(500_000) as u32 } else { 0 },
             max_drift_ppm: if is_enabled(rng) { rng.below(2_000) as u32 } else { 0 },
             max_wake_delay_micros: if is_enabled(rng) { rng.below(30_000) } else { 0 },
@@ -254,6 +300,7 @@ impl Faults {
             batched: is_enabled(rng),
             overlapped: is_enabled(rng),
             sync_failure: if is_enabled(rng) { rng.below(2_000) as u32 } else { 0 },
+            snapshot_failure: if is_enabled(rng) { rng.below(300_000) as u32 } else { 0 },
             keeps_unsynced_prefix: rng.below(4) > 0,
             loses_synced_writes: false,
         }

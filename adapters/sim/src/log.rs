@@ -128,8 +128,11 @@ impl ReplicatedLog for Raft<u64, Space> {
             raft::Record::Append { after, entries } => {
                 stored.index = Index::new(after.get() + entries.len() as u64);
             }
-            // Nothing asks for snapshots or checkpoints here.
-            raft::Record::Checkpoint { .. } | raft::Record::SnapshotChunk { .. } => {}
+            // Nothing asks for snapshots here, so a checkpoint has the whole log.
+            raft::Record::Checkpoint { term, entries, .. } => {
+                *stored = Position { term: *term, index: Index::new(entries.len() as u64) };
+            }
+            raft::Record::SnapshotChunk { .. } => {}
         }
     }
 
@@ -174,6 +177,8 @@ pub struct Clients {
     ids: Vec<NodeId>,
     nodes: Vec<Node>,
     leader: Option<NodeId>,
+    /// A new leader, until the simulator asks for it.
+    critical_node: Option<NodeId>,
     /// The applied entries of all nodes.
     log: Vec<Option<u64>>,
     /// The commands that are not applied.
@@ -193,6 +198,7 @@ impl Clients {
             ids: Vec::new(),
             nodes: Vec::new(),
             leader: None,
+            critical_node: None,
             log: Vec::new(),
             proposals: BTreeMap::new(),
             last_command: 0,
@@ -337,6 +343,9 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
 
     fn after_step(&mut self, at: At, machine: &M) -> Check {
         let is_new = machine.is_leader() && self.leader != Some(at.node);
+        if is_new {
+            self.critical_node = Some(at.node);
+        }
         if is_new && self.leader.replace(at.node).is_some() {
             self.hit(Path::LeaderChanged);
         }
@@ -345,6 +354,10 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
 
     fn preferred_victim(&self) -> Option<NodeId> {
         self.leader
+    }
+
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.critical_node.take()
     }
 
     fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<M>) {

@@ -384,6 +384,10 @@ impl Workload<Machine> for Operators {
         self.history.leader()
     }
 
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.history.take_critical_node()
+    }
+
     fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.is_healed = true;
     }

@@ -6,23 +6,67 @@ use crate::event_queue::SimEvent;
 use crate::faults::ProcessFault;
 use crate::node::{CrashTrigger, Pace};
 use crate::workload::{Check, Workload};
-use crate::world::World;
+use crate::world::{Environment, World};
 use quorate::{DurableMachine, Instant};
 
+/// Shortest time between two aimed faults. Without it, frequent critical moments would stop all progress.
+const AIM_INTERVAL_MICROS: u64 = 200_000;
+
 impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
+    /// Schedules the first process fault and the outage. Returns the time at which the faults stop.
+    pub(crate) fn start_nemesis(&mut self) -> u64 {
+        let Environment { faults, queue, rng, .. } = &mut self.environment;
+        if !faults.processes.is_empty() {
+            queue.schedule_after(100_000, SimEvent::Nemesis);
+        }
+        if !faults.outage.is_zero() {
+            queue.schedule_after(rng.below(faults.duration.as_micros() as u64), SimEvent::Outage);
+        }
+        (faults.duration + faults.outage).as_micros() as u64
+    }
+
     pub(crate) fn on_nemesis(&mut self) -> Check {
         if self.environment.is_healed {
             return Ok(());
         }
-        let after = self.environment.faults.interval.draw(&mut self.environment.rng);
-        self.environment.queue.schedule_after(after, SimEvent::Nemesis);
-        let faults = self.environment.faults.processes.len() as u64;
-        let fault = self.environment.faults.processes[self.environment.rng.below(faults) as usize];
-        let victim = self.victim();
-        self.environment
-            .trace
-            .log(self.environment.queue.now_micros(), || format!("fault: {fault:?}, {}", node_id(victim)));
-        self.inject(fault, victim)
+        let Environment { faults, queue, rng, .. } = &mut self.environment;
+        queue.schedule_after(faults.interval.draw(rng), SimEvent::Nemesis);
+        let (fault, victim) = (rng.choose(&faults.processes), self.victim());
+        self.inject(fault, victim, None)
+    }
+
+    /// Aims a fault at a node: at once, or while the node's next writes and messages are under way.
+    pub(crate) fn on_critical_moment(&mut self, node: usize) {
+        let environment = &mut self.environment;
+        let now = environment.queue.now_micros();
+        if environment.is_healed
+            || now < environment.next_aim_micros
+            || !environment.happens(environment.faults.aimed)
+        {
+            return;
+        }
+        environment.next_aim_micros = now + AIM_INTERVAL_MICROS;
+        let round_trip = 2 * environment.faults.network.latency.max + environment.faults.disk.sync_time.max;
+        let delay = environment.rng.below(2) * environment.rng.below(round_trip);
+        environment.queue.schedule_after(delay, SimEvent::AimedFault { node: node as u8 });
+    }
+
+    pub(crate) fn on_aimed_fault(&mut self, victim: usize) -> Check {
+        if self.environment.is_healed {
+            return Ok(());
+        }
+        self.environment.hit(Fault::Aimed);
+        let fault = self.environment.rng.choose(&ProcessFault::AIMED);
+        self.inject(fault, victim, None)
+    }
+
+    pub(crate) fn on_outage(&mut self) -> Check {
+        self.environment.hit(Fault::Outage);
+        let span = self.environment.faults.outage.as_micros() as u64;
+        let (fault, victim) = (self.environment.rng.choose(&ProcessFault::LASTING), self.victim());
+        self.inject(fault, victim, Some(span))?;
+        self.environment.outage_until_micros = self.environment.queue.now_micros() + span;
+        Ok(())
     }
 
     /// Selects a node for the next fault. Two times in five, it is the workload's preferred victim.
@@ -35,8 +79,20 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.environment.rng.below(self.nodes.len() as u64) as usize
     }
 
-    fn inject(&mut self, fault: ProcessFault, victim: usize) -> Check {
+    /// Injects a fault. An outage lasts `outage_micros`, and other faults a random time.
+    fn inject(&mut self, fault: ProcessFault, victim: usize, outage_micros: Option<u64>) -> Check {
+        let now = self.environment.queue.now_micros();
+        // Half of the faults end within about an election timeout.
+        let longest = self.environment.rng.choose(&[600_000, 4_000_000]);
+        let span = outage_micros.unwrap_or(10_000 + self.environment.rng.below(longest));
+        let is_in_outage = now < self.environment.outage_until_micros;
+        self.environment.trace.log(now, || format!("fault: {fault:?}, {}, {span} us", node_id(victim)));
         match fault {
+            ProcessFault::Crash if outage_micros.is_some() => {
+                self.crash(victim)?;
+                self.schedule_restart(victim, span);
+                Ok(())
+            }
             ProcessFault::Crash => self.schedule_crash(victim),
             ProcessFault::RestartStorm => {
                 self.environment.hit(Fault::RestartStorm);
@@ -54,22 +110,21 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             }
             ProcessFault::Pause => {
                 self.environment.hit(Fault::Paused);
-                let span = 10_000 + self.environment.rng.below(3_000_000);
                 self.pause(victim, span);
                 Ok(())
             }
             ProcessFault::Slow => self.slow(victim),
             ProcessFault::DiskStall => {
                 self.environment.hit(Fault::Stalled);
-                let until =
-                    self.environment.queue.now_micros() + 100_000 + self.environment.rng.below(4_000_000);
-                self.nodes[victim].sync_state.stalled_until_micros = until;
+                // A sync that has started still ends after the earlier stall.
+                let until = &mut self.nodes[victim].sync_state.stalled_until_micros;
+                *until = (now + span).max(*until);
                 Ok(())
             }
             ProcessFault::ClockJump => {
                 self.environment.hit(Fault::ClockJumped);
-                let (now, back) = (self.environment.queue.now_micros(), self.environment.rng.below(500_000));
-                self.nodes[victim].clock.jump_back(now, back);
+                let back = self.environment.rng.below(500_000);
+                self.environment.clocks[victim].jump_back(now, back);
                 self.nodes[victim].wake_at_micros = None;
                 self.schedule_wake(victim);
                 Ok(())
@@ -78,16 +133,25 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 self.environment.hit(Fault::Clogged);
                 let other = self.any_node();
                 let link = self.environment.network.clog(victim, other);
-                let span = 10_000 + self.environment.rng.below(2_000_000);
                 self.environment.queue.schedule_after(span, SimEvent::Unclog { link });
                 Ok(())
             }
+            ProcessFault::SelectiveLoss => {
+                if !is_in_outage {
+                    let prefix_len = 1 + self.environment.rng.below(4) as usize;
+                    self.environment.network.lose_selectively(prefix_len, now + span);
+                }
+                Ok(())
+            }
             ProcessFault::Partition
+            | ProcessFault::MinorityPartition
             | ProcessFault::OneWayPartition
             | ProcessFault::BridgePartition
             | ProcessFault::FlappingPartition
             | ProcessFault::QuorumLoss => {
-                self.partition(fault, victim);
+                if !is_in_outage {
+                    self.partition(fault, victim, span);
+                }
                 Ok(())
             }
         }
@@ -136,7 +200,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
     }
 
-    fn partition(&mut self, kind: ProcessFault, victim: usize) {
+    fn partition(&mut self, kind: ProcessFault, victim: usize, span_micros: u64) {
         let sides = self.environment.rng.next_u64();
         let side = |node: usize| sides >> node & 1;
         let network = &mut self.environment.network;
@@ -150,6 +214,16 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             ProcessFault::BridgePartition => {
                 network.partition(|from, to| from != victim && to != victim && side(from) != side(to));
                 Fault::Bridge
+            }
+            ProcessFault::MinorityPartition => {
+                // The victim keeps its next or its previous nodes: as many as a minority has room for, or none.
+                let count = self.nodes.len();
+                let size = if sides.is_multiple_of(4) { 1 } else { ((count - 1) / 2).max(1) };
+                let distance =
+                    |node| if side(2) == 0 { node + count - victim } else { victim + count - node };
+                let is_cut_off = |node| distance(node) % count < size;
+                network.partition(|from, to| is_cut_off(from) != is_cut_off(to));
+                Fault::Minority
             }
             ProcessFault::QuorumLoss => {
                 // Isolates all nodes, or leaves pairs connected if two nodes are no majority.
@@ -169,11 +243,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         };
         self.environment.hit(fault);
         self.environment.partition_generation += 1;
-        let lasts = if flaps_left > 0 {
-            20_000 + self.environment.rng.below(150_000)
-        } else {
-            self.environment.rng.below(3_000_000)
-        };
+        let lasts = if flaps_left > 0 { 20_000 + self.environment.rng.below(150_000) } else { span_micros };
         self.environment.queue.schedule_after(
             lasts,
             SimEvent::Partition { generation: self.environment.partition_generation, flaps_left },
@@ -199,7 +269,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.environment.is_healed = true;
         self.environment.rng.end_tape();
         self.context.rng.end_tape();
-        self.environment.faults.partial_polls = 0;
+        let faults = &mut self.environment.faults;
+        (faults.partial_polls, faults.checkpoints, faults.disk.snapshot_failure) = (0, 0, 0);
         self.environment.network.heal(&mut self.environment.queue);
         self.environment.trace.log(self.environment.queue.now_micros(), || "the faults stop".into());
         let count = self.nodes.len();

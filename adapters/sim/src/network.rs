@@ -4,6 +4,10 @@ use crate::coverage::{Coverage, Fault};
 use crate::event_queue::{EventQueue, SimEvent};
 use crate::faults::{NetworkFaults, PartsPerMillion};
 use crate::rng::SimRng;
+use quorate::codec::FRAME_OVERHEAD;
+
+/// Bytes of a frame before its message. The checksum follows it.
+const HEADER_BYTES: usize = FRAME_OVERHEAD - size_of::<u32>();
 
 /// A frame in flight. Its buffer is reused after the arrival.
 #[derive(Debug, Default)]
@@ -39,6 +43,16 @@ pub(crate) enum Fate {
     OtherCluster,
 }
 
+/// The loss of all messages that begin with the same bytes as a sample. The first bytes of a message are its kind
+/// and its group, so the loss stops one part of a protocol while the others go on.
+#[derive(Debug, Default)]
+struct SelectiveLoss {
+    until_micros: u64,
+    prefix_len: usize,
+    /// `None` until the next message is sent, which is the sample.
+    prefix: Option<Vec<u8>>,
+}
+
 /// All links and the frames in flight.
 #[derive(Debug)]
 pub(crate) struct Network {
@@ -46,6 +60,7 @@ pub(crate) struct Network {
     links: Vec<NetworkLink>,
     frames: Vec<NetworkFrame>,
     free: Vec<u32>,
+    selective_loss: SelectiveLoss,
 }
 
 impl Network {
@@ -58,7 +73,13 @@ impl Network {
             in_flight: 0,
             last_arrival_micros: 0,
         });
-        Self { nodes, links: links.collect(), frames: Vec::new(), free: Vec::new() }
+        Self {
+            nodes,
+            links: links.collect(),
+            frames: Vec::new(),
+            free: Vec::new(),
+            selective_loss: SelectiveLoss::default(),
+        }
     }
 
     const fn link(&self, from: usize, to: usize) -> usize {
@@ -101,6 +122,26 @@ impl Network {
 
     pub(crate) fn frame(&mut self, index: u32) -> &mut NetworkFrame {
         &mut self.frames[index as usize]
+    }
+
+    /// Loses all messages that share their first `prefix_len` bytes with the next one.
+    pub(crate) fn lose_selectively(&mut self, prefix_len: usize, until_micros: u64) {
+        self.selective_loss = SelectiveLoss { until_micros, prefix_len, prefix: None };
+    }
+
+    /// Frees an encoded frame if the selective loss applies to it. Returns whether it does.
+    pub(crate) fn drop_if_selected(&mut self, index: u32, now_micros: u64) -> bool {
+        let SelectiveLoss { until_micros, prefix_len, prefix } = &mut self.selective_loss;
+        if now_micros >= *until_micros {
+            return false;
+        }
+        let body = &self.frames[index as usize].bytes[HEADER_BYTES..];
+        let is_selected =
+            body.starts_with(prefix.get_or_insert_with(|| body.iter().copied().take(*prefix_len).collect()));
+        if is_selected {
+            self.free.push(index);
+        }
+        is_selected
     }
 
     /// Schedules the arrival of an encoded frame, with the effects of its fate.
@@ -238,6 +279,7 @@ impl Network {
 
     /// Ends all faults and releases all frames.
     pub(crate) fn heal(&mut self, queue: &mut EventQueue) {
+        self.selective_loss = SelectiveLoss::default();
         for link in 0..self.links.len() {
             self.unclog(link as u16, queue);
             let link = &mut self.links[link];

@@ -1,6 +1,5 @@
 //! A simulated node: machine, disk, clock, and process state.
 
-use crate::clock::SkewedClock;
 use crate::disk_store::{SimDisk, SnapshotJob};
 use crate::event_queue::SimEvent;
 use crate::workload::SubmittedRequest;
@@ -88,7 +87,6 @@ pub(crate) struct SimNode<M: DurableMachine> {
     pub(crate) sync_state: SyncState,
     pub(crate) receipts: VecDeque<Receipt>,
     pub(crate) jobs: VecDeque<SnapshotJob>,
-    pub(crate) clock: SkewedClock,
     pub(crate) pace: Pace,
     pub(crate) inbox: VecDeque<Deferred<M>>,
     /// Time of the next wake-up. Wake-ups at other times are ignored.
@@ -100,10 +98,12 @@ pub(crate) struct SimNode<M: DurableMachine> {
     pub(crate) restart_is_scheduled: bool,
     /// The node never restarts.
     pub(crate) is_retired: bool,
+    /// The workload writes the snapshots of this node, so the machine does not know when one is unfinished.
+    pub(crate) has_external_snapshots: bool,
 }
 
 impl<M: DurableMachine> SimNode<M> {
-    pub(crate) fn new(id: NodeId, settings: M::Settings, clock: SkewedClock) -> Self {
+    pub(crate) fn new(id: NodeId, settings: M::Settings) -> Self {
         Self {
             id,
             settings,
@@ -113,7 +113,6 @@ impl<M: DurableMachine> SimNode<M> {
             sync_state: SyncState::default(),
             receipts: VecDeque::new(),
             jobs: VecDeque::new(),
-            clock,
             pace: Pace::Normal,
             inbox: VecDeque::new(),
             wake_at_micros: None,
@@ -121,6 +120,7 @@ impl<M: DurableMachine> SimNode<M> {
             crash_points: CrashPoints::default(),
             restart_is_scheduled: false,
             is_retired: false,
+            has_external_snapshots: false,
         }
     }
 

@@ -16,10 +16,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let (now, at) = (environment.queue.now_micros(), environment.at(node.id));
         let (records, snapshots) = node.store.durable();
         let stored = StoredState { records, snapshots: &snapshots };
-        let machine = M::restore(&node.settings, environment.rng.next_u64(), node.clock.read(now), stored)
-            .map_err(|fault| {
-                BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
-            })?;
+        let machine =
+            M::restore(&node.settings, environment.rng.next_u64(), environment.read_clock(index), stored)
+                .map_err(|fault| {
+                    BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
+                })?;
         environment.trace.log(now, || format!("{} starts", at.node));
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);
@@ -32,8 +33,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         if self.environment.rng.below(2) == 0 {
-            self.nodes[node].clock = self.environment.new_clock();
+            self.environment.clocks[node] = self.environment.new_clock();
         }
+        self.on_critical_moment(node);
         self.restore(node)
     }
 

@@ -18,7 +18,7 @@ use quorate::paxos::register::{
 };
 use quorate::paxos::synod::Ballot;
 use quorate::space::Heap;
-use quorate::{DurableMachine, Instant, NodeId};
+use quorate::{DurableMachine, Instant, NodeId, RecordKind};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -116,7 +116,8 @@ type Acceptors = [(Ballot, Ballot); REGISTERS];
 /// The disk of a node.
 #[derive(Debug, Default)]
 struct Disk {
-    written: VecDeque<(usize, (Ballot, Ballot))>,
+    /// The acceptors after each record that is not durable.
+    written: VecDeque<Acceptors>,
     durable: Acceptors,
 }
 
@@ -346,24 +347,31 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_record(&mut self, at: At, record: &Record<'_, Link, Space>) -> Check {
+        let Disk { written, durable } = &mut self.disks[node_index(at.node)];
+        let mut acceptors = match Machine::record_kind(record) {
+            RecordKind::Checkpoint { .. } => Acceptors::default(),
+            RecordKind::Log | RecordKind::SnapshotChunk { .. } => *written.back().unwrap_or(durable),
+        };
         record.for_each(|register, acceptor| {
             let link = *acceptor.value().value();
             self.histories[usize::from(register)].links.insert(link.hash(), link);
-            let state = (acceptor.promised(), acceptor.accepted());
-            self.disks[node_index(at.node)].written.push_back((register.into(), state));
+            acceptors[usize::from(register)] = (acceptor.promised(), acceptor.accepted());
         });
+        written.push_back(acceptors);
         Ok(())
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
-        // The machine writes no checkpoints here, so each record is about one register.
         let Disk { written, durable } = &mut self.disks[node_index(at.node)];
-        for (register, state) in written.drain(..count) {
-            let before = std::mem::replace(&mut durable[register], state);
+        for acceptors in written.drain(..count) {
+            let before = std::mem::replace(durable, acceptors);
             ensure(
-                state.0 > before.0 && state.1 >= before.1,
+                acceptors
+                    .iter()
+                    .zip(before)
+                    .all(|(after, before)| after.0 >= before.0 && after.1 >= before.1),
                 "an acceptor never takes back a promise or a value",
-                || format!("{at:?}: register {register} goes from {before:?} to {state:?}"),
+                || format!("{at:?}: the registers go from {before:?} to {acceptors:?}"),
             )?;
         }
         Ok(())

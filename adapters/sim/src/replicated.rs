@@ -26,11 +26,13 @@ pub(crate) struct GroupHistories {
     groups: Vec<History>,
     /// Groups of the records that are not durable, by node.
     unsynced: BTreeMap<NodeId, VecDeque<GroupId>>,
+    /// The group whose leader faults hit: the last one with a critical moment.
+    target: usize,
 }
 
 impl GroupHistories {
     pub(crate) fn of(all: impl IntoIterator<Item = History>) -> Self {
-        Self { groups: all.into_iter().collect(), unsynced: BTreeMap::new() }
+        Self { groups: all.into_iter().collect(), unsynced: BTreeMap::new(), target: 0 }
     }
 
     pub(crate) fn get(&self, group: GroupId) -> &History {
@@ -46,9 +48,18 @@ impl GroupHistories {
         &mut self.groups[group.get() as usize]
     }
 
-    /// The latest leader of the first group.
+    /// The latest leader of the group that had the last critical moment.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.groups.first().and_then(History::leader)
+        self.groups.get(self.target).and_then(History::leader)
+    }
+
+    /// Returns a node that has passed a critical moment in any group.
+    pub(crate) fn take_critical_node(&mut self) -> Option<NodeId> {
+        let mut groups = self.groups.iter_mut().enumerate();
+        let (group, node) =
+            groups.find_map(|(group, history)| Some((group, history.take_critical_node()?)))?;
+        self.target = group;
+        Some(node)
     }
 
     /// Returns whether the message reveals a new leader of the group, other than its first.

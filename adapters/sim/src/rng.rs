@@ -58,6 +58,14 @@ impl SimRng {
         }
     }
 
+    /// Returns one of the items.
+    ///
+    /// # Panics
+    /// If there are none.
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len() as u64) as usize]
+    }
+
     /// Splits off a second generator. It takes every other byte of the remaining tape.
     pub(crate) fn split(&mut self) -> Self {
         let other = Rng::new(self.next_u64());

@@ -311,7 +311,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
     /// Advances the clock of a node by a day, so that all its timers expire.
     pub fn expire(&mut self, node: NodeId) {
         let now = self.world.environment.queue.now_micros();
-        let clock = &mut self.world.nodes[node_index(node)].clock;
+        let clock = &mut self.world.environment.clocks[node_index(node)];
         let tomorrow = clock.read(now).after(Duration::from_secs(24 * 60 * 60));
         *clock = SkewedClock::new(now, tomorrow.as_micros(), 0);
         self.world.schedule_wake(node_index(node));

@@ -49,6 +49,9 @@ pub struct At {
     pub now: Instant,
     /// The node.
     pub node: NodeId,
+    /// The reading of the node's own clock, against which its timeouts can be checked exactly. `None` if this
+    /// clock has jumped back, and in a search.
+    pub clock: Option<Instant>,
 }
 
 /// Response of a node to a request.
@@ -283,6 +286,13 @@ pub trait Workload<M: DurableMachine> {
 
     /// The node that faults should hit more often than others, such as the leader.
     fn preferred_victim(&self) -> Option<NodeId> {
+        None
+    }
+
+    /// Returns a node that has passed a critical moment since the last call: it was elected, it began to change
+    /// the members, or it decided a transaction. The simulator asks after each step, and aims some faults at
+    /// such moments ([`Faults::aimed`](crate::Faults::aimed)).
+    fn take_critical_node(&mut self) -> Option<NodeId> {
         None
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct Environment {
     pub(crate) rng: SimRng,
     pub(crate) queue: EventQueue,
     pub(crate) network: Network,
+    /// The clock of each node.
+    pub(crate) clocks: Vec<SkewedClock>,
     pub(crate) coverage: Coverage,
     pub(crate) trace: Trace,
     pub(crate) is_healed: bool,
@@ -71,11 +73,20 @@ pub(crate) struct Environment {
     pub(crate) holds_snapshot_jobs: bool,
     /// Number of the current partition. Events of earlier partitions are ignored.
     pub(crate) partition_generation: u32,
+    /// End of the outage. No other partition replaces it until then.
+    pub(crate) outage_until_micros: u64,
+    /// No fault is aimed at a critical moment before this time.
+    pub(crate) next_aim_micros: u64,
 }
 
 impl Environment {
     pub(crate) fn at(&self, node: NodeId) -> At {
-        At { now: Instant::from_micros(self.queue.now_micros()), node }
+        let now = self.queue.now_micros();
+        At { now: Instant::from_micros(now), node, clock: self.clocks[node_index(node)].read_if_steady(now) }
+    }
+
+    pub(crate) fn read_clock(&self, node: usize) -> Instant {
+        self.clocks[node].read(self.queue.now_micros())
     }
 
     pub(crate) fn hit(&mut self, fault: Fault) {
@@ -179,14 +190,17 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             rng,
             queue: EventQueue::default(),
             network,
+            clocks: Vec::new(),
             coverage,
             trace: Trace::default(),
             is_healed: false,
             holds_snapshot_jobs: false,
             partition_generation: 0,
+            outage_until_micros: 0,
+            next_aim_micros: 0,
         };
-        let nodes =
-            ids.iter().map(|&id| SimNode::new(id, workload.settings(id, &ids), environment.new_clock()));
+        environment.clocks = (0..nodes).map(|_| environment.new_clock()).collect();
+        let nodes = ids.iter().map(|&id| SimNode::new(id, workload.settings(id, &ids)));
         Self {
             nodes: nodes.collect(),
             ids,
@@ -244,10 +258,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.start()?;
         self.workload.on_clients_start(&mut self.context);
         self.apply_context()?;
-        if !self.environment.faults.processes.is_empty() {
-            self.environment.queue.schedule_after(100_000, SimEvent::Nemesis);
-        }
-        let end = self.environment.faults.duration.as_micros() as u64;
+        let end = self.start_nemesis();
         while self.step(end)? {}
         self.heal()?;
         self.run_liveness_phase(
@@ -299,6 +310,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         })?;
         self.handle_event(event)?;
         self.apply_context()?;
+        if let Some(node) = self.workload.take_critical_node() {
+            self.on_critical_moment(node_index(node));
+        }
         Ok(true)
     }
 
@@ -322,6 +336,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 self.workload.on_timer(now, timer, &mut self.context)
             }
             SimEvent::Nemesis => self.on_nemesis(),
+            SimEvent::AimedFault { node } => self.on_aimed_fault(node.into()),
+            SimEvent::Outage => self.on_outage(),
             SimEvent::Partition { generation, flaps_left } => {
                 self.on_partition_change(generation, flaps_left);
                 Ok(())
@@ -360,6 +376,7 @@ impl<M: DurableMachine, S> World<M, S> {
     /// Starts to write a snapshot, one at a time. The machine must first handle the previous one, or its
     /// checkpoint would refer to the wrong snapshot.
     fn write_snapshot(&mut self, index: usize, at: Position, bytes: Vec<u8>) {
+        self.nodes[index].has_external_snapshots = true;
         let SimNode { machine, incarnation, jobs, poll_is_due, .. } = &mut self.nodes[index];
         if machine.is_some() && !jobs.iter().any(SnapshotJob::is_write) && !*poll_is_due {
             self.environment.begin_snapshot_job(

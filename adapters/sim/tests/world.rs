@@ -30,7 +30,7 @@ fn same_seed_gives_the_same_run() {
 fn same_seed_gives_the_same_digest_in_every_build() {
     let digests: Vec<u64> =
         (0..3).map(|seed| run(seed, random_faults(seed), false).expect("sound").digest).collect();
-    assert_eq!(digests, [12756977293847500369, 16707239747680239974, 16624970198699734212]);
+    assert_eq!(digests, [13237141914853912725, 2083494742185236440, 16389521325317254853]);
 }
 
 fn run_taped(tape: &[u8], hasty: bool) -> Result<Report, Violation> {

@@ -75,6 +75,8 @@ pub struct Transfers {
     /// The transaction that must commit in the liveness phase.
     pub(super) probe: Option<TxId>,
     pub(super) probe_is_committed: bool,
+    /// A coordinator that has ended a transaction, until the simulator asks for it.
+    critical_node: Option<NodeId>,
     pub(super) coverage: Coverage,
 }
 
@@ -108,6 +110,7 @@ impl Transfers {
             last_number: FIRST_TASK_TIMER,
             probe: None,
             probe_is_committed: false,
+            critical_node: None,
             coverage: Coverage::of(Path::NAMES),
         }
     }
@@ -385,6 +388,7 @@ impl Workload<Machine> for Transfers {
                 let is_sound =
                     outcome != Outcome::Committed || !by_writers || self.durable_facts.is_decided(tx);
                 ensure(is_sound, "a decision is durable before it is sent", || tx.to_string())?;
+                self.critical_node = Some(at.node);
                 self.on_outcome(tx, timestamp, outcome)
             }
             ByRole::Coordinator(coordinator::Event::HeuristicMixed { tx, participant }) => {
@@ -427,6 +431,10 @@ impl Workload<Machine> for Transfers {
             })?;
         }
         Ok(())
+    }
+
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.critical_node.take()
     }
 
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {

@@ -123,7 +123,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
         workload: &mut S,
         context: &mut WorkloadContext<M>,
     ) -> Result<Outputs<M>, BrokenInvariant> {
-        let at = At { now: Instant::default(), node: self.id };
+        let at = At { now: Instant::default(), node: self.id, clock: None };
         match action {
             Action::Deliver(number) => {
                 let Message { from, bytes, .. } = &messages[number];

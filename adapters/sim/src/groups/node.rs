@@ -130,6 +130,10 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for GroupNode<M> {
         self.0.checkpoint_group(now, group);
     }
 
+    fn free_storage(&mut self, now: Instant) {
+        self.0.free_storage(now);
+    }
+
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
         MultiRaft::<M>::snapshot_request(event)
     }

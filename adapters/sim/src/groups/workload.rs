@@ -661,6 +661,10 @@ impl Workload<Machine> for BurstClients {
         self.histories.leader()
     }
 
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.histories.take_critical_node()
+    }
+
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.liveness = Some(LivenessPhase { healthy: healthy.to_vec(), round: 0 });
         if let Some(list) = &mut self.node_list {

@@ -388,6 +388,10 @@ impl Workload<Machine> for Clients {
         self.history.leader()
     }
 
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.history.take_critical_node()
+    }
+
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], context: &mut WorkloadContext<Machine>) {
         self.is_healed = true;
         self.nodes = healthy.to_vec();

@@ -7,7 +7,7 @@
 use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
 use crate::workload::{At, BrokenInvariant, Check, ensure};
-use quorate::raft::{Entry, Message, Record, Role, Status};
+use quorate::raft::{Content, Entry, Message, Record, Role, Status};
 use quorate::{Batch, Index, NodeId, Position, Term};
 use serde::Serialize;
 use std::hash::{Hash, Hasher};
@@ -45,6 +45,8 @@ pub struct History {
     /// The latest leader.
     leader: Option<NodeId>,
     leader_count: u64,
+    /// The node that has passed a critical moment, until the simulator asks for it.
+    critical_node: Option<NodeId>,
 }
 
 /// Covers all that the invariants depend on.
@@ -83,6 +85,12 @@ impl History {
     #[must_use]
     pub const fn leader(&self) -> Option<NodeId> {
         self.leader
+    }
+
+    /// Returns a node that has passed a critical moment since the last call. It was elected, has committed the
+    /// first entry of its term, has appended a change of the members, or has received a whole snapshot.
+    pub const fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.critical_node.take()
     }
 
     /// Number of leaders up to now.
@@ -202,6 +210,7 @@ impl History {
         term_history.leader = Some(at.node);
         self.leader = Some(at.node);
         self.leader_count += 1;
+        self.critical_node = Some(at.node);
         self.check_leader_votes(at)?;
         // Raft 5.4: a leader has all entries committed in earlier terms. An old leader may lack later ones.
         let count = self.commit_terms.partition_point(|&committed| committed < term);
@@ -270,7 +279,13 @@ impl History {
                 }
                 (base, entries)
             }
-            Record::HardState { .. } | Record::SnapshotChunk { .. } => (Position::ORIGIN, Batch::empty()),
+            Record::SnapshotChunk { snapshot, offset, bytes } => {
+                if offset + bytes.len() as u64 == snapshot.size_bytes {
+                    self.critical_node = Some(at.node);
+                }
+                (Position::ORIGIN, Batch::empty())
+            }
+            Record::HardState { .. } => (Position::ORIGIN, Batch::empty()),
         };
         self.check_entries(at, prev, entries)?;
         self.disks[node_index(at.node)].write(record, &mut self.hasher);
@@ -293,6 +308,9 @@ impl History {
             let position = Position { term: seen.term, index: prev.index.next() };
             if self.check_entry(at, prev, seen)? && self.first_members.is_some() {
                 self.on_new_entry(at, prev, position, &entry.content)?;
+                if !matches!(entry.content, Content::Noop | Content::Command(_)) {
+                    self.critical_node = Some(at.node);
+                }
             }
             prev = position;
             Ok(())
@@ -402,6 +420,9 @@ impl History {
         }
         let of = self.disks[node_index(at.node)].written.term_at(status.commit).unwrap_or_default();
         let counts = status.role == Role::Leader && status.commit > known;
+        if counts && known <= self.term(status.term).previous.index {
+            self.critical_node = Some(at.node);
+        }
         ensure(
             !counts || of == status.term,
             "a leader commits by counting only entries of its own term",

@@ -340,6 +340,10 @@ impl Workload<Machine> for Proposals {
         self.history.leader()
     }
 
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.history.take_critical_node()
+    }
+
     fn on_heal(&mut self, now: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.liveness = Some(LivenessPhase::new(now));
     }

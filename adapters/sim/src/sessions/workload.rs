@@ -451,6 +451,10 @@ impl Workload<Machine> for Clients {
         self.histories.leader()
     }
 
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.histories.take_critical_node()
+    }
+
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.is_healed = true;
         self.nodes = healthy.to_vec();
