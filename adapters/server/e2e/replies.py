@@ -257,6 +257,43 @@ def takers(port):
     return order
 
 
+# Bytes of patterns. Names have the same ones. Redis compares higher bytes in another way on each kind of processor.
+PATTERN_BYTES = "ac09-^]\\[*?"
+PATTERNS = 400
+
+
+def pattern_cases():
+    """Random patterns, most of them with a set, and the names with which they are compared."""
+    rng = random.Random(7)
+    word = lambda most: "".join(rng.choices(PATTERN_BYTES, k=rng.randint(0, most)))
+    patterns = {rng.choice([word(5), f"[{word(4)}]{word(1)}", f"{word(1)}[{word(5)}"]) for _ in range(PATTERNS)}
+    names = {"", "b", "5", *PATTERN_BYTES, *(word(3) for _ in range(60))}
+    return sorted(patterns | {"*", "**", "[0-9]", "[9-0]"}), sorted(names)
+
+
+def matches(port):
+    """The names that each pattern selects in `KEYS`, `SCAN`, `PSUBSCRIBE`, and the rights of a user."""
+    (patterns, names), client, found = pattern_cases(), redis.Redis(HOST, port, socket_timeout=TIMEOUT), {}
+    client.mset(dict.fromkeys(names, "v"))
+    for pattern in patterns:
+        found["KEYS", pattern] = sorted(client.keys(pattern))
+        found["SCAN", pattern] = sorted(client.scan_iter(pattern, 1000))
+    for pattern in patterns[1::8] + ["[0-9]"]:
+        client.execute_command("ACL SETUSER", "matcher", "reset", "on", "nopass", "+get", f"~{pattern}")
+        with redis.Redis(HOST, port, username="matcher", password="any").pipeline(transaction=False) as reads:
+            for name in names:
+                reads.get(name)
+            found["ACL", pattern] = [name for name, read in zip(names, reads.execute(False)) if read == b"v"]
+    with client.pubsub() as subscriber:
+        subscriber.psubscribe(*patterns)
+        assert all(subscriber.get_message(timeout=TIMEOUT)["type"] == "psubscribe" for _ in patterns)
+        for _ in range(sum(client.publish(name, "v") for name in names)):
+            message = subscriber.get_message(timeout=TIMEOUT)
+            found.setdefault(("PSUBSCRIBE", message["pattern"]), []).append(message["channel"])
+    client.flushdb()
+    return found
+
+
 def comparable(parts, reply):
     """The reply without what may differ: times, the order of some elements, and the memory of a stream."""
     if parts[0] == "TTL" and isinstance(reply, int):
@@ -363,6 +400,11 @@ def replies(claims, binary, directory):
                 assert got == expected, f"{got} instead of {expected}"
                 for client in (model, ours):
                     client.flushdb()
+            with claims.claim("random patterns match the keys and channels that they match in Redis") as note:
+                expected, got = (matches(each) for each in (port, cluster.nodes[0].port))
+                different = {case: (got.get(case), expected.get(case)) for case in got | expected if got.get(case) != expected.get(case)}
+                assert not different, f"{len(different)} differ, such as {next(iter(different.items()))}"
+                note(f"{len(expected)} cases")
             compare(claims, "strings", command, model, ours, version)
             for client in (model, ours):
                 client.flushdb()

@@ -130,7 +130,7 @@ impl Channels {
             ChannelQuery::Names(topic, pattern) => {
                 // Comparing them takes longer than copying, and messages are not delivered while the lock is held.
                 let mut names: Vec<_> = self.inboxes()[topic as usize].keys().cloned().collect();
-                names.retain(|name| pattern.as_ref().is_none_or(|pattern| is_match(pattern, name)));
+                names.retain(|name| pattern.as_ref().is_none_or(|pattern| is_selected(pattern, name)));
                 Value::Array(names.into_iter().map(Value::Bulk).collect())
             }
             ChannelQuery::Counts(topic, names) => {
@@ -171,6 +171,11 @@ pub(crate) fn check_name(topic: Topic, name: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
+/// Compares the name of a channel with a pattern. In Redis, `*` matches the empty key, but not the empty channel.
+fn is_selected(pattern: &[u8], channel: &[u8]) -> bool {
+    if channel.is_empty() { pattern.is_empty() } else { is_match(pattern, channel) }
+}
+
 /// The subscribers that get a message, by its channel and by each pattern that matches.
 fn receivers<'i>(
     inboxes: &'i Inboxes,
@@ -180,7 +185,7 @@ fn receivers<'i>(
     let topic = if *is_sharded { Topic::ShardChannel } else { Topic::Channel };
     let named = inboxes[topic as usize].get(channel).map(|subscribers| (None, subscribers));
     let patterns = inboxes[Topic::Pattern as usize].iter();
-    let matching = patterns.filter(move |(pattern, _)| !is_sharded && is_match(pattern, channel));
+    let matching = patterns.filter(move |(pattern, _)| !is_sharded && is_selected(pattern, channel));
     named.into_iter().chain(matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)))
 }
 

@@ -10,6 +10,7 @@ use crate::users::Caller;
 use quorate::GroupId;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, ValueKind, WriteOperation};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// Number of keys that a query returns, if there are so many.
@@ -183,9 +184,13 @@ async fn next_keys<S: Store>(
     }
 }
 
-/// Compares a text with a pattern: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]` for one of a set, and `\` takes
-/// the special meaning from the next one.
+/// Compares a text with a pattern as Redis does: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]` for one of a set, and
+/// `\` takes the special meaning from the next one.
 pub(crate) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
+    if text.is_empty() {
+        // Not even `**` matches it in Redis.
+        return matches!(pattern, [] | [b'*']);
+    }
     // Up to the first star there is one way to match, and most patterns end there.
     while let Some((element, others)) = split(pattern)
         && element != Element::Star
@@ -208,22 +213,38 @@ enum Element<'p> {
     Star,
     Any,
     Literal(u8),
-    /// The text between the brackets.
-    Set(&'p [u8]),
+    Set {
+        /// The pattern from the first member on.
+        members: &'p [u8],
+        is_negated: bool,
+    },
 }
 
 impl Element<'_> {
     fn accepts(self, byte: u8) -> bool {
-        let (is_negated, members) = match self {
-            Self::Star | Self::Any => return true,
-            Self::Literal(literal) => return byte == literal,
-            Self::Set([b'^', members @ ..]) => (true, members),
-            Self::Set(members) => (false, members),
-        };
-        let in_range =
-            members.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(&byte));
-        (members.contains(&byte) || in_range) != is_negated
+        match self {
+            Self::Star | Self::Any => true,
+            Self::Literal(literal) => byte == literal,
+            Self::Set { mut members, is_negated } => {
+                let mut ranges = std::iter::from_fn(|| take_member(&mut members));
+                ranges.any(|range| range.contains(&byte.cast_signed())) != is_negated
+            }
+        }
     }
+}
+
+/// Removes the next member of a set from a pattern, and returns its bytes. Returns `None` at a `]` or at the end. As in Redis,
+/// a `]` can be the end of a range, the ends can come in any order, and bytes are signed.
+fn take_member(pattern: &mut &[u8]) -> Option<RangeInclusive<i8>> {
+    let (one, other, rest) = match *pattern {
+        [] | [b']', ..] => return None,
+        [b'\\', literal, rest @ ..] => (literal, literal, rest),
+        [one, b'-', other, rest @ ..] => (one, other, rest),
+        [literal, rest @ ..] => (literal, literal, rest),
+    };
+    *pattern = rest;
+    let (one, other) = (one.cast_signed(), other.cast_signed());
+    Some(one.min(other)..=one.max(other))
 }
 
 /// Splits a pattern after its first element.
@@ -233,8 +254,13 @@ fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
         [b'*', rest @ ..] => Some((Element::Star, rest)),
         [b'?', rest @ ..] => Some((Element::Any, rest)),
         [b'[', set @ ..] => {
-            let end = set.iter().skip(1).position(|end| *end == b']').map_or(set.len(), |end| end + 1);
-            Some((Element::Set(&set[..end]), set.get(end + 1..).unwrap_or_default()))
+            let members = set.strip_prefix(b"^").unwrap_or(set);
+            let mut rest = members;
+            while take_member(&mut rest).is_some() {}
+            Some((
+                Element::Set { members, is_negated: members.len() < set.len() },
+                rest.get(1..).unwrap_or_default(),
+            ))
         }
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => Some((Element::Literal(*literal), rest)),
     }
@@ -252,7 +278,7 @@ fn follow_all(mut pattern: &[u8], text: &[u8]) -> bool {
         match element {
             Element::Star => after_star[word] |= bit,
             Element::Literal(literal) => accepting[word][usize::from(literal)] |= bit,
-            Element::Any | Element::Set(_) => (0..=u8::MAX)
+            Element::Any | Element::Set { .. } => (0..=u8::MAX)
                 .filter(|byte| element.accepts(*byte))
                 .for_each(|byte| accepting[word][usize::from(byte)] |= bit),
         }
@@ -303,6 +329,14 @@ mod tests {
             ("exact", &["exact"], &["exac", "exactly", ""]),
             ("", &[""], &["x"]),
             ("[a", &["a"], &["b"]),
+            ("t[0-9]", &["t0", "t9"], &["t-"]),
+            ("[9-0]", &["5"], &["-"]),
+            ("[a-c-e]", &["b", "-", "e"], &["d"]),
+            ("[]a]", &[], &["a", "]", "]a]"]),
+            ("[^]", &["^", "]"], &[""]),
+            ("[\\]a]", &["]", "a"], &["\\"]),
+            ("[a-]", &["]", "^", "a"], &["-"]),
+            ("**", &["a"], &[""]),
             ("*[^b-z]?\\*x*", &["ab*x", "zza-*xy", "*c*aa*x"], &["b*x", "zz*x", "ab*"]),
         ] {
             for text in matching {
