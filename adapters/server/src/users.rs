@@ -102,6 +102,8 @@ pub struct Users {
     list: watch::Sender<UserList>,
     /// Hash of the password that this node demands from the default user.
     node_password: Mutex<Option<String>>,
+    /// Held from reading the list to publishing it, so that an older one never replaces a newer one.
+    reading: tokio::sync::Mutex<()>,
     passwords: Passwords,
     log: Arc<AccessLog>,
 }
@@ -112,6 +114,7 @@ impl Default for Users {
         Self {
             list: watch::Sender::new(UserList { users, is_confirmed: false }),
             node_password: Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
             passwords: Passwords::default(),
             log: Arc::default(),
         }
@@ -149,16 +152,9 @@ impl Users {
     /// Follows the changes of the list until the task is aborted.
     pub(crate) async fn follow<S: Store>(&self, store: &S) {
         loop {
-            if self.list.borrow().is_confirmed {
-                let key = Blob::from(USERS_KEY);
-                if let Ok(stored) = store.query_local(store.placement().group(&key), Query::Get { key }).await
-                {
-                    self.publish(stored);
-                }
-            } else {
-                // Without a majority, the next attempt follows.
-                let _ = self.refresh(store).await;
-            }
+            let is_confirmed = self.list.borrow().is_confirmed;
+            // Without a majority, the next attempt follows.
+            let _ = if is_confirmed { self.read_applied(store).await } else { self.refresh(store).await };
             sleep(FOLLOW_INTERVAL).await;
         }
     }
@@ -169,7 +165,20 @@ impl Users {
     /// No majority answers.
     pub(crate) async fn refresh<S: Store>(&self, store: &S) -> Result<(), Unavailable> {
         let key = Blob::from(USERS_KEY);
-        self.publish(store.query(store.placement().group(&key), Query::Get { key }).await?);
+        // Afterwards, this node has applied all changes that were complete before.
+        store.query(store.placement().group(&key), Query::Get { key }).await?;
+        self.read_applied(store).await
+    }
+
+    /// Takes over a change that another node has made just now. Without a majority, the list stays as it is.
+    async fn catch_up<S: Store>(&self, store: &S) {
+        let _ = timeout(FOLLOW_INTERVAL, self.refresh(store)).await;
+    }
+
+    /// Reads the list as this node has applied it.
+    async fn read_applied<S: Store>(&self, store: &S) -> Result<(), Unavailable> {
+        let (key, _reading) = (Blob::from(USERS_KEY), self.reading.lock().await);
+        self.publish(store.query_local(store.placement().group(&key), Query::Get { key }).await?);
         Ok(())
     }
 
@@ -207,6 +216,7 @@ impl Users {
         client: &Client,
     ) -> Result<(String, Arc<User>), Value> {
         let name = login.user.as_ref().map_or(DEFAULT_USER.into(), |name| String::from_utf8_lossy(name));
+        self.catch_up(store).await;
         let find = || self.list.borrow().find(&name);
         if login.user.is_none() && find().is_some_and(|user| user.is_open) {
             return Err(Value::error(

@@ -36,6 +36,9 @@ impl Users {
     /// Executes a subcommand of `ACL`.
     pub(crate) async fn execute<S: Store>(&self, store: &S, command: AclCommand) -> Value {
         let texts = |texts: &mut dyn Iterator<Item = &str>| Value::Array(texts.map(Value::text).collect());
+        if matches!(command, AclCommand::GetUser(_) | AclCommand::List | AclCommand::Users) {
+            self.catch_up(store).await;
+        }
         match command {
             AclCommand::SetUser { name, rules } => {
                 self.set_user(store, &name, rules).await.map_or_else(|error| error, |()| Value::OK)

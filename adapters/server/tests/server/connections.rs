@@ -289,8 +289,20 @@ impl Store for GatedStore {
         Ok(OperationReply::Value(None))
     }
 
-    async fn query_local(&self, _: GroupId, _: Query) -> Result<OperationReply, Unavailable> {
-        Err(Unavailable::Stopped)
+    async fn query_batch(&self, _: GroupId, queries: Vec<Query>) -> Result<Vec<OperationReply>, Unavailable> {
+        self.record(format!("batch of {}", queries.len()));
+        wait_for_permit(&self.gate).await;
+        self.outcome.map(|()| vec![OperationReply::Value(None); queries.len()])
+    }
+
+    async fn settle(&self) -> Result<(), Unavailable> {
+        self.record("settle".to_owned());
+        self.reach_majority()
+    }
+
+    async fn query_local(&self, _: GroupId, query: Query) -> Result<OperationReply, Unavailable> {
+        let is_users = matches!(&query, Query::Get { key } if key.starts_with(b"quorate:users"));
+        if is_users { Ok(OperationReply::Value(None)) } else { Err(Unavailable::Stopped) }
     }
 
     async fn lock_command(&self, _: GroupId, _: LockCommand) -> Result<lock_service::Reply, Unavailable> {
