@@ -85,6 +85,7 @@ use quorate::lock_manager::Mode;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Timestamp};
 use snapshot::FrozenKeyspace;
 use store::{StoreView, ValueStore};
+use write_buffer::WriteBuffer;
 
 /// Key with the [version](crate::VERSION) of the commands that the cluster uses, if that is not the first
 /// one. Each group has one of its own, so its log tells from which entry on a version applies.
@@ -122,26 +123,17 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
             // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
             command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
         }
-        let unchanged = match command {
-            Command::Write(_) => true,
-            Command::Transaction(transaction) => self.are_watched_unchanged(transaction),
-        };
         let observation = Observation::begin(&self.store, |visit| command.keys(&mut |key, _| visit(key)));
         // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
-        let mut executor =
-            Executor { store: &mut self.store, limit_bytes: BYTES - self.prepared.reserved_bytes() };
+        let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
-            Command::Write(write) => Reply::Operation(executor.execute_write(now, write)),
-            Command::Transaction(transaction) if unchanged => {
-                Reply::Transaction(executor.execute_all(now, &transaction.operations, false))
+            Command::Write(write) => {
+                let reply = Executor { store: &mut self.store, limit_bytes }.execute_write(now, write);
+                self.notify(write);
+                Reply::Operation(reply)
             }
-            Command::Transaction(_) => Reply::Conflict,
+            Command::Transaction(transaction) => self.apply_transaction(now, transaction, limit_bytes),
         };
-        match command {
-            Command::Write(write) => self.notify(write),
-            Command::Transaction(transaction) if unchanged => self.notify_all(transaction),
-            Command::Transaction(_) => (),
-        }
         if let Some(observation) = observation {
             observation.end(&self.store, events::writes(command), &mut self.notifications);
         }
@@ -200,6 +192,29 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     /// The digest of a part of the state. The parts take turns with `round`.
     pub(crate) fn digest(&self, round: u64) -> u64 {
         self.store.digest(round)
+    }
+
+    fn apply_transaction(&mut self, now: EntryMeta, transaction: &Transaction, limit_bytes: u64) -> Reply {
+        if !self.are_watched_unchanged(transaction) {
+            return Reply::Conflict;
+        }
+        let mut buffer = WriteBuffer::of(&self.store);
+        let replies =
+            Executor { store: &mut buffer, limit_bytes }.execute_all(now, &transaction.operations, false);
+        let mut results = transaction.operations.iter().zip(&replies);
+        let refusal = results.find_map(|(operation, reply)| exceeded_limit(operation, reply));
+        // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
+        if let Some(error) = refusal {
+            return Reply::Operation(OperationReply::Error(error));
+        }
+        for (key, written) in buffer.writes() {
+            match written {
+                Some(item) => self.store.put(key, item),
+                None => _ = self.store.remove(&key),
+            }
+        }
+        self.notify_all(transaction);
+        Reply::Transaction(replies)
     }
 
     /// Removes keys whose deadline has passed.
@@ -308,6 +323,21 @@ impl<I: StoreView> Executor<'_, I> {
                 .map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value)),
             Operation::Write(_) | Operation::Query(_) => 0,
         }
+    }
+}
+
+/// The limit that has refused a write. Unlike an error such as a wrong type, it fails the whole transaction: the client
+/// could not foresee it.
+const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
+    use OperationError::{CollectionTooLarge, Full, StreamTooLong, TooMuchWork, ValueTooLong};
+    match (operation, reply) {
+        (
+            Operation::Write(_),
+            OperationReply::Error(
+                error @ (Full | ValueTooLong | CollectionTooLarge | StreamTooLong | TooMuchWork),
+            ),
+        ) => Some(*error),
+        _ => None,
     }
 }
 

@@ -53,11 +53,11 @@ pub(crate) async fn change_in<S: Store, T, E: From<Unavailable>>(
         };
         match store.command(group, Command::Transaction(transaction)).await?.await? {
             Reply::Transaction(replies) if replies == [OperationReply::Done] => return Ok(result),
-            Reply::Transaction(replies) if replies == [OperationReply::Error(OperationError::Full)] => {
+            Reply::Operation(OperationReply::Error(OperationError::Full)) => {
                 return Err(Unavailable::KeyspaceFull.into());
             }
-            Reply::Transaction(_) => break,
-            Reply::Conflict | Reply::Operation(_) => {}
+            Reply::Transaction(_) | Reply::Operation(_) => break,
+            Reply::Conflict => {}
         }
     }
     Err(Unavailable::Busy.into())

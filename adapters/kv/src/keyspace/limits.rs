@@ -74,8 +74,7 @@ pub enum OperationError {
     Malformed,
     /// The ID of an entry is not higher than that of the last one in its stream.
     IdTooLow,
-    /// The commands of a transaction use more than [`SEARCHED_BYTES`] of collections. The earlier ones have taken
-    /// effect.
+    /// The commands of a transaction use more than [`SEARCHED_BYTES`] of collections.
     TooMuchWork,
     /// The stream or its consumer group does not exist.
     NoGroup,

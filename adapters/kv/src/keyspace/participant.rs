@@ -16,7 +16,7 @@ use super::store::StoreView;
 use super::write_buffer::WriteBuffer;
 use super::{
     Blob, CollectionCommand, Command, Condition, Keyspace, ListCommand, Notification, Operation,
-    OperationReply, Query, Transaction, WriteOperation,
+    OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
 };
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -30,8 +30,8 @@ use serde::{Deserialize, Serialize};
 pub struct WriteSet {
     /// Watched keys and operations.
     pub transaction: Transaction,
-    /// True if any failed operation or condition aborts the transaction. Otherwise only a failed
-    /// [`WriteOperation::SetAll`] does, and other failed operations do not undo the rest.
+    /// True if any failed operation or condition aborts the transaction. Otherwise only a write that
+    /// exceeds a limit does, and other failed operations do not undo the rest.
     pub requires_all: bool,
 }
 
@@ -221,11 +221,11 @@ const fn taken_from(operation: &Operation) -> Option<&Blob> {
 
 /// Returns an error if this reply aborts the transaction.
 fn check_operation(operation: &Operation, reply: &OperationReply, all_met: bool) -> Result<(), AbortReason> {
+    // Rule keyspace.whole.prepare: A write that exceeds a limit in one group aborts the transaction in all.
+    if let Some(error) = exceeded_limit(operation, reply) {
+        return Err(AbortReason::Error(error));
+    }
     match (operation, reply) {
-        // Rule keyspace.set-all: Several values are set together or not at all.
-        (Operation::Write(WriteOperation::SetAll { .. }), OperationReply::Error(error)) => {
-            Err(AbortReason::Error(*error))
-        }
         (_, OperationReply::Error(refused)) if all_met => Err(AbortReason::Error(*refused)),
         (Operation::Write(write), answer) if all_met && !is_condition_met(write, answer) => {
             Err(AbortReason::ConditionFailed(answer.clone()))

@@ -386,6 +386,18 @@ fn element_moves_in_one_step_or_stays() {
 }
 
 #[test]
+fn transaction_changes_nothing_if_one_write_finds_no_room() {
+    let mut keyspace = Keyspace::<{ ITEM_BYTES as u64 + 5 }>::default();
+    apply_write(&mut keyspace, at(1, 0), set("a", "four"));
+    let operations = vec![WriteOperation::Delete { keys: vec!["a".into()] }.into(), set("b", "five5").into()];
+    let transaction = Transaction { watched: Vec::new(), operations };
+    let reply = keyspace.apply(at(3, 0), &Command::Transaction(transaction));
+    assert_eq!(reply, Reply::Operation(OperationReply::Error(OperationError::Full)));
+    let kept = keyspace.query(at(3, 0).time, &Query::Get { key: "a".into() });
+    assert_eq!(kept, OperationReply::Value(Some("four".into())));
+}
+
+#[test]
 fn full_keyspace_rejects_growth_and_accepts_shrinking_writes() {
     const ROOM: u64 = 2 * (ITEM_BYTES as u64 + 5);
     let mut keyspace = Keyspace::<ROOM>::default();
@@ -573,13 +585,11 @@ fn transaction_has_limited_work_on_collections() {
         arguments: arguments.iter().map(|argument| Blob::from(*argument)).collect(),
     };
     apply_write(&mut keyspace, at(1, 0), change(ListCommand::PushBack, &[&[b'x'; VALUE_BYTES / 2]]));
-    let operations = vec![Operation::Write(change(ListCommand::Remove, &[b"0", b"y"])); OPERATIONS];
-    let transaction = Command::Transaction(Transaction { watched: Vec::new(), operations });
-    let Reply::Transaction(replies) = keyspace.apply(at(2, 0), &transaction) else {
-        panic!("it is unchanged")
+    let mut search = |times| {
+        let operations = vec![Operation::Write(change(ListCommand::Remove, &[b"0", b"y"])); times];
+        keyspace.apply(at(2, 0), &Command::Transaction(Transaction { watched: Vec::new(), operations }))
     };
-    let done = replies.iter().take_while(|reply| matches!(reply, OperationReply::Integer(_))).count();
-    assert!(done.abs_diff(2 * SEARCHED_BYTES / VALUE_BYTES) < 10, "{done}");
-    let refused = OperationReply::Error(OperationError::TooMuchWork);
-    assert!(replies[done..].iter().all(|reply| *reply == refused));
+    let limit = 2 * SEARCHED_BYTES / VALUE_BYTES;
+    assert_eq!(search(limit - 10), Reply::Transaction(vec![OperationReply::Integer(0); limit - 10]));
+    assert_eq!(search(limit + 10), Reply::Operation(OperationReply::Error(OperationError::TooMuchWork)));
 }

@@ -1,4 +1,4 @@
-//! Buffered writes of a transaction that is being prepared.
+//! Buffered writes of a transaction that may still fail.
 
 use super::store::{StoreView, StoredValue, ValueStore, entry_bytes};
 use super::{Blob, Stats};

@@ -86,18 +86,15 @@ fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
     let mut replies = |write: WriteOperation| {
         let operations = vec![Operation::Write(write); OPERATIONS];
         let transaction = Command::Transaction(Transaction { watched: Vec::new(), operations });
-        match keyspace.apply(at(10, 0), &transaction) {
-            Reply::Transaction(replies) => replies,
-            reply => panic!("{reply:?}"),
-        }
+        keyspace.apply(at(10, 0), &transaction)
     };
-    assert_eq!(
-        replies(change(LIST, &["y"])).last(),
-        Some(&OperationReply::Integer(480_000 + OPERATIONS as i64))
-    );
+    let Reply::Transaction(lengths) = replies(change(LIST, &["y"])) else {
+        panic!("a push searches nothing")
+    };
+    assert_eq!(lengths.last(), Some(&OperationReply::Integer(480_000 + OPERATIONS as i64)));
     let remove = CollectionCommand::List(ListCommand::Remove);
     let refused = OperationReply::Error(OperationError::TooMuchWork);
-    assert_eq!(replies(change(remove, &["0", "z"])).last(), Some(&refused));
+    assert_eq!(replies(change(remove, &["0", "z"])), Reply::Operation(refused));
 }
 
 #[test]

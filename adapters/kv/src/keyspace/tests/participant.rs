@@ -286,8 +286,8 @@ fn prepared_writes_reserve_space() {
     assert_eq!(apply_write(&mut keyspace, at(1, 0), set("a", "four")), OperationReply::Done);
     assert_eq!(prepare(&mut keyspace, at(2, 0), 1, &write_set("b")), Ok(vec![OperationReply::Done]));
     assert_eq!(apply_write(&mut keyspace, at(3, 0), set("c", "")), full);
-    assert_eq!(prepare(&mut keyspace, at(4, 0), 2, &write_set("d")), Ok(vec![full.clone()]));
-    finish(&mut keyspace, at(5, 0), 2, &write_set("d"), false);
+    let refused = Err(AbortReason::Error(OperationError::Full));
+    assert_eq!(prepare(&mut keyspace, at(4, 0), 2, &write_set("d")), refused);
     keyspace = Keyspace::restore(&snapshot(&keyspace)).expect("its own bytes");
     assert_eq!(apply_write(&mut keyspace, at(6, 0), set("c", "")), full, "after a restart too");
     finish(&mut keyspace, at(7, 0), 1, &write_set("b"), false);
