@@ -16,6 +16,7 @@
 //!   renewal.
 //! - A repeated command has no further effect. It returns the same result, except that a repeated release returns
 //!   [`Reply::NotHeld`].
+//! - An [`Attempt`] that is abandoned, however late, releases no lock whose token another request has returned.
 //!
 //! # Assumptions
 //!
@@ -40,6 +41,7 @@
 //! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks of
 //! the session.
 
+mod attempt;
 mod command;
 mod deadlock;
 mod holders;
@@ -54,6 +56,7 @@ pub(crate) mod snapshot;
 mod table;
 mod terms;
 
+pub use attempt::{Attempt, Grant};
 pub use command::{Command, Limit, Notification, Reply, Wait};
 pub use deadlock::MAX_CIRCLE;
 pub use holders::Holder;

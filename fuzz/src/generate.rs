@@ -51,12 +51,17 @@ impl FuzzTerms for NoTerms {
 
 impl FuzzTerms for Box<Terms> {
     fn generate(tape: &mut Tape<'_>) -> Option<Self> {
+        use lock_service::Grant;
         let max_holders = tape.choose(&[0, 1, 2, 3, u32::MAX]);
         Some(Box::new(Terms {
             max_holders: NonZeroU32::new(max_holders)?,
             value: tape.flag().then(|| lock_service::Value::new(b"v")).flatten(),
             delay: tape.flag().then(|| ttl(tape)),
             detect_deadlock: tape.flag(),
+            attempt: tape.flag().then(|| lock_service::Attempt {
+                id: tape.below(3) as u64,
+                grant: tape.choose(&[Grant::Tentative, Grant::Confirmed, Grant::Final]),
+            }),
         }))
     }
 }
@@ -90,6 +95,7 @@ impl<S: quorate::Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS
                     None => Command::Release { session, name, token },
                 }
             }
+            _ if tape.flag() => Command::Abandon { session, name: name(tape), attempt: tape.below(3) as u64 },
             _ => Command::Cancel { session, name: name(tape) },
         }
     }

@@ -25,17 +25,20 @@
 //! server awaits them, and the simulator polls them whenever a reply arrives.
 
 use crate::service::LockCommand as Command;
-use alloc::collections::BTreeMap;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::future::Future;
 use futures_util::future::{try_join, try_join_all};
 use quorate::GroupId;
 use quorate::lock_service::{
-    HeldLock, Name, PAGE_LEN, Query, QueryReply, Reply, SessionId, Token, Ttl, Wait,
+    Attempt, Grant, HeldLock, Name, PAGE_LEN, Query, QueryReply, Reply, SessionId, Terms, Token, Ttl, Wait,
 };
 
 /// Maximum number of cached subsessions; others are looked up in the primary group.
 const MAX_CACHED_SUBSESSIONS: usize = 65_536;
+/// Times that a request for several locks begins, if other attempts at it give locks back meanwhile.
+const MAX_ROUNDS: usize = 3;
 /// Prefix of the reserved lock names that register subsessions.
 const REGISTRATION_PREFIX: &[u8] = b"\0quorate:branch:";
 /// Set in the client numbers of subsessions; numbers chosen by clients have 63 bits.
@@ -111,6 +114,18 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(REGISTRATION_PREFIX)
 }
 
+/// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands stay as they are.
+#[must_use]
+pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
+    let (mut terms, session, name, wait) = match command {
+        Command::Acquire { session, name, wait } => (Box::<Terms>::default(), session, name, wait),
+        Command::AcquireWith { terms, session, name, wait } => (terms, session, name, wait),
+        command => return command,
+    };
+    terms.attempt = Some(attempt);
+    Command::AcquireWith { terms, session, name, wait }
+}
+
 /// The number that a client has for its session, of which this is the one in a group. `client` is the number with
 /// which that was opened. The group comes with the number of groups.
 #[must_use]
@@ -160,12 +175,71 @@ impl<G: LockGroups> LockSessions<G> {
             Command::Release { session, name, .. } | Command::Update { session, name, .. } => {
                 (session, name, Reply::NotHeld)
             }
-            Command::Cancel { session, name } => (session, name, Reply::Cancelled),
+            Command::Cancel { session, name } | Command::Abandon { session, name, .. } => {
+                (session, name, Reply::Cancelled)
+            }
         };
         let group = self.groups.group_of(name);
         let Some(id) = self.session_in(group, *session).await? else { return Ok(unknown) };
         *session = id;
         self.groups.command(group, command).await
+    }
+
+    /// Acquires exclusive locks in any groups, all or none. Returns their tokens in the order of `names`, or the reply that
+    /// refused one. The session then keeps only those that it held before. `wait` returns the time that is left, and `id` is
+    /// that of the [`Attempt`].
+    ///
+    /// # Errors
+    /// A group did not reply. The session may hold some of the locks until another attempt ends.
+    pub async fn acquire_all(
+        &self,
+        session: SessionId,
+        names: &[Name],
+        id: u64,
+        wait: impl Fn() -> Wait,
+    ) -> Result<Result<Vec<Token>, Reply>, G::Error> {
+        let acquire = |name: &Name, grant, wait| {
+            self.execute(with_attempt(
+                Command::Acquire { session, name: name.clone(), wait },
+                Attempt { id, grant },
+            ))
+        };
+        for _ in 0..MAX_ROUNDS {
+            // In the order of the names, so that two such requests never wait for each other.
+            for name in names.iter().collect::<BTreeSet<_>>() {
+                let reply = acquire(name, Grant::Tentative, wait()).await?;
+                if !matches!(reply, Reply::Granted { .. }) {
+                    self.abandon(session, names, id).await?;
+                    return Ok(Err(reply));
+                }
+            }
+            // Rule lock-session.confirm: The grants are confirmed before the client gets their tokens.
+            let confirmations = names.iter().map(|name| acquire(name, Grant::Confirmed, Wait::No));
+            let token = |reply| if let Reply::Granted { token } = reply { Some(token) } else { None };
+            if let Some(tokens) = try_join_all(confirmations).await?.into_iter().map(token).collect() {
+                return Ok(Ok(tokens));
+            }
+            self.abandon(session, names, id).await?;
+        }
+        Ok(Err(Reply::Held))
+    }
+
+    /// Undoes an attempt at these locks whose client gets no token from it. This is safe however late it happens.
+    ///
+    /// # Errors
+    /// A group did not reply.
+    pub async fn abandon(&self, session: SessionId, names: &[Name], attempt: u64) -> Result<(), G::Error> {
+        let abandon = |name: &Name| {
+            let command = Command::Abandon { session, name: name.clone(), attempt };
+            async move {
+                // An entry cannot release a lock that it has granted.
+                match self.execute(command.clone()).await? {
+                    Reply::Granted { .. } => self.execute(command).await,
+                    reply => Ok(reply),
+                }
+            }
+        };
+        try_join_all(names.iter().map(abandon)).await.map(drop)
     }
 
     /// The session that a client's session has in a group, or `None` if it has acquired no lock there.

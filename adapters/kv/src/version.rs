@@ -82,6 +82,7 @@ const fn lock_version(command: &LockCommand) -> u8 {
         | LockCommand::Release { .. }
         | LockCommand::Cancel { .. }
         | LockCommand::AcquireWith { .. }
-        | LockCommand::Update { .. } => 1,
+        | LockCommand::Update { .. }
+        | LockCommand::Abandon { .. } => 1,
     }
 }

@@ -196,7 +196,8 @@ pub(crate) async fn lock_command<S: Store>(
             | LockCommand::AcquireWith { session, .. }
             | LockCommand::Update { session, .. }
             | LockCommand::Release { session, .. }
-            | LockCommand::Cancel { session, .. },
+            | LockCommand::Cancel { session, .. }
+            | LockCommand::Abandon { session, .. },
             _,
         ) => {
             if let Some(refusal) = refuse_session(server, caller, *session).await {

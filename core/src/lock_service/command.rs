@@ -79,6 +79,17 @@ pub enum Command<const NAME: usize = 64, T = NoTerms> {
         /// Token of the grant.
         token: Token,
     },
+    /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it: ends its wait, and releases its grant
+    /// unless that is final. Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns [`Reply::Granted`] if this very
+    /// entry has granted the lock: repeat the command then.
+    Abandon {
+        /// The session of the attempt.
+        session: SessionId,
+        /// Name of the lock.
+        name: Name<NAME>,
+        /// ID of the attempt.
+        attempt: u64,
+    },
 }
 
 impl<const NAME: usize, T> Command<NAME, T> {
@@ -90,7 +101,8 @@ impl<const NAME: usize, T> Command<NAME, T> {
             | Self::Release { name, .. }
             | Self::Cancel { name, .. }
             | Self::AcquireWith { name, .. }
-            | Self::Update { name, .. } => Some(name),
+            | Self::Update { name, .. }
+            | Self::Abandon { name, .. } => Some(name),
         }
     }
 
@@ -110,13 +122,15 @@ impl<const NAME: usize, T: TermsStorage> crate::Command for Command<NAME, T> {
         /// Upper bound without the name: variant, session (10 bytes), kind of wait (1) and its duration (10 +
         /// 5).
         const NUMBERS: usize = 27;
-        /// Upper bound for terms without the value: holders (5), delay (11), flags and the length of the value.
-        const TERMS: usize = 20;
+        /// Upper bound for terms without the value: holders (5), delay (11), attempt (12), flags and the length of the
+        /// value.
+        const TERMS: usize = 32;
         match self {
             Self::Open { .. } | Self::Renew { .. } | Self::Close { .. } => NUMBERS,
-            Self::Acquire { name, .. } | Self::Release { name, .. } | Self::Cancel { name, .. } => {
-                NUMBERS + 1 + name.len()
-            }
+            Self::Acquire { name, .. }
+            | Self::Release { name, .. }
+            | Self::Cancel { name, .. }
+            | Self::Abandon { name, .. } => NUMBERS + 1 + name.len(),
             Self::AcquireWith { terms, name, .. } | Self::Update { terms, name, .. } => {
                 let terms: &Terms = terms.borrow();
                 NUMBERS + 1 + name.len() + TERMS + terms.value.as_ref().map_or(0, |value| value.len())
@@ -207,7 +221,7 @@ pub enum Notification<const NAME: usize = 64> {
         /// Fencing token, which the client passes to the protected resource.
         token: Token,
     },
-    /// The wait reached its time limit.
+    /// The wait reached its time limit, or its latest attempt was abandoned. A request with time left asks again.
     TimedOut {
         /// The session that waited.
         session: SessionId,

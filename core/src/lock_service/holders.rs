@@ -1,7 +1,8 @@
 //! Sessions that hold locks.
 
+use super::attempt::repeat_grant;
 use super::terms::{Terms, TermsStorage, has_terms, max_holders};
-use super::{Name, NoTerms, SessionId, Token, Ttl};
+use super::{Attempt, Name, NoTerms, SessionId, Token, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
 use crate::{EntryMeta, Index, Space, Timestamp};
@@ -100,18 +101,30 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
         now: EntryMeta,
         name: Name<NAME>,
         session: SessionId,
-        terms: Option<T>,
+        mut terms: Option<T>,
     ) -> Option<Token> {
         if has_terms::<T>()
             && let Some((at, _)) = self.find(&name, session)
         {
             let _ = self.holders.remove(at);
+            // Rule lock.attempt.upgrade: No attempt gives back a lock that the session held before.
+            repeat_grant(&mut terms, None);
         }
         let token = Token::granted_by(now.index);
         let (first, others) = self.of(&name);
         let at = first + others.len();
         let holder = Holder { name, session, token, since: now.time, terms, changed_by: now.index };
         self.holders.insert(at, holder).ok().map(|()| token)
+    }
+
+    /// Notes that a session may learn the token of its lock again, if it holds the lock.
+    pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
+        if has_terms::<T>()
+            && let Some((at, _)) = self.find(name, session)
+            && let Some(holder) = self.holders.get_mut(at)
+        {
+            repeat_grant(&mut holder.terms, attempt);
+        }
     }
 
     /// Removes a holder.
@@ -144,6 +157,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
             terms.value.clone_from(&new.value);
         }
         terms.delay = new.delay.or(terms.delay);
+        terms.attempt = None;
     }
 
     /// Removes the holders whose session has ended. Those with a delay stay until it is over. Reports each

@@ -1,11 +1,12 @@
 //! Wait queues, and the operations on locks.
 
+use super::attempt::{attempt_of, repeat_wait};
 use super::holders::{Holder, Holders};
 use super::notifications::Notifications;
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
 use super::terms::{Terms, TermsStorage, has_terms, max_holders};
-use super::{Limit, Name, NoTerms, Notification, Reply, SessionId, Token, Wait};
+use super::{Grant, Limit, Name, NoTerms, Notification, Reply, SessionId, Token, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
 use crate::{EntryMeta, Index, Space, Timestamp};
@@ -95,8 +96,12 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         terms: Option<&T>,
     ) -> Reply {
         let limit = max_holders(terms);
+        self.holders.repeat_grant(name, session, attempt_of(terms));
         let (first, queue) = self.waiters_of(name);
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
+            if let Some(waiter) = self.waiters.get_mut(first + ahead) {
+                repeat_wait(&mut waiter.terms, attempt_of(terms));
+            }
             return Reply::Queued { ahead: saturating_u32(ahead) };
         }
         let held = self.holders.find(name, session).map(|(_, holder)| holder);
@@ -203,8 +208,36 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
             // Rule lock.cancel: The waiters behind it may tolerate the holders.
             self.grant_next(now, name, notifications);
         }
+        self.holders.repeat_grant(name, session, None);
         let held = self.holders.find(name, session);
         held.map_or(Reply::Cancelled, |(_, holder)| Reply::Granted { token: holder.token })
+    }
+
+    /// Ends the wait and releases the grant that belong to an attempt.
+    pub(super) fn abandon<const SESSIONS: usize>(
+        &mut self,
+        now: EntryMeta,
+        session: SessionId,
+        name: &Name<NAME>,
+        id: u64,
+        notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
+    ) -> Reply {
+        // Rule lock.attempt: An attempt abandons only a wait or a grant that still belongs to it.
+        let own = |terms: &Option<T>| attempt_of(terms.as_ref()).filter(|attempt| attempt.id == id);
+        let (first, queue) = self.waiters_of(name);
+        let is_own = |waiter: &Waiter<NAME, T>| waiter.session == session && own(&waiter.terms).is_some();
+        if let Some(ahead) = queue.iter().position(is_own) {
+            let _ = self.waiters.remove(first + ahead);
+            notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
+            self.grant_next(now, name, notifications);
+        }
+        match self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.terms))) {
+            Some((token, Some(attempt))) if attempt.grant != Grant::Final => {
+                let reply = self.release(now, session, name, token, notifications);
+                if reply == Reply::Released { reply } else { Reply::Granted { token } }
+            }
+            Some(_) | None => Reply::Cancelled,
+        }
     }
 
     /// Grants a lock to its first waiters, as far as they and the holders tolerate each other.

@@ -272,6 +272,9 @@ impl<
             Command::Cancel { session, ref name } => {
                 self.queues.cancel(now, session, name, &mut self.notifications)
             }
+            Command::Abandon { session, ref name, attempt } => {
+                self.queues.abandon(now, session, name, attempt, &mut self.notifications)
+            }
         };
         if let Reply::Granted { .. } | Reply::Released | Reply::Updated = reply
             && let Some(name) = command.name()

@@ -1,6 +1,6 @@
 //! Terms of a request for a lock, beyond those of an exclusive one.
 
-use super::{Name, Ttl};
+use super::{Attempt, Name, Ttl};
 use core::borrow::{Borrow, BorrowMut};
 use core::fmt::Debug;
 use core::num::NonZeroU32;
@@ -37,11 +37,13 @@ pub struct Terms {
     /// The session neither requests nor releases another lock while it waits. The request is refused if it would
     /// close a circle of such waits.
     pub detect_deadlock: bool,
+    /// The attempt that may abandon the wait or the grant.
+    pub attempt: Option<Attempt>,
 }
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { max_holders: NonZeroU32::MIN, value: None, delay: None, detect_deadlock: false }
+        Self { max_holders: NonZeroU32::MIN, value: None, delay: None, detect_deadlock: false, attempt: None }
     }
 }
 

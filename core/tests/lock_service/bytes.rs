@@ -5,7 +5,7 @@ use core::num::NonZeroU32;
 use core::time::Duration;
 use quorate::codec::{self, Malformed};
 use quorate::lock_service::{
-    Command, Limit, LockTable, Name, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
+    Attempt, Command, Grant, Limit, LockTable, Name, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
 };
 use quorate::{Application, Command as _};
 
@@ -15,12 +15,14 @@ fn encoded<T: serde::Serialize>(item: &T) -> Vec<u8> {
     bytes
 }
 
-fn commands() -> [(Command<64, Terms>, &'static [u8]); 10] {
+fn commands() -> [(Command<64, Terms>, &'static [u8]); 11] {
     let (session, name, token) = (SessionId::new(300), name("ab"), Token::new(5));
     let acquire = |wait| Command::Acquire { session, name: name.clone(), wait };
     let ttl = Ttl::new(Duration::from_millis(1)).expect("within the limits");
     let max_holders = NonZeroU32::new(2).expect("not zero");
-    let terms = Terms { max_holders, value: Value::new("x"), delay: Some(ttl), detect_deadlock: true };
+    let attempt = Some(Attempt { id: 9, grant: Grant::Confirmed });
+    let terms =
+        Terms { max_holders, value: Value::new("x"), delay: Some(ttl), detect_deadlock: true, attempt };
     [
         (Command::Open { client: 9, ttl }, &[0, 9, 0xE8, 7]),
         (Command::Renew { session }, &[1, 0xAC, 2]),
@@ -37,11 +39,12 @@ fn commands() -> [(Command<64, Terms>, &'static [u8]); 10] {
         (Command::Cancel { session, name: name.clone() }, &[5, 0xAC, 2, 2, b'a', b'b']),
         (
             Command::AcquireWith { terms, session, name: name.clone(), wait: Wait::No },
-            &[6, 2, 1, 1, b'x', 1, 0xE8, 7, 1, 0xAC, 2, 2, b'a', b'b', 0],
+            &[6, 2, 1, 1, b'x', 1, 0xE8, 7, 1, 1, 9, 1, 0xAC, 2, 2, b'a', b'b', 0],
         ),
+        (Command::Abandon { session, name: name.clone(), attempt: 9 }, &[8, 0xAC, 2, 2, b'a', b'b', 9]),
         (
             Command::Update { terms: Terms::default(), session, name, token },
-            &[7, 1, 0, 0, 0, 0xAC, 2, 2, b'a', b'b', 5],
+            &[7, 1, 0, 0, 0, 0, 0xAC, 2, 2, b'a', b'b', 5],
         ),
     ]
 }
@@ -87,6 +90,7 @@ fn command_fits_its_size_bytes() {
         value: Value::new([9; 128]),
         delay: Some(Ttl::MAX),
         detect_deadlock: true,
+        attempt: Some(Attempt { id: u64::MAX, grant: Grant::Final }),
     };
     let wide = [
         Command::AcquireWith { terms, session, name: name.clone(), wait },
@@ -150,7 +154,7 @@ fn snapshot_with_terms_has_them_after_the_same_rows() {
     let terms = Terms { value: Value::new("x"), ..Terms::default() };
     script.apply(Command::Update { terms, session, name: name("a"), token });
     let terms: &[u8] = &[
-        1, 8, 0xC0, 0x84, 0x3D, 1, 1, 1, b'x', 0, 0, // holders: changed by, since, terms
+        1, 8, 0xC0, 0x84, 0x3D, 1, 1, 1, b'x', 0, 0, 0, // holders: changed by, since, terms
         0, //
         0, 0, // waiters: since, terms
     ];

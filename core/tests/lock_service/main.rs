@@ -1,6 +1,7 @@
 //! Lock table, tested through [`quorate::Application`] only: its guarantees, and bugs of other lock services.
 #![cfg(feature = "alloc")]
 
+mod attempts;
 mod bytes;
 mod model;
 mod properties;

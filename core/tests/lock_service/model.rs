@@ -151,6 +151,7 @@ impl Model {
                     None => Reply::NotHeld,
                 }
             }
+            Command::Abandon { .. } => unreachable!("the model has no attempts: `attempts.rs` tests them"),
             Command::Cancel { session, name } => {
                 let requests = self.locks.entry(name.clone()).or_default();
                 let waits = |request: &&mut Request| request.session == session && request.token.is_none();
@@ -275,6 +276,7 @@ impl Model {
             Command::Acquire { session, .. }
             | Command::Release { session, .. }
             | Command::Cancel { session, .. }
+            | Command::Abandon { session, .. }
             | Command::Update { session, .. } => (session, false),
         };
         let mut waits = self.locks.values().flatten().filter(|request| request.token.is_none());
@@ -327,5 +329,5 @@ pub(crate) fn detecting_terms(number: u8) -> Terms {
 pub(crate) fn random_terms(number: u8) -> Terms {
     let max_holders = [1, 2, u32::MAX][usize::from(number % 3)].try_into().expect("not zero");
     let delay = Ttl::new(Duration::from_secs(2)).filter(|_| number.is_multiple_of(4));
-    Terms { max_holders, value: Value::new([number]), delay, detect_deadlock: false }
+    Terms { max_holders, value: Value::new([number]), delay, ..Terms::default() }
 }

@@ -5,9 +5,7 @@ use crate::service::LockTable;
 use core::cell::{Cell, RefCell};
 use core::time::Duration;
 use futures_util::FutureExt;
-use quorate::lock_service::Terms;
 use quorate::{Application, EntryMeta, Index, Timestamp};
-use std::boxed::Box;
 
 /// A client whose primary group is 0.
 const CLIENT: u64 = 0;
@@ -254,5 +252,41 @@ fn renewal_detects_that_another_node_closes_the_session() {
         } else {
             assert_eq!(groups.execute(Command::Renew { session }), Reply::SessionExpired);
         }
+    }
+}
+
+#[test]
+fn late_cleanup_leaves_the_locks_of_a_repeated_request() {
+    fn acquire_all(groups: &Groups, session: SessionId, attempt: u64) -> Result<Vec<Token>, Reply> {
+        let (sessions, names) =
+            (LockSessions::new(groups), [0, 1].map(|lock| Name::new([lock]).expect("short")));
+        let granted = sessions.acquire_all(session, &names, attempt, || Wait::No).now_or_never();
+        granted.expect("these tables reply at once").expect("these tables are available")
+    }
+    for is_late_copy in [false, true] {
+        let groups = Groups::default();
+        let ann = session(&groups);
+        let Reply::Opened { session: bob } = groups.execute(Command::Open { client: 1, ttl: ttl(1_000) })
+        else {
+            panic!("there is room");
+        };
+        if is_late_copy {
+            // The first attempt starts after Ann has passed the second lock on.
+            let tokens = acquire_all(&groups, ann, 2).expect("they are free");
+            groups.execute(Command::Release { session: ann, name: name(), token: tokens[1] });
+        } else {
+            // The first attempt hangs before it gives the first lock back.
+            groups.interrupt(
+                |step| matches!(step, Step::Command(Command::Abandon { .. })),
+                move |groups| {
+                    groups.execute(Command::Close { session: bob });
+                    acquire_all(groups, ann, 2).expect("they are free");
+                },
+            );
+        }
+        assert!(is_granted(&groups.execute(acquire(bob))));
+        assert_eq!(acquire_all(&groups, ann, 1), Err(Reply::Held));
+        let owner = groups.tables.borrow()[0].0.owner(&Name::new([0]).expect("short"));
+        assert!(owner.is_some(), "late copy: {is_late_copy}");
     }
 }

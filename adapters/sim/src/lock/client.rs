@@ -165,6 +165,7 @@ fn random_terms(rng: &mut SimRng) -> Box<Terms> {
         value: Value::new([rng.below(256) as u8]),
         delay: Ttl::new(Duration::from_micros(rng.below(2_000_000))).filter(|_| rng.below(8) == 0),
         detect_deadlock: rng.below(2) == 0,
+        attempt: None,
     })
 }
 

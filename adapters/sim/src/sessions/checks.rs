@@ -1,7 +1,7 @@
 //! Compares the replies to clients with the guarantees of a session.
 
 use super::client::PendingCommand;
-use super::operation::group_of;
+use super::operation::{Work, WorkResult, group_of};
 use super::workload::{Clients, Path};
 use crate::workload::{Check, ensure};
 use quorate::GroupId;
@@ -10,24 +10,62 @@ use quorate_kv::service::LockCommand as Command;
 
 impl Clients {
     /// A client got the reply to its request.
-    pub(super) fn on_reply(&mut self, at: usize, pending: &PendingCommand, reply: &Reply, now: u64) -> Check {
-        match (&pending.command, reply) {
+    pub(super) fn on_reply(
+        &mut self,
+        at: usize,
+        pending: &PendingCommand,
+        result: &WorkResult,
+        now: u64,
+    ) -> Check {
+        match (&pending.work, result) {
+            (Work::Command(command), WorkResult::Reply(reply)) => {
+                self.on_command_reply(at, command, pending, reply, now)
+            }
+            (Work::AcquireAll { names, .. }, WorkResult::Granted(tokens)) => {
+                if pending.attempts > 1 {
+                    self.hit(Path::RepeatedAll);
+                }
+                names.iter().zip(tokens).for_each(|(name, token)| self.on_held(at, name, *token));
+                Ok(())
+            }
+            (Work::AcquireAll { session, .. }, WorkResult::Reply(Reply::SessionExpired)) => {
+                self.clients[at].forget_session();
+                self.check_expired(*session, now)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A client got the token of a lock.
+    fn on_held(&mut self, at: usize, name: &Name, token: Token) {
+        let locks = self.lock_index(name).map(|lock| (lock, token));
+        self.clients[at].held.extend(locks);
+        let held = self.clients[at].held.keys();
+        let groups: Vec<_> = held.map(|lock| group_of(&self.names[*lock], self.groups)).collect();
+        if groups.iter().any(|group| *group != groups[0]) {
+            self.hit(Path::Spanned);
+        }
+    }
+
+    fn on_command_reply(
+        &mut self,
+        at: usize,
+        command: &Command,
+        pending: &PendingCommand,
+        reply: &Reply,
+        now: u64,
+    ) -> Check {
+        match (command, reply) {
             (Command::Open { .. }, Reply::Opened { session }) => self.on_opened(at, *session, pending, now),
             (Command::Renew { session }, Reply::Renewed) => {
                 self.on_renewed(at, *session, pending);
                 Ok(())
             }
             (Command::Acquire { name, .. } | Command::Cancel { name, .. }, Reply::Granted { token }) => {
-                if let Command::Cancel { .. } = pending.command {
+                if let Command::Cancel { .. } = command {
                     self.hit(Path::CancelledLate);
                 }
-                let locks = self.lock_index(name).map(|lock| (lock, *token));
-                self.clients[at].held.extend(locks);
-                let held = self.clients[at].held.keys();
-                let groups: Vec<_> = held.map(|lock| group_of(&self.names[*lock], self.groups)).collect();
-                if groups.iter().any(|group| *group != groups[0]) {
-                    self.hit(Path::Spanned);
-                }
+                self.on_held(at, name, *token);
                 Ok(())
             }
             // An earlier attempt may have released the lock.

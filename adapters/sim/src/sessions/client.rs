@@ -1,5 +1,6 @@
 //! A client whose session spans groups.
 
+use super::operation::Work;
 use crate::rng::SimRng;
 use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
 use quorate_kv::service::LockCommand as Command;
@@ -16,7 +17,7 @@ pub(super) enum Connection {
 /// A request, which the client repeats on other nodes until it gets a reply.
 #[derive(Debug)]
 pub(super) struct PendingCommand {
-    pub(super) command: Command,
+    pub(super) work: Work,
     pub(super) first_sent_micros: u64,
     pub(super) next_attempt_micros: u64,
     pub(super) attempts: u64,
@@ -25,9 +26,9 @@ pub(super) struct PendingCommand {
 }
 
 impl PendingCommand {
-    pub(super) const fn new(command: Command, now_micros: u64) -> Self {
+    pub(super) const fn new(work: Work, now_micros: u64) -> Self {
         Self {
-            command,
+            work,
             first_sent_micros: now_micros,
             next_attempt_micros: now_micros,
             attempts: 0,
@@ -37,8 +38,8 @@ impl PendingCommand {
 
     /// The client no longer waits for a lock.
     pub(super) fn give_up(&mut self) {
-        if let Command::Acquire { session, name, .. } = &self.command {
-            self.command = Command::Cancel { session: *session, name: name.clone() };
+        if let Work::Command(Command::Acquire { session, name, .. }) = &self.work {
+            self.work = Work::Command(Command::Cancel { session: *session, name: name.clone() });
         }
     }
 }
@@ -96,29 +97,30 @@ impl LockClient {
         now_micros: u64,
         names: &[Name],
         rng: &mut SimRng,
-    ) -> Option<Command> {
+    ) -> Option<Work> {
         let ttl = Ttl::new(Duration::from_micros(self.ttl_micros)).expect("it is within the limits");
         let open = Command::Open { client: self.number, ttl };
         match (connection, self.session) {
-            (Connection::Requests, None) => Some(open),
+            (Connection::Requests, None) => Some(Work::Command(open)),
             (Connection::Requests, Some(session)) => Some(self.next_request(session, names, rng)),
             (Connection::Renewals, None) => None,
             (Connection::Renewals, Some(session)) => {
                 let is_closing = matches!(self.request(), Some(Command::Close { .. }));
                 let is_due = now_micros > self.renewed_micros + self.ttl_micros / 3 && !is_closing;
-                is_due.then(|| if rng.below(4) == 0 { open } else { Command::Renew { session } })
+                is_due
+                    .then(|| Work::Command(if rng.below(4) == 0 { open } else { Command::Renew { session } }))
             }
         }
     }
 
-    fn next_request(&mut self, session: SessionId, names: &[Name], rng: &mut SimRng) -> Command {
+    fn next_request(&mut self, session: SessionId, names: &[Name], rng: &mut SimRng) -> Work {
         if rng.below(24) == 0 {
-            return Command::Close { session };
+            return Work::Command(Command::Close { session });
         }
         let lock = rng.below(names.len() as u64) as usize;
         let name = names[lock].clone();
         if let Some(token) = self.held.remove(&lock) {
-            return Command::Release { session, name, token };
+            return Work::Command(Command::Release { session, name, token });
         }
         // A client that holds a lock does not wait forever for another one, which could be a deadlock.
         let wait = match rng.below(4) {
@@ -126,7 +128,11 @@ impl LockClient {
             1 | 2 if self.held.is_empty() => Wait::Unlimited,
             _ => Wait::AtMost(Duration::from_micros(rng.below(1_000_000))),
         };
-        Command::Acquire { session, name, wait }
+        if wait != Wait::Unlimited && rng.below(2) == 0 {
+            let others = (0..1 + rng.below(2)).map(|_| names[rng.below(names.len() as u64) as usize].clone());
+            return Work::AcquireAll { session, names: others.chain([name]).collect(), wait };
+        }
+        Work::Command(Command::Acquire { session, name, wait })
     }
 
     /// The next request of the last client. It acquires all locks, and then closes its session.
@@ -138,6 +144,7 @@ impl LockClient {
     }
 
     fn request(&self) -> Option<&Command> {
-        self.pending.get(&Connection::Requests).map(|pending| &pending.command)
+        let Work::Command(command) = &self.pending.get(&Connection::Requests)?.work else { return None };
+        Some(command)
     }
 }

@@ -1,7 +1,7 @@
 //! The clients, the operations that run for them, and the guarantees that they have.
 
 use super::client::{Connection, LockClient, PendingCommand};
-use super::operation::{Operation, Slot, Step, Unavailable};
+use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
 use crate::coverage::Coverage;
 use crate::lock::{GrantChecker, Held, LeaseChecker};
 use crate::raft::History;
@@ -52,6 +52,8 @@ crate::paths! {
         PassedOn = "sessions: lock passed to a waiter",
         /// A client stopped waiting for a lock that it had just been granted.
         CancelledLate = "sessions: lock granted before its wait was cancelled",
+        /// A client got several locks from a repeated request.
+        RepeatedAll = "sessions: several locks granted to a repeated request",
         /// A lock table was full.
         Full = "sessions: table full",
         /// A node loaded a snapshot.
@@ -169,19 +171,19 @@ impl Clients {
     ) -> Check {
         let (id, client) = (self.next_id(), &mut self.clients[at]);
         if !client.pending.contains_key(&connection) {
-            let command = match client.session.filter(|_| self.is_healed) {
+            let work = match client.session.filter(|_| self.is_healed) {
                 Some(session) if connection == Connection::Requests => {
-                    Some(client.next_final_request(session, &self.names))
+                    Some(Work::Command(client.next_final_request(session, &self.names)))
                 }
                 _ => client.next_command(connection, now, &self.names, &mut context.rng),
             };
-            let Some(command) = command else { return Ok(()) };
-            if let Command::Close { session } = command {
+            let Some(work) = work else { return Ok(()) };
+            if let Work::Command(Command::Close { session }) = work {
                 self.leases.on_close(session);
                 client.held.clear();
                 client.pending.clear();
             }
-            client.pending.insert(connection, PendingCommand::new(command, now));
+            client.pending.insert(connection, PendingCommand::new(work, now));
         }
         let Some(pending) = client.pending.get_mut(&connection) else { return Ok(()) };
         if now < pending.next_attempt_micros {
@@ -194,24 +196,24 @@ impl Clients {
         if is_repeated && !self.is_healed && context.rng.below(4) == 0 {
             pending.give_up();
         }
-        let command = pending.command.clone();
+        let work = pending.work.clone();
         if is_repeated {
             self.hit(Path::Repeated);
             self.on_connection_lost(previous, now, context)?;
         }
         let node = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
-        self.start(id, node, command, now, context)
+        self.start(id, node, work, now, context)
     }
 
-    /// A client has closed a connection. If the node notices, it stops the operation and cancels its wait.
+    /// A client has closed a connection. If the node notices, it stops the operation and abandons its attempt.
     /// Otherwise, the operation continues.
     fn on_connection_lost(&mut self, id: u64, now: u64, context: &mut WorkloadContext<Machine>) -> Check {
         if context.rng.below(2) == 0
-            && let Some(Operation { node, command, .. }) = self.operations.remove(&id)
-            && let Command::Acquire { session, name, .. } = command
+            && let Some(Operation { node, work, .. }) = self.operations.remove(&id)
+            && let Some((session, names)) = work.acquires()
         {
-            let id = self.next_id();
-            return self.start(id, node, Command::Cancel { session, name }, now, context);
+            let (abandon, id) = (Work::Abandon { session, names, attempt: id }, self.next_id());
+            return self.start(id, node, abandon, now, context);
         }
         Ok(())
     }
@@ -221,12 +223,12 @@ impl Clients {
         &mut self,
         id: u64,
         node: NodeId,
-        command: Command,
+        work: Work,
         now: u64,
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
         let cache = Rc::clone(self.caches.entry(node).or_default());
-        self.operations.insert(id, Operation::new(node, self.groups, cache, command));
+        self.operations.insert(id, Operation::new(id, node, self.groups, cache, work));
         self.continue_operation(id, now, context)
     }
 
@@ -239,8 +241,9 @@ impl Clients {
             match step {
                 Step::Pause => context.set_timer(WAIT_INTERVAL, STEP_TIMERS + number),
                 Step::Request(group, request) => {
-                    if let replicated::Request::Command(Command::Acquire { session, name, .. }) = &request {
-                        pending.acquires = Some((group, *session, name.clone()));
+                    if let replicated::Request::Command(command) = &request {
+                        pending.acquires =
+                            command.acquires().map(|(session, name)| (group, session, name.clone()));
                     }
                     context.submit(node, number, Request { group, request });
                 }
@@ -273,7 +276,7 @@ impl Clients {
     }
 
     /// An operation has ended. A client waits only for its latest attempt.
-    fn on_result(&mut self, id: u64, result: Result<Reply, Unavailable>, now: u64) -> Check {
+    fn on_result(&mut self, id: u64, result: Result<WorkResult, Unavailable>, now: u64) -> Check {
         for at in 0..self.clients.len() {
             let pending = &mut self.clients[at].pending;
             let connection = pending.iter().find(|(_, pending)| pending.operation == id);

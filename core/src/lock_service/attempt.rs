@@ -1,0 +1,63 @@
+//! Attempts at a request, which can be abandoned without harm to other attempts.
+//!
+//! A client repeats its request at another node if the first one hangs. The first node may wake up at any time, find that
+//! its attempt has failed, and clean up. It must not cancel the wait of the second attempt, or release a lock whose token
+//! the client has got from it. So each wait and each grant names the one attempt that may still abandon it, if any.
+
+use super::terms::{Terms, TermsStorage};
+use serde::{Deserialize, Serialize};
+
+/// One attempt at a request for a lock. [`Command::Abandon`](super::Command::Abandon) undoes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// A random number that no other attempt of the session has.
+    pub id: u64,
+    /// Whether the attempt can give the lock back.
+    pub grant: Grant,
+}
+
+/// How far the client may rely on a grant. An attempt at several locks acquires each tentatively, and confirms them when it
+/// has all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Grant {
+    /// The client does not get the token. The latest attempt takes the grant over, so it can clean up for one that crashed.
+    Tentative,
+    /// The client gets the token unless this attempt abandons the grant. No other attempt can do that.
+    Confirmed,
+    /// The client may get the token at any time. Only the wait can be abandoned.
+    Final,
+}
+
+/// The attempt of a request, a wait or a grant.
+pub(super) fn attempt_of<T: TermsStorage>(terms: Option<&T>) -> Option<Attempt> {
+    terms.and_then(|terms| core::borrow::Borrow::<Terms>::borrow(terms).attempt)
+}
+
+fn attempt_mut<T: TermsStorage>(terms: &mut Option<T>) -> Option<&mut Option<Attempt>> {
+    terms.as_mut().map(|terms| &mut core::borrow::BorrowMut::<Terms>::borrow_mut(terms).attempt)
+}
+
+/// A waiting session requests the lock again. The wait passes to the new attempt.
+pub(super) fn repeat_wait<T: TermsStorage>(terms: &mut Option<T>, new: Option<Attempt>) {
+    let Some(Some(old)) = attempt_mut(terms) else { return };
+    // Rule lock.attempt.wait: A wait belongs to its latest attempt.
+    old.id = new.map_or(old.id, |new| new.id);
+    // Rule lock.attempt.final: A grant is final if any request that waited for it may return its token.
+    if old.grant != Grant::Final {
+        old.grant = new.map_or(Grant::Final, |new| new.grant);
+    }
+}
+
+/// A holder gets its token again, for a request with this attempt or without one.
+pub(super) fn repeat_grant<T: TermsStorage>(terms: &mut Option<T>, new: Option<Attempt>) {
+    let Some(old) = attempt_mut(terms) else { return };
+    let is_tentative = |attempt: Option<Attempt>| attempt.is_some_and(|one| one.grant == Grant::Tentative);
+    if is_tentative(*old) {
+        *old = new;
+        return;
+    }
+    // Rule lock.attempt.grant: No attempt gives back a lock whose token another one may have returned.
+    if !is_tentative(new) && *old != new {
+        *old = None;
+    }
+}
