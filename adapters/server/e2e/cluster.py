@@ -18,7 +18,7 @@ from claims import until
 HOST = "127.0.0.1"
 # Time limit for anything a claim waits for; generous, since the machine may be busy.
 TIMEOUT = 60
-# Default of `--groups`.
+# More than the default, so that the claims cover transactions and sessions over several groups.
 GROUPS = 4
 
 
@@ -91,7 +91,7 @@ class Cluster:
         self.nodes = [Node(at, binary, cluster, port, directory) for at, port in enumerate(ports[:size], 1)]
         for node, peer_port in zip(self.nodes, self.peer_ports):
             node.peer_port = peer_port
-            node.command += options
+            node.command += ["--groups", str(GROUPS), *options]
 
     def __enter__(self):
         for node in self.nodes:

@@ -70,7 +70,7 @@ class Dev:
         self.master, self.slave = pty.openpty()
         fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
         self.mode, self.screen = termios.tcgetattr(self.slave), Screen()
-        command = [binary, "dev", "--port", str(port), "--data", str(data)]
+        command = [binary, "dev", "--groups", str(GROUPS), "--port", str(port), "--data", str(data)]
         terminal = dict.fromkeys(("stdin", "stdout", "stderr"), self.slave)
         # Only the foreground job of a terminal may change its mode.
         own = lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)

@@ -20,7 +20,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Default of `--groups`.
-const DEFAULT_GROUPS: u64 = 4;
+const DEFAULT_GROUPS: u64 = 1;
 
 /// A replicated lock service that speaks the Redis protocol.
 #[derive(Debug, Parser)]

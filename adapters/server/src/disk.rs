@@ -56,8 +56,9 @@ impl fmt::Display for DiskError {
         match self {
             Self::GroupCountMismatch { stored, requested } => write!(
                 f,
-                "data directory belongs to a cluster with {stored} groups but --groups is {requested}; the number cannot \
-                 change: start with --groups {stored} or choose another --data"
+                "data directory belongs to a cluster with {stored} group{} but --groups is {requested}; the number cannot \
+                 change: start with --groups {stored} or choose another --data",
+                if *stored == 1 { "" } else { "s" }
             ),
             Self::Version(Some(version)) => write!(
                 f,

@@ -589,7 +589,7 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     assert!(taken.contains(&format!("cannot listen on {address}")), "{taken}");
     assert!(dev.terminate(), "exit status after SIGTERM");
     let other = run_failing(&["dev", "--nodes", "1", "--port", port, "--data", data, "--groups", "7"]);
-    assert!(other.contains("cluster with 4 groups but --groups is 7; the number cannot change"), "{other}");
+    assert!(other.contains("cluster with 1 group but --groups is 7; the number cannot change"), "{other}");
     let more = run_failing(&["dev", "--nodes", "2", "--port", port, "--data", data]);
     assert!(more.contains("belongs to cluster 1 but this node was started for cluster 1,2"), "{more}");
     let foreign = run_failing(&serve("2", &format!("2={peer}"), &client, &directory));
