@@ -73,7 +73,7 @@ impl Session {
                 // Rule client.late: A grant is refused if this program was paused until after its lease before it read it.
                 _ if self.remaining().is_zero() => return Err(Error::Expired),
                 Value::Nil if left().is_zero() => return Err(Error::NotAcquired),
-                // After a failover, the previous node cancels the wait that it had started.
+                // Somebody has cancelled the wait, or its time was over earlier at the node than here.
                 Value::Nil => tokio::time::sleep(RETRY_DELAY).await,
                 token => return number(&token),
             }

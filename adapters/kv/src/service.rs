@@ -84,6 +84,22 @@ pub struct Service<
     report: Option<DigestReport>,
 }
 
+/// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
+///
+/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. But those of one node that
+/// conflict keep their order. So each command of a pipeline also locks a key that stands for the pipeline. The number is
+/// random: two pipelines with the same one merely wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pipeline(pub u32);
+
+impl Pipeline {
+    fn key(self) -> [u8; 21] {
+        let mut key = *b"quorate:pipeline:....";
+        key[17..].copy_from_slice(&self.0.to_be_bytes());
+        key
+    }
+}
+
 /// Command for a part of the service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
@@ -95,6 +111,8 @@ pub enum Command {
     Report(DigestReport),
     /// Changes sagas. In a box, because most commands are smaller.
     Saga(Box<SagaCommand>),
+    /// Changes keys, but not before the earlier commands of its pipeline.
+    Pipelined(Pipeline, keyspace::Command),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -134,6 +152,8 @@ pub enum Query {
     Lock(lock_service::Query),
     /// Reads sagas.
     Saga(saga::Query<Blob>),
+    /// Executes several queries of the keyspace at one moment.
+    Batch(Vec<keyspace::Query>),
 }
 
 /// Reply to a [`Query`], from the same part of the service.
@@ -145,6 +165,8 @@ pub enum QueryReply {
     Lock(Box<lock_service::QueryReply>),
     /// Reply of the saga table.
     Saga(Box<SagaQueryReply>),
+    /// Replies to a batch, in its order.
+    Batch(Vec<OperationReply>),
 }
 
 impl quorate::Command for Command {
@@ -154,6 +176,8 @@ impl quorate::Command for Command {
             Self::Lock(command) => command.size_bytes(),
             Self::Report(_) => size_of::<DigestReport>(),
             Self::Saga(command) => command.size_bytes(),
+            // The number takes up to five bytes.
+            Self::Pipelined(_, command) => 5 + command.size_bytes(),
         }
     }
 }
@@ -210,7 +234,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
-            Command::Keyspace(command) => Reply::Keyspace(self.keyspace.apply(now, command)),
+            Command::Keyspace(command) | Command::Pipelined(_, command) => {
+                Reply::Keyspace(self.keyspace.apply(now, command))
+            }
             Command::Lock(command) => Reply::Lock(self.locks.apply(now, command)),
             Command::Report(report) => {
                 self.report = Some(*report);
@@ -237,6 +263,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             Query::Keyspace(query) => QueryReply::Keyspace(self.keyspace.query(now, query)),
             Query::Lock(query) => QueryReply::Lock(Box::new(self.locks.query(now, query))),
             Query::Saga(query) => QueryReply::Saga(Box::new(self.sagas.query(now, query))),
+            Query::Batch(queries) => {
+                QueryReply::Batch(queries.iter().map(|query| self.keyspace.query(now, query)).collect())
+            }
         }
     }
 
@@ -281,6 +310,11 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn command_keys(command: &Command, visit: &mut dyn FnMut(&[u8], Mode)) {
         match command {
             Command::Keyspace(command) => Keyspace::<BYTES>::command_keys(command, visit),
+            Command::Pipelined(pipeline, command) => {
+                // Rule service.pipeline: The commands of a pipeline conflict, so none overtakes one that waits.
+                visit(&pipeline.key(), Mode::Exclusive);
+                Keyspace::<BYTES>::command_keys(command, visit);
+            }
             Command::Lock(_) | Command::Report(_) | Command::Saga(_) => (),
         }
     }
@@ -288,6 +322,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn query_keys(query: &Query, visit: &mut dyn FnMut(&[u8], Mode)) {
         match query {
             Query::Keyspace(query) => Keyspace::<BYTES>::query_keys(query, visit),
+            Query::Batch(queries) => {
+                queries.iter().for_each(|query| Keyspace::<BYTES>::query_keys(query, visit))
+            }
             Query::Lock(_) | Query::Saga(_) => (),
         }
     }

@@ -15,8 +15,10 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
-            Self::Keyspace(keyspace::Command::Write(write)) => write_version(write),
-            Self::Keyspace(keyspace::Command::Transaction(transaction)) => transaction.version(),
+            Self::Keyspace(command) | Self::Pipelined(_, command) => match command {
+                keyspace::Command::Write(write) => write_version(write),
+                keyspace::Command::Transaction(transaction) => transaction.version(),
+            },
             Self::Lock(command) => lock_version(command),
             Self::Report(_) | Self::Saga(_) => 1,
         }

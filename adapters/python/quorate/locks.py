@@ -123,7 +123,7 @@ class Session:
                     return Lock(self, name, token)
                 if now() >= deadline:
                     raise NotAcquired(f"others hold the lock {name}")
-                time.sleep(0.05)  # the node that was asked before has cancelled the wait
+                time.sleep(0.05)  # the wait was cancelled, or ended earlier at the node than here
         except BaseException as error:
             self.close()
             if is_expired(error):

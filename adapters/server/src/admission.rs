@@ -3,10 +3,10 @@
 use crate::store::Unavailable;
 use quorate_tokio::{Durations, Histogram};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Time limit of a request, including its time in the queue.
@@ -35,6 +35,8 @@ struct Inner {
     /// The permits that exist now.
     permits: AtomicUsize,
     times: Histogram,
+    /// Requests whose clients got a timeout, and that the node had not finished then. Each closes its channel when it ends.
+    overdue: Mutex<Vec<watch::Receiver<()>>>,
 }
 
 /// The permits of a request in flight.
@@ -58,6 +60,7 @@ impl Admission {
             bytes_per_permit: bytes / permits,
             permits: AtomicUsize::new(permits),
             times: Histogram::default(),
+            overdue: Mutex::default(),
         }))
     }
 
@@ -89,6 +92,14 @@ impl Admission {
             .permit(permits.map_err(|_| Unavailable::Busy)?.map_err(|_| Unavailable::Stopped)?, Some(until)))
     }
 
+    /// Waits until the node has finished the requests that have timed out so far.
+    pub(crate) async fn finish_overdue(&self) {
+        let overdue = self.0.overdue.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for mut request in overdue {
+            let _closed = request.changed().await;
+        }
+    }
+
     fn permit(&self, permits: OwnedSemaphorePermit, deadline: Option<Instant>) -> Permit {
         let permits_then = self.0.permits.load(Ordering::Relaxed);
         Permit {
@@ -102,6 +113,28 @@ impl Admission {
 }
 
 impl Inner {
+    /// Waits for the outcome of a request until a deadline. After that, the request goes on without its client.
+    async fn wait_until<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        completion: impl Future<Output = Result<T, Unavailable>> + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        let mut completion = Box::pin(completion);
+        if let Ok(outcome) = timeout_at(deadline, &mut completion).await {
+            return outcome;
+        }
+        let (running, ended) = watch::channel(());
+        let mut overdue = self.overdue.lock().unwrap_or_else(PoisonError::into_inner);
+        // Both are bounded by the number of permits.
+        overdue.retain(|request| request.has_changed().is_ok());
+        overdue.push(ended);
+        tokio::spawn(async move {
+            let _outcome = completion.await;
+            drop(running);
+        });
+        Err(Unavailable::Unconfirmed)
+    }
+
     /// Makes sure that a large request can get its permits.
     fn add_permits_up_to(&self, count: usize) {
         let add = |permits: usize| (permits < count).then_some(count);
@@ -134,7 +167,8 @@ impl Permit {
         outcome: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<T, Unavailable> {
         let Self { permits, admission, admitted_at, permits_then, deadline } = self;
-        let is_large = permits.num_permits() > 1;
+        let (is_large, deadline) =
+            (permits.num_permits() > 1, deadline.map(|until| (until, Arc::clone(&admission))));
         let completion = async move {
             let outcome = outcome.await;
             let time = admitted_at.elapsed();
@@ -149,19 +183,13 @@ impl Permit {
             let completion = tokio::spawn(completion);
             let completed = async { completion.await.unwrap_or(Err(Unavailable::Stopped)) };
             return match deadline {
-                Some(until) => timeout_at(until, completed).await.unwrap_or(Err(Unavailable::Unconfirmed)),
+                Some((until, admission)) => admission.wait_until(until, completed).await,
                 None => completed.await,
             };
         }
-        let Some(until) = deadline else { return completion.await };
-        let mut ending = Box::pin(completion);
-        match timeout_at(until, &mut ending).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
-                // Bounded by the number of permits.
-                tokio::spawn(ending);
-                Err(Unavailable::Unconfirmed)
-            }
+        match deadline {
+            Some((until, admission)) => admission.wait_until(until, completion).await,
+            None => completion.await,
         }
     }
 }
@@ -185,6 +213,20 @@ mod tests {
         assert_eq!((never, start.elapsed()), (Err(Unavailable::Unconfirmed), REQUEST_TIMEOUT));
         // The node has not finished the request.
         assert_eq!(admission.acquire(0).await.map(drop), Err(Unavailable::Busy));
+        assert_eq!(start.elapsed(), 2 * REQUEST_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_that_timed_out_is_overdue_until_the_node_finishes_it() {
+        let (admission, start) = (Admission::new(1, 0), Instant::now());
+        let first = admission.acquire(0).await.expect("a permit");
+        let (second, ()) = tokio::join!(biased; admission.acquire(0), async { drop(first) });
+        let late = async {
+            tokio::time::sleep(2 * REQUEST_TIMEOUT).await;
+            Ok::<_, Unavailable>(())
+        };
+        assert_eq!(second.expect("a permit").wait_for(late).await, Err(Unavailable::Unconfirmed));
+        admission.finish_overdue().await;
         assert_eq!(start.elapsed(), 2 * REQUEST_TIMEOUT);
     }
 

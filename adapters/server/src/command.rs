@@ -199,6 +199,21 @@ pub(crate) enum NodeCommand {
     },
 }
 
+impl NodeCommand {
+    /// Returns true if the command changes the users, the settings, the members or the version of the cluster.
+    pub(crate) const fn changes_cluster(&self) -> bool {
+        matches!(
+            self,
+            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
+                | Self::SetKeyEvents(_)
+                | Self::Join { .. }
+                | Self::Remove(_)
+                | Self::Promote { .. }
+                | Self::Upgrade
+        )
+    }
+}
+
 type ParseFn = fn(&Request<'_>, &ScriptCache) -> Result<ParsedCommand, Value>;
 
 struct CommandSpec {
@@ -211,6 +226,7 @@ struct CommandSpec {
 /// The context of commands in scripts, for the access log.
 pub(crate) const SCRIPT_CONTEXT: &str = "lua";
 pub(crate) const MULTI_CONTEXT: &str = "multi";
+pub(crate) const NOT_INSIDE_MULTI: &str = "ERR Command not allowed inside a transaction";
 pub(crate) const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// Keys of the server itself, such as the list of nodes.
@@ -436,6 +452,25 @@ pub(crate) fn is_local(request: &Request<'_>) -> bool {
         && !(request.is(0, "config") && request.is(1, "set"))
 }
 
+/// Commands that can take effect, or look at what others change, as soon as the connection handles them.
+const IMMEDIATE_COMMANDS: &[&str] = &[
+    "subscribe",
+    "psubscribe",
+    "ssubscribe",
+    "unsubscribe",
+    "punsubscribe",
+    "sunsubscribe",
+    "reset",
+    "hello",
+    "client",
+    "script",
+    "time",
+];
+
+pub(crate) fn is_immediate(request: &Request<'_>) -> bool {
+    IMMEDIATE_COMMANDS.iter().any(|name| request.is(0, name))
+}
+
 /// Parses a request, and checks that the caller may execute it. The error is the reply to the client. `context` is that of
 /// `ACL LOG`.
 pub(crate) fn parse(
@@ -458,11 +493,19 @@ pub(crate) fn parse(
         return Err(Value::error(NOT_ALLOWED));
     }
     Caller::check_command(caller, context, entry.name, request)?;
+    // It acts at once, also if the transaction is discarded.
+    if context == MULTI_CONTEXT && entry.name == "script" && request.is(1, "flush") {
+        return Err(Value::error(NOT_INSIDE_MULTI));
+    }
     let parsed =
         if request.len() > max { Err(wrong_arity(entry.name)) } else { (entry.parse)(request, scripts) };
     let parsed = match parsed {
-        // As in Redis, a wrong argument lets only this command of the transaction fail.
-        Err(error) if context == MULTI_CONTEXT && error != unknown_subcommand(request) => {
+        // As in Redis, a wrong argument lets only this command of the transaction fail. `PUBLISH` has no wrong ones, but a limit.
+        Err(error)
+            if context == MULTI_CONTEXT
+                && error != unknown_subcommand(request)
+                && !entry.name.ends_with("publish") =>
+        {
             ParsedCommand::Reply(error)
         }
         parsed => parsed?,

@@ -11,11 +11,10 @@ mod ordering;
 mod replies;
 
 use crate::backup::{self, BackupStream};
-use crate::command::{ReplyFormat, error_reply, refusal_error};
+use crate::command::{self, ReplyFormat, error_reply, refusal_error};
 use crate::connection_state::{BlockingCall, Call, ConnectionState, Hello};
 use crate::disk_monitor;
 use crate::execute;
-use crate::metrics::RequestKind;
 use crate::resp::{Protocol, RequestDecoder, Value};
 use crate::sagas;
 use crate::server::Server;
@@ -25,12 +24,14 @@ use crate::{lock_queries, lock_sets, moves, scan, scripts, waits};
 use backlog::Backlog;
 use bytes::BytesMut;
 use futures_util::future::{BoxFuture, FutureExt};
-use ordering::{CallClass, InFlight, lists_elements};
+use ordering::{CallClass, InFlight};
 use quorate::GroupId;
+use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
 use quorate::transaction::Transactional;
 use quorate_kv::keyspace::{Blob, Command, Keyspace, OperationReply, Query};
-use quorate_kv::service::LockCommand;
-use replies::{Replies, RequestInfo, with_info};
+use quorate_kv::lock_sessions::with_attempt;
+use quorate_kv::service::{LockCommand, Pipeline};
+use replies::{QueryBatch, Replies, RequestInfo, with_info};
 use std::future::{pending, ready};
 use std::pin::pin;
 use std::sync::Arc;
@@ -41,11 +42,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Maximum number of concurrent requests of a connection.
-const IN_FLIGHT: usize = 128;
-/// A request for the elements of a collection counts as so many: its reply takes some MiB until the client has read the
-/// earlier ones.
-const LIST_SHARE: usize = 16;
 /// Size of one read.
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 /// The output buffer is written when it reaches this size.
@@ -78,6 +74,13 @@ pub(crate) struct Connection<'f, S, T> {
     /// Requests arrived while the output was written.
     has_new_input: bool,
     replies: Replies<'f>,
+    /// Queries that follow the requests in `replies`, and have not been sent yet.
+    batch: QueryBatch,
+    pipeline: Pipeline,
+    /// A request has failed, and may still take effect.
+    has_unknown_outcome: bool,
+    /// The reason why the cluster could not be asked for the requests in the buffer.
+    outage: Option<Unavailable>,
     /// The time of the last read.
     received_at: Instant,
     /// The time at which the first bytes of an unfinished request arrived.
@@ -105,6 +108,10 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
             backlog: Backlog::default(),
             has_new_input: false,
             replies: Replies::default(),
+            batch: QueryBatch::default(),
+            pipeline: Pipeline(server.unique_number() as u32),
+            has_unknown_outcome: false,
+            outage: None,
             received_at: now,
             begun_at: now,
             login_ends_at: now + LOGIN_TIMEOUT,
@@ -166,7 +173,8 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
 
     /// Executes all complete requests in the buffer. Returns false if the connection must be closed.
     async fn process_requests(&mut self, stop: &mut watch::Receiver<bool>) -> io::Result<bool> {
-        let (server, mut in_flight, mut shares) = (self.server, InFlight::Empty, 0);
+        let mut in_flight = InFlight::default();
+        self.outage = None;
         loop {
             if self.state.refresh_rights() == Rights::Withdrawn {
                 return Ok(false);
@@ -179,70 +187,106 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                 // `RESET` logs the client out.
                 self.login_ends_at = self.received_at + LOGIN_TIMEOUT;
             }
-            let state = &mut self.state;
-            let next = self
-                .requests
-                .next(|request| state.handle(request, &server.scripts, server.store.placement()));
-            let call = match next {
-                Ok(Some(call)) if server.disk.refuses_data() && call.adds_data() => {
-                    Call::Reply(Value::error(disk_monitor::REFUSAL))
-                }
-                Ok(Some(Call::ReadUsers(request))) => {
-                    self.drain().await?;
-                    match server.users.refresh(&*server.store).await {
-                        Ok(()) => {
-                            self.state.refresh_rights();
-                            self.state.handle(&request.request(), &server.scripts, server.store.placement())
-                        }
-                        Err(unavailable) => Call::Reply(error_reply(unavailable)),
-                    }
-                }
-                Ok(Some(call)) => call,
-                Ok(None) if self.requests.buffer().len() > GUEST_BYTES && self.state.caller().is_none() => {
-                    Call::Close(Value::error(
-                        "NOAUTH a client that is not logged in has sent a large request",
-                    ))
-                }
-                Ok(None) => break,
-                Err(error) => Call::Close(Value::error(error.to_string())),
-            };
+            let Some(mut call) = self.next_call().await? else { break };
             self.begun_at = Instant::now();
-            if self.replies.is_empty() {
-                (in_flight, shares) = (InFlight::Empty, 0);
+            let (next, uses_cluster) = (InFlight::of(&call), ordering::uses_cluster(&call));
+            if self.is_idle() {
+                in_flight = InFlight::default();
             }
-            let (class, share) = (CallClass::of(&call), if lists_elements(&call) { LIST_SHARE } else { 1 });
-            (in_flight, shares) = match in_flight.try_add(class) {
-                Some(combined) if shares + share <= IN_FLIGHT => (combined, shares + share),
+            in_flight = match in_flight.join(next) {
+                Some(joined) if !(uses_cluster && self.has_unknown_outcome) => joined,
                 Some(_) | None => {
                     self.drain().await?;
                     let messages = self.state.subscriber().take_messages()?;
                     self.write_messages(messages).await?;
-                    (InFlight::Empty.try_add(class).unwrap_or(InFlight::Empty), share)
+                    next
                 }
             };
-            if !self.dispatch(call, class.kind(), stop).await? {
+            if uses_cluster && self.has_unknown_outcome {
+                match self.ask_cluster(execute::settle(self.server)).await? {
+                    Ok(()) => self.has_unknown_outcome = false,
+                    Err(unavailable) => call = Call::Reply(error_reply(unavailable)),
+                }
+            }
+            let is_alone = CallClass::of(&call) == CallClass::Alone;
+            if !self.dispatch(call, stop).await? {
                 return Ok(false);
+            }
+            if is_alone {
+                self.drain().await?;
             }
         }
         self.drain().await?;
         Ok(true)
     }
 
-    /// Starts a call, or completes it if it is blocking. Returns false if the connection must be closed.
-    async fn dispatch(
+    fn is_idle(&self) -> bool {
+        self.replies.is_empty() && self.batch.queries.is_empty()
+    }
+
+    /// Handles the next request. Returns `None` if the buffer has no complete one.
+    async fn next_call(&mut self) -> io::Result<Option<Call>> {
+        let (server, is_idle, state) = (self.server, self.is_idle(), &mut self.state);
+        let (scripts, placement) = (&server.scripts, server.store.placement());
+        let next = self.requests.next(|request| {
+            let must_wait = state.needs_users(request) || !is_idle && command::is_immediate(request);
+            if must_wait { Err(request.to_parts()) } else { Ok(state.handle(request, scripts, placement)) }
+        });
+        let call = match next {
+            Ok(Some(Ok(call))) => call,
+            Ok(Some(Err(parts))) => {
+                self.drain().await?;
+                let request = parts.request();
+                let users = match self.state.needs_users(&request) {
+                    true => self.ask_cluster(server.users.refresh(&*server.store)).await?,
+                    false => Ok(()),
+                };
+                match (users, self.state.refresh_rights()) {
+                    (_, Rights::Withdrawn) => {
+                        Call::Close(Value::error("NOAUTH the rights of this connection were withdrawn"))
+                    }
+                    (Ok(()), _) => self.state.handle(&request, scripts, placement),
+                    (Err(unavailable), _) => {
+                        self.state.handle_without_users(&request, error_reply(unavailable), placement)
+                    }
+                }
+            }
+            Ok(None) if self.requests.buffer().len() > GUEST_BYTES && self.state.caller().is_none() => {
+                Call::Close(Value::error("NOAUTH a client that is not logged in has sent a large request"))
+            }
+            Ok(None) => return Ok(None),
+            Err(error) => Call::Close(Value::error(error.to_string())),
+        };
+        let is_refused = server.disk.refuses_data() && call.adds_data();
+        Ok(Some(if is_refused { Call::Reply(Value::error(disk_monitor::REFUSAL)) } else { call }))
+    }
+
+    /// Waits for what a request needs from the cluster before it can start. After one failure, the other requests in the buffer
+    /// fail at once, and not each after its own timeout.
+    async fn ask_cluster(
         &mut self,
-        call: Call,
-        kind: RequestKind,
-        stop: &mut watch::Receiver<bool>,
-    ) -> io::Result<bool> {
-        let server = self.server;
+        question: impl Future<Output = Result<(), Unavailable>>,
+    ) -> io::Result<Result<(), Unavailable>> {
+        if self.outage.is_none() {
+            self.flush().await?;
+            self.outage = question.await.err();
+        }
+        Ok(self.outage.map_or(Ok(()), Err))
+    }
+
+    /// Starts a call, or completes it if it is blocking. Returns false if the connection must be closed.
+    async fn dispatch(&mut self, call: Call, stop: &mut watch::Receiver<bool>) -> io::Result<bool> {
+        let (server, kind) = (self.server, ordering::kind(&call));
         let info = RequestInfo { protocol: self.state.protocol(), kind, received_at: self.received_at };
         let reply = match call {
             Call::Command(group, command, format) => {
                 self.submit_command(info, group, command, format).await?
             }
             Call::Query(group, query, format) => {
-                with_info(info, execute::query(server, group, query, format))
+                self.batch.group = group;
+                self.batch.queries.push(query);
+                self.batch.formats.push((format, info));
+                return Ok(true);
             }
             Call::Transaction(command) => with_info(info, execute::transaction(server, command)),
             Call::Move(list_move) => with_info(info, moves::execute(server, list_move)),
@@ -256,8 +300,13 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                 let caller = self.state.caller().cloned();
                 with_info(info, async move { execute::lock_command(server, caller.as_deref(), renew).await })
             }
-            Call::StartSaga(start) => {
-                with_info(info, sagas::execute(server, start, self.state.caller().cloned()))
+            Call::StartSaga(group, start) => {
+                match self.submit(server.store.saga_command(group, start)).await? {
+                    Ok(reply) => with_info(info, async {
+                        reply.await.map_or_else(error_reply, command::saga::reply_value)
+                    }),
+                    Err(unavailable) => with_info(info, ready(error_reply(unavailable))),
+                }
             }
             Call::Node(command) => with_info(info, execute::node_command(server, command)),
             Call::Blocking(call) => match self.execute_blocking(call, stop).await? {
@@ -271,7 +320,6 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                 self.write_messages(messages).await?;
                 return Ok(true);
             }
-            Call::ReadUsers(_) => with_info(info, ready(error_reply(Unavailable::Unconfirmed))),
             Call::Reply(value) if self.replies.is_empty() => {
                 self.write_reply(&value, info).await?;
                 return Ok(true);
@@ -299,12 +347,9 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                 self.run_blocking(lock_queries::execute(server, caller, query), stop).await
             }
             BlockingCall::LockSet(set) => {
-                let acquire = lock_sets::acquire(server, caller.as_deref(), &set);
-                let reply = self.run_blocking(acquire, stop).await?;
-                if reply.is_none() {
-                    lock_sets::cancel(server, caller.as_deref(), &set).await;
-                }
-                Ok(reply)
+                let attempt = server.unique_number();
+                let acquire = lock_sets::acquire(server, caller.as_deref(), &set, attempt);
+                self.run_attempt(acquire, (set.session, &set.names, attempt), stop).await
             }
             // If the client disconnects, the lease of a step that it has claimed expires.
             BlockingCall::Saga(request) => {
@@ -328,8 +373,7 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         }
     }
 
-    /// Submits a command before the next one, so that they take effect in order. Writes replies meanwhile,
-    /// since the submission may queue behind the requests that they belong to.
+    /// Submits a command for keys, after the scripts that go first.
     async fn submit_command(
         &mut self,
         info: RequestInfo,
@@ -338,11 +382,22 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         format: ReplyFormat,
     ) -> io::Result<BoxFuture<'f, (Value, RequestInfo)>> {
         let (server, channels) = (self.server, Arc::clone(self.state.subscriber().channels()));
-        let mut submission = pin!(async {
+        let pipeline = self.pipeline;
+        let submission = async {
             channels.reservations().wait(|visit| <Keyspace>::command_keys(&command, visit)).await;
-            server.store.command(group, command).await
-        });
-        let submitted = loop {
+            server.store.pipelined_command(group, pipeline, command).await
+        };
+        Ok(match self.submit(submission).await? {
+            Ok(reply) => with_info(info, async { format.value(reply.await) }),
+            Err(unavailable) => with_info(info, ready(error_reply(unavailable))),
+        })
+    }
+
+    /// Submits a command before the next one, so that they take effect in order. Writes replies meanwhile,
+    /// since the submission may queue behind the requests that they belong to.
+    async fn submit<R>(&mut self, submission: impl Future<Output = R>) -> io::Result<R> {
+        let mut submission = pin!(submission);
+        Ok(loop {
             tokio::select! {
                 biased;
                 submitted = &mut submission => break submitted,
@@ -358,10 +413,6 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                     }
                 }
             }
-        };
-        Ok(match submitted {
-            Ok(reply) => with_info(info, async { format.value(reply.await) }),
-            Err(unavailable) => with_info(info, ready(error_reply(unavailable))),
         })
     }
 
@@ -377,13 +428,27 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         let Some((session, name)) = command.acquires() else {
             return Ok(Some(execute::lock_command(server, caller, command).await));
         };
-        let cancel = LockCommand::Cancel { session, name: name.clone() };
+        let (names, id) = ([name.clone()], server.unique_number());
+        let command = match command {
+            LockCommand::Acquire { wait: Wait::No, .. } => command,
+            // If the lock is granted while the client disconnects, the session keeps it.
+            command => with_attempt(command, Attempt { id, grant: Grant::Final }),
+        };
+        self.run_attempt(execute::lock_command(server, caller, command), (session, &names, id), stop).await
+    }
+
+    /// Runs an attempt of a session at some locks. If the client disconnects, abandons it and returns `None`.
+    async fn run_attempt(
+        &mut self,
+        acquire: impl Future<Output = Value>,
+        (session, names, attempt): (SessionId, &[Name], u64),
+        stop: &mut watch::Receiver<bool>,
+    ) -> io::Result<Option<Value>> {
         // If the node stops, the session stays in the wait queue: its client reconnects to another node.
-        let reply = self.run_blocking(execute::lock_command(server, caller, command), stop).await?;
+        let reply = self.run_blocking(acquire, stop).await?;
         if reply.is_none() {
-            // If the lock was granted meanwhile, the session keeps it: its client can acquire it again on
-            // another connection.
-            execute::lock_command(server, caller, cancel).await;
+            // If this fails, the wait lasts until its own time is over, or the session ends.
+            let _ = self.server.lock_sessions().abandon(session, names, attempt).await;
         }
         Ok(reply)
     }
@@ -476,6 +541,7 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
 
     async fn write_reply(&mut self, value: &Value, info: RequestInfo) -> io::Result<()> {
         self.server.metrics.on_reply(info.kind, info.received_at.elapsed(), value);
+        self.has_unknown_outcome |= matches!(value, Value::Error(text) if text.starts_with("CLUSTERDOWN"));
         self.write_value(value, info.protocol).await
     }
 
@@ -510,6 +576,20 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
             if let Some((value, info)) = reply {
                 self.write_reply(&value, info).await?;
             }
+        }
+        if self.batch.queries.is_empty() { Ok(()) } else { self.execute_batch().await }
+    }
+
+    async fn execute_batch(&mut self) -> io::Result<()> {
+        let QueryBatch { group, queries, formats } = mem::take(&mut self.batch);
+        self.flush().await?;
+        let mut answers = self.server.store.query_batch(group, queries).await.map(Vec::into_iter);
+        for (format, info) in formats {
+            let value = match &mut answers {
+                Ok(answers) => format.value(answers.next().expect("each query has a reply")),
+                Err(unavailable) => error_reply(*unavailable),
+            };
+            self.write_reply(&value, info).await?;
         }
         Ok(())
     }

@@ -2,14 +2,15 @@
 
 use crate::channels::{Channels, Subscriber};
 use crate::command::{
-    self, AnswerFormat, ConnectionCommand, NodeCommand, ParsedCommand, QueuedReply, ReplyFormat,
+    self, AnswerFormat, ConnectionCommand, NOT_INSIDE_MULTI, NodeCommand, ParsedCommand, QueuedReply,
+    ReplyFormat,
     lock::{LockQuery, LockSet},
     refusal_error,
     saga::SagaRequest,
 };
 use crate::database::Database;
 use crate::placement::Placement;
-use crate::resp::{Parts, Protocol, Request, Value};
+use crate::resp::{Protocol, Request, Value};
 use crate::scan::{Scan, ScanKind};
 use crate::scripts::{Program, ScriptCache};
 use crate::users::{Caller, Client, Login, Rights, Session, User};
@@ -20,13 +21,16 @@ use quorate_kv::keyspace::{
     Blob, Command, ListMove, Operation, OperationError, Query, ReplyMerge, Split, Transaction,
     WriteOperation, WriteSet,
 };
-use quorate_kv::service::LockCommand;
+use quorate_kv::service::{LockCommand, SagaCommand};
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 const NOT_WHILE_SUBSCRIBED: &str = "ERR Can't execute this command: only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
                                     allowed in this context";
-const NOT_INSIDE_MULTI: &str = "ERR Command not allowed inside a transaction";
+const MULTI_REFUSED: &str =
+    "ERR MULTI was refused, so the commands of its transaction are not executed; end it with DISCARD";
 
 /// The result of such a script depends on all its keys, so the groups cannot execute their parts
 /// independently.
@@ -57,15 +61,13 @@ pub(crate) enum Call {
     /// The renewal of a lock session.
     Renew(LockCommand),
     /// The start of a saga.
-    StartSaga(SagaRequest),
+    StartSaga(GroupId, Box<SagaCommand>),
     /// A command about the node.
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
     /// Messages of channels, and confirmations of subscriptions.
     Push(Vec<Value>),
-    /// Read the list of users, and then handle this request again.
-    ReadUsers(Parts),
     /// Send a reply and close the connection.
     Close(Value),
 }
@@ -106,7 +108,7 @@ impl Call {
         match self {
             Self::Command(_, command, _) => command.adds_data(),
             Self::Transaction(split) => split.parts.iter().any(|(_, part)| part.transaction.adds_data()),
-            Self::StartSaga(_) => true,
+            Self::StartSaga(..) => true,
             Self::Reply(_)
             | Self::Query(..)
             // These check it when they commit.
@@ -117,7 +119,6 @@ impl Call {
             | Self::Node(_)
             | Self::Blocking(_)
             | Self::Push(_)
-            | Self::ReadUsers(_)
             | Self::Close(_) => false,
         }
     }
@@ -129,9 +130,10 @@ pub(crate) struct SplitCommand {
     pub(crate) parts: Vec<(GroupId, WriteSet)>,
     pub(crate) merge: ReplyMerge,
     pub(crate) format: ReplyFormat,
-    /// True if no write set changes a key.
-    pub(crate) is_read_only: bool,
 }
+
+/// Keys, and their revisions when they were watched.
+type WatchedKeys = Vec<(Blob, Option<Index>)>;
 
 /// State of a connection without its socket.
 #[derive(Debug)]
@@ -139,9 +141,27 @@ pub(crate) struct ConnectionState {
     session: Session,
     protocol: Protocol,
     database: Database,
-    watched: Vec<(Blob, Option<Index>)>,
+    watched: WatchedKeys,
     transaction: Option<QueuedTransaction>,
+    /// While there are any, no transaction takes effect.
+    unmet: BTreeSet<Precondition>,
     subscriber: Subscriber,
+}
+
+/// A request on which a transaction relies. Libraries send it together with the transaction, so they learn too late that it
+/// was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Precondition {
+    Multi,
+    Select,
+    /// The hash of a key.
+    Watch(u64),
+}
+
+impl Precondition {
+    fn watch(key: &[u8]) -> Self {
+        Self::Watch(BuildHasherDefault::<DefaultHasher>::default().hash_one(key))
+    }
 }
 
 /// Requests since `MULTI`, limited to the size of one command.
@@ -162,6 +182,7 @@ impl ConnectionState {
             database: Database::default(),
             watched: Vec::new(),
             transaction: None,
+            unmet: BTreeSet::new(),
             subscriber: Subscriber::new(channels),
         }
     }
@@ -205,7 +226,33 @@ impl ConnectionState {
     /// Completes an `AUTH` or `HELLO`.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>, hello: Option<Hello>) -> Value {
         self.session.log_in(name, user);
+        // The client starts again after `NOAUTH`.
+        self.unmet.clear();
         hello.map_or(Value::OK, |hello| self.hello(hello))
+    }
+
+    /// Returns true if a request cannot be handled before this node has read the users of the cluster.
+    pub(crate) fn needs_users(&self, request: &Request<'_>) -> bool {
+        // The users may log this client in by its certificate. Its next commands would then use the wrong database.
+        let is_refused_select = || self.session.caller().is_none() && request.is(0, "select");
+        !self.session.is_confirmed() && (!command::is_local(request) || is_refused_select())
+    }
+
+    /// Handles a request for which this node could not read the users. A transaction begins and ends nevertheless, as the
+    /// client expects. Its commands and its `EXEC` are checked.
+    pub(crate) fn handle_without_users(
+        &mut self,
+        request: &Request<'_>,
+        error: Value,
+        placement: &Placement,
+    ) -> Call {
+        if request.is(0, "multi") {
+            self.handle_connection_command(ConnectionCommand::Multi, placement)
+        } else if request.is(0, "discard") {
+            self.handle_connection_command(ConnectionCommand::Discard, placement)
+        } else {
+            self.refuse(request, error)
+        }
     }
 
     /// Handles a request, and returns the call that executes it.
@@ -215,9 +262,6 @@ impl ConnectionState {
         scripts: &ScriptCache,
         placement: &Placement,
     ) -> Call {
-        if !self.session.is_confirmed() && !command::is_local(request) {
-            return Call::ReadUsers(request.to_parts());
-        }
         if self.protocol == Protocol::Resp2 && self.subscriber.is_subscribed() {
             if request.is(0, "ping") {
                 return Call::Reply(Value::Array(vec![Value::text("pong"), Value::Bulk(request.blob(1))]));
@@ -228,69 +272,127 @@ impl ConnectionState {
         }
         let context = if self.transaction.is_some() { command::MULTI_CONTEXT } else { "toplevel" };
         let mut command =
-            command::parse(request, scripts, self.session.caller().map(|caller| &**caller), context);
-        if let Ok(command) = &mut command {
-            self.database.locate(command);
-            self.subscriber.channels().count_receivers(command);
-        }
+            match command::parse(request, scripts, self.session.caller().map(|caller| &**caller), context) {
+                Ok(command) => command,
+                Err(error) => return self.refuse(request, error),
+            };
+        self.database.locate(&mut command);
+        self.subscriber.channels().count_receivers(&mut command);
         match (command, &mut self.transaction) {
-            (Ok(ParsedCommand::Connection(command)), _) => self.handle_connection_command(command, placement),
-            (command, Some(transaction)) => Call::Reply(transaction.enqueue(command, placement)),
-            (Ok(ParsedCommand::Write(WriteOperation::Move(list_move), _)), None) => Call::Move(list_move),
-            (Ok(ParsedCommand::Write(write, format)), None) => {
+            (ParsedCommand::Connection(command), _) => self.handle_connection_command(command, placement),
+            (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
+            (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
+            (ParsedCommand::Reply(value), None) => Call::Reply(value),
+            (_, None) if self.unmet.contains(&Precondition::Multi) => {
+                Call::Reply(Value::error(MULTI_REFUSED))
+            }
+            (ParsedCommand::Write(WriteOperation::Move(list_move), _), None) => Call::Move(list_move),
+            (ParsedCommand::Write(write, format), None) => {
                 route_command(Command::Write(write), ReplyFormat::Single(format), placement)
             }
-            (Ok(ParsedCommand::Query(query, format)), None) => route_query(query, format, placement),
-            (Ok(ParsedCommand::Fence(fence)), None) => {
+            (ParsedCommand::Fence(fence), None) => {
                 let transaction = Transaction { watched: Vec::new(), operations: fence.steps().into() };
                 route_command(Command::Transaction(transaction), ReplyFormat::Fence, placement)
             }
-            (Ok(ParsedCommand::Script(call)), None) => Call::Script(Program::Script(call)),
-            (Ok(ParsedCommand::Wait(awaited, timeout)), None) => {
+            (ParsedCommand::Script(call), None) => Call::Script(Program::Script(call)),
+            (ParsedCommand::Wait(awaited, timeout), None) => {
                 Call::Blocking(BlockingCall::Wait(awaited, timeout))
             }
-            (Ok(ParsedCommand::Scan(scan)), None) => Call::Scan(scan),
-            (Ok(ParsedCommand::Lock(renew @ LockCommand::Renew { .. })), None) => Call::Renew(renew),
-            (Ok(ParsedCommand::Lock(command)), None) => Call::Blocking(BlockingCall::Lock(command)),
-            (Ok(ParsedCommand::LockQuery(query)), None) => Call::Blocking(BlockingCall::LockQuery(query)),
-            (Ok(ParsedCommand::LockSet(set)), None) => Call::Blocking(BlockingCall::LockSet(set)),
-            (Ok(ParsedCommand::Saga(start @ SagaRequest::Start(..))), None) => Call::StartSaga(start),
-            (Ok(ParsedCommand::Saga(request)), None) => Call::Blocking(BlockingCall::Saga(request)),
-            (Ok(ParsedCommand::Node(command)), None) => Call::Node(command),
-            (Ok(ParsedCommand::Reply(value)) | Err(value), None) => Call::Reply(value),
+            (ParsedCommand::Scan(scan), None) => Call::Scan(scan),
+            (ParsedCommand::Lock(renew @ LockCommand::Renew { .. }), None) => Call::Renew(renew),
+            (ParsedCommand::Lock(command), None) => Call::Blocking(BlockingCall::Lock(command)),
+            (ParsedCommand::LockQuery(query), None) => Call::Blocking(BlockingCall::LockQuery(query)),
+            (ParsedCommand::LockSet(set), None) => Call::Blocking(BlockingCall::LockSet(set)),
+            (ParsedCommand::Saga(SagaRequest::Start(saga, start)), None) => {
+                Call::StartSaga(placement.group(&saga), start)
+            }
+            (ParsedCommand::Saga(request), None) => Call::Blocking(BlockingCall::Saga(request)),
+            (ParsedCommand::Node(command), None) => Call::Node(command),
         }
     }
 
     /// Adds a key with its current revision to the watched keys.
     pub(crate) fn watch(&mut self, key: Blob, revision: Option<Index>) {
+        self.unmet.remove(&Precondition::watch(&key));
         self.watched.push((key, revision));
     }
 
+    /// Notes that the client relies on these keys being watched.
+    fn expect_watched(&mut self, keys: &[Blob]) {
+        // No client can watch more keys, so that one of them stays unmet.
+        let room = (2 * KEYS).saturating_sub(self.unmet.len());
+        self.unmet.extend(keys.iter().take(room).map(|key| Precondition::watch(key)));
+    }
+
+    /// Replies to a request that is not executed. No part of the transaction to which it belongs takes effect.
+    fn refuse(&mut self, request: &Request<'_>, error: Value) -> Call {
+        let reason = if let Value::Error(reason) = &error { &**reason } else { "" };
+        let is_in_transaction = self.is_in_transaction();
+        if request.is(0, "exec") && is_in_transaction {
+            self.end_transaction();
+            return Call::Reply(Value::error(format!(
+                "EXECABORT Transaction discarded because of: {reason}"
+            )));
+        }
+        match &mut self.transaction {
+            Some(transaction) => transaction.abort(),
+            // As in Redis, an invalid request counts as not sent.
+            None if reason.starts_with("ERR") => {}
+            None if request.is(0, "multi") => _ = self.unmet.insert(Precondition::Multi),
+            None if request.is(0, "select") => _ = self.unmet.insert(Precondition::Select),
+            None if request.is(0, "watch") => {
+                let keys: Vec<_> = request.blobs(1).iter().map(|name| self.database.key(name)).collect();
+                self.expect_watched(&keys);
+            }
+            None if request.is(0, "discard") && is_in_transaction => _ = self.end_transaction(),
+            None => {}
+        }
+        Call::Reply(error)
+    }
+
+    /// Returns true after `MULTI`, also if that was refused.
+    fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some() || self.unmet.contains(&Precondition::Multi)
+    }
+
+    /// Returns the transaction and its watched keys, unless it must not take effect.
+    fn end_transaction(&mut self) -> Option<(QueuedTransaction, WatchedKeys)> {
+        let (watched, unmet) = (std::mem::take(&mut self.watched), std::mem::take(&mut self.unmet));
+        let transaction = self.transaction.take().filter(|queued| !queued.has_errors && unmet.is_empty())?;
+        Some((transaction, watched))
+    }
+
     fn handle_connection_command(&mut self, command: ConnectionCommand, placement: &Placement) -> Call {
+        let is_in_transaction = self.is_in_transaction();
         Call::Reply(match (command, &mut self.transaction) {
             (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
             (ConnectionCommand::Multi, transaction @ None) => {
                 *transaction = Some(QueuedTransaction::default());
+                self.unmet.remove(&Precondition::Multi);
                 Value::OK
             }
-            (ConnectionCommand::Exec, _) => return self.exec(placement),
-            (ConnectionCommand::Discard, None) => Value::error("ERR DISCARD without MULTI"),
-            (ConnectionCommand::Discard, transaction @ Some(_)) => {
-                *transaction = None;
-                self.watched.clear();
+            (ConnectionCommand::Exec, _) if is_in_transaction => return self.exec(placement),
+            (ConnectionCommand::Exec, _) => Value::error("ERR EXEC without MULTI"),
+            (ConnectionCommand::Discard, _) if is_in_transaction => {
+                self.end_transaction();
                 Value::OK
             }
+            (ConnectionCommand::Discard, _) => Value::error("ERR DISCARD without MULTI"),
             (ConnectionCommand::Watch(_), Some(_)) => Value::error("ERR WATCH inside MULTI is not allowed"),
-            (ConnectionCommand::Watch(keys), None) if self.watched.len() + keys.len() > KEYS => {
+            (ConnectionCommand::Watch(keys), None) => {
+                self.expect_watched(&keys);
+                if self.watched.len() + keys.len() <= KEYS {
+                    return Call::Blocking(BlockingCall::Watch(keys));
+                }
                 refusal_error(OperationError::TooManyKeys)
             }
-            (ConnectionCommand::Watch(keys), None) => return Call::Blocking(BlockingCall::Watch(keys)),
             // `UNWATCH` inside `MULTI` has no effect on its transaction, as in Redis.
             (ConnectionCommand::Unwatch, Some(transaction)) => {
                 transaction.enqueue(Ok(ParsedCommand::Reply(Value::OK)), placement)
             }
             (ConnectionCommand::Unwatch, None) => {
                 self.watched.clear();
+                self.unmet.retain(|unmet| !matches!(unmet, Precondition::Watch(_)));
                 Value::OK
             }
             (ConnectionCommand::Reset, _) => {
@@ -344,6 +446,7 @@ impl ConnectionState {
             }
             (ConnectionCommand::Select(database), None) => {
                 self.database = database;
+                self.unmet.remove(&Precondition::Select);
                 Value::OK
             }
             (ConnectionCommand::LoadScript(body), None) => {
@@ -355,29 +458,19 @@ impl ConnectionState {
     }
 
     fn exec(&mut self, placement: &Placement) -> Call {
-        let Some(transaction) = self.transaction.take() else {
-            return Call::Reply(Value::error("ERR EXEC without MULTI"));
+        let Some((QueuedTransaction { steps: operations, replies, .. }, watched)) = self.end_transaction()
+        else {
+            return Call::Reply(Value::error("EXECABORT Transaction discarded because of previous errors."));
         };
-        let watched = std::mem::take(&mut self.watched);
-        match transaction {
-            QueuedTransaction { has_errors: true, .. } => {
-                Call::Reply(Value::error("EXECABORT Transaction discarded because of previous errors."))
-            }
-            QueuedTransaction { steps: operations, replies, .. }
-                if replies.iter().any(QueuedReply::needs_interpreter)
-                    || operations
-                        .iter()
-                        .any(|operation| matches!(operation, Operation::Write(WriteOperation::Move(_)))) =>
-            {
-                let write_set =
-                    WriteSet { transaction: Transaction { watched, operations }, requires_all: false };
-                Call::Script(Program::Transaction { write_set, replies })
-            }
-            QueuedTransaction { steps: operations, replies, .. } => {
-                let command = Command::Transaction(Transaction { watched, operations });
-                route_command(command, ReplyFormat::Transaction(replies), placement)
-            }
+        let is_move = |operation: &Operation| matches!(operation, Operation::Write(WriteOperation::Move(_)));
+        let needs_interpreter =
+            replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
+        let transaction = Transaction { watched, operations };
+        if needs_interpreter {
+            let write_set = WriteSet { transaction, requires_all: false };
+            return Call::Script(Program::Transaction { write_set, replies });
         }
+        route_command(Command::Transaction(transaction), ReplyFormat::Transaction(replies), placement)
     }
 
     fn hello(&mut self, Hello { version, name }: Hello) -> Value {
@@ -415,9 +508,7 @@ fn route_command(command: Command, format: ReplyFormat, placement: &Placement) -
     }
     match command.split(|key| placement.group(key)) {
         Ok(Split::SingleGroup(group, command)) => Call::Command(group, command, format),
-        Ok(Split::MultiGroup(parts, merge)) => {
-            Call::Transaction(SplitCommand { parts, merge, format, is_read_only: false })
-        }
+        Ok(Split::MultiGroup(parts, merge)) => Call::Transaction(SplitCommand { parts, merge, format }),
         Err(refused) => Call::Reply(refusal_error(refused)),
     }
 }
@@ -429,12 +520,9 @@ fn route_query(query: Query, format: AnswerFormat, placement: &Placement) -> Cal
     }
     match query.split(|key| placement.group(key)) {
         Split::SingleGroup(group, query) => Call::Query(group, query, format),
-        Split::MultiGroup(parts, merge) => Call::Transaction(SplitCommand {
-            parts,
-            merge,
-            format: ReplyFormat::Single(format),
-            is_read_only: true,
-        }),
+        Split::MultiGroup(parts, merge) => {
+            Call::Transaction(SplitCommand { parts, merge, format: ReplyFormat::Single(format) })
+        }
     }
 }
 
@@ -499,6 +587,16 @@ impl QueuedTransaction {
                 self.bytes += scan.kind.pattern_len();
                 QueuedReply::Scan(scan)
             }
+            ParsedCommand::Node(command)
+                if command.changes_cluster()
+                    || matches!(
+                        command,
+                        NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
+                    ) =>
+            {
+                return Err(Value::error(NOT_INSIDE_MULTI));
+            }
+            // It only reads, so the transaction is whole without it.
             ParsedCommand::Node(_) => QueuedReply::Fixed(Value::error(NOT_INSIDE_MULTI)),
         };
         if self.bytes > COMMAND_BYTES {

@@ -2,7 +2,7 @@
 
 use crate::admission::REQUEST_TIMEOUT;
 use crate::cluster_slots;
-use crate::command::{self, AnswerFormat, NodeCommand, error_reply};
+use crate::command::{self, NodeCommand, error_reply};
 use crate::connection_state::SplitCommand;
 use crate::disk_monitor::Measurement;
 use crate::key_events;
@@ -39,19 +39,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Interval at which a request for all keys checks whether transactions have ended.
 const DECISION_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Queries one group.
-pub(crate) async fn query<S: Store>(
-    server: &Server<S>,
-    group: GroupId,
-    query: Query,
-    format: AnswerFormat,
-) -> Value {
-    match server.store.query(group, query).await {
-        Ok(answer) => format.value(answer),
-        Err(unavailable) => error_reply(unavailable),
-    }
-}
-
 /// Queries keys of any groups at one moment.
 pub(crate) async fn read<S: Store>(server: &Server<S>, query: Query) -> Result<OperationReply, Unavailable> {
     match query.split(|key| server.store.placement().group(key)) {
@@ -65,7 +52,7 @@ pub(crate) async fn read<S: Store>(server: &Server<S>, query: Query) -> Result<O
 
 /// Executes a command over several groups.
 pub(crate) async fn transaction<S: Store>(server: &Server<S>, command: SplitCommand) -> Value {
-    let SplitCommand { parts, merge, format, .. } = command;
+    let SplitCommand { parts, merge, format } = command;
     let visit_keys = |visit: &mut dyn FnMut(&[u8], Mode)| {
         parts.iter().for_each(|(_, part)| <Keyspace>::keys(part, visit));
     };
@@ -147,6 +134,15 @@ pub(crate) async fn await_decisions<S: Store>(server: &Server<S>) -> Result<(), 
         Ok(())
     };
     tokio::time::timeout(REQUEST_TIMEOUT, decisions).await.unwrap_or(Err(Unavailable::Aborted))
+}
+
+/// Waits until no request of this node whose outcome is unknown can take effect after a later one.
+pub(crate) async fn settle<S: Store>(server: &Server<S>) -> Result<(), Unavailable> {
+    let settled = async {
+        server.store.settle().await?;
+        await_decisions(server).await
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, settled).await.unwrap_or(Err(Unavailable::Unconfirmed))
 }
 
 async fn in_doubt<S: Store>(server: &Server<S>) -> Result<BTreeSet<(GroupId, TxId)>, Unavailable> {

@@ -49,7 +49,9 @@ impl GroupAdmission {
     /// delay them.
     pub(crate) fn of(&self, command: &service::Command) -> &Admission {
         let is_upkeep = match command {
-            service::Command::Keyspace(command) => !command.adds_data(),
+            service::Command::Keyspace(command) | service::Command::Pipelined(_, command) => {
+                !command.adds_data()
+            }
             service::Command::Lock(command) => {
                 command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
             }

@@ -219,8 +219,8 @@ impl Store for MemoryStore {
         &self,
         group: GroupId,
         command: Box<SagaCommand>,
-    ) -> Result<saga::Reply<Blob>, Unavailable> {
-        Ok(self.with_group(group, |service, now| service.sagas.apply(now, &command)))
+    ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
+        Ok(std::future::ready(Ok(self.with_group(group, |service, now| service.sagas.apply(now, &command)))))
     }
 
     async fn saga_query(

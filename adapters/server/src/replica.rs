@@ -20,14 +20,15 @@ use crate::store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavail
 use crate::tls::Tls;
 use crate::upgrade::Release;
 use crate::waiters::{self, Waiters};
+use futures_util::future::{BoxFuture, FutureExt, try_join_all};
 use quorate::lock_service;
 use quorate::raft::{Member, Status};
 use quorate::replicated::Replicated;
 use quorate::transaction::{self, Failure, Outcome, Reason, Request};
 use quorate::{ClusterId, GroupId, Index, NodeId, Timestamp, TxId, saga};
 use quorate_disk::DiskSpace;
-use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, WriteSet};
-use quorate_kv::service::{self, LockCommand, LockTable, SagaCommand, SagaQueryReply, Service};
+use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction, WriteSet};
+use quorate_kv::service::{self, LockCommand, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
 use quorate_tokio::{
     ClusterKey, DiskStorage, Handle, Histogram, Limits, Node, RequestError, StartError, StopReason,
 };
@@ -292,13 +293,33 @@ impl Store for Replica {
         group: GroupId,
         command: Command,
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
-        let outcome = self.submit_command(group, service::Command::Keyspace(command)).await?;
-        Ok(async {
-            match outcome.await? {
-                Outcome::Applied { reply: service::Reply::Keyspace(reply), .. } => Ok(reply),
-                outcome => Err(outcome_error(outcome)),
-            }
-        })
+        Ok(self.submit_command(group, service::Command::Keyspace(command)).await?.map(keyspace_reply))
+    }
+
+    async fn pipelined_command(
+        &self,
+        group: GroupId,
+        pipeline: Pipeline,
+        command: Command,
+    ) -> Result<BoxFuture<'static, Result<Reply, Unavailable>>, Unavailable> {
+        let command = match self.placement.single_group() {
+            // Only transactions over several groups make commands wait.
+            Some(_) => service::Command::Keyspace(command),
+            None => service::Command::Pipelined(pipeline, command),
+        };
+        Ok(self.submit_command(group, command).await?.map(keyspace_reply).boxed())
+    }
+
+    async fn settle(&self) -> Result<(), Unavailable> {
+        let admissions = self.admission.iter().flat_map(|group| [&group.commands, &group.upkeep]);
+        let admissions: Vec<_> = admissions.chain([&self.transactions]).collect();
+        for admission in admissions {
+            admission.finish_overdue().await;
+        }
+        // The session of this node applies its commands in order. Those before an empty one have been applied or skipped.
+        let pass =
+            async |group| self.command(group, Command::Transaction(Transaction::default())).await?.await;
+        try_join_all(self.placement.groups().map(pass)).await.map(drop)
     }
 
     async fn transact(
@@ -316,6 +337,17 @@ impl Store for Replica {
     async fn query(&self, group: GroupId, query: Query) -> Result<OperationReply, Unavailable> {
         match self.submit_query(group, service::Query::Keyspace(query)).await? {
             Outcome::Queried(service::QueryReply::Keyspace(reply)) => Ok(reply),
+            outcome => Err(outcome_error(outcome)),
+        }
+    }
+
+    async fn query_batch(
+        &self,
+        group: GroupId,
+        queries: Vec<Query>,
+    ) -> Result<Vec<OperationReply>, Unavailable> {
+        match self.submit_query(group, service::Query::Batch(queries)).await? {
+            Outcome::Queried(service::QueryReply::Batch(replies)) => Ok(replies),
             outcome => Err(outcome_error(outcome)),
         }
     }
@@ -381,11 +413,11 @@ impl Store for Replica {
         &self,
         group: GroupId,
         command: Box<SagaCommand>,
-    ) -> Result<saga::Reply<Blob>, Unavailable> {
-        match self.submit_command(group, service::Command::Saga(command)).await?.await? {
+    ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
+        Ok(self.submit_command(group, service::Command::Saga(command)).await?.map(|outcome| match outcome? {
             Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
             outcome => Err(outcome_error(outcome)),
-        }
+        }))
     }
 
     async fn saga_query(
@@ -562,6 +594,13 @@ impl waiters::LockBackend for GroupLocks<'_> {
 
     async fn query(&self, query: lock_service::Query) -> Result<lock_service::QueryReply, Unavailable> {
         self.0.lock_query(self.1, query).await
+    }
+}
+
+fn keyspace_reply(outcome: Result<Outcome<Service>, Unavailable>) -> Result<Reply, Unavailable> {
+    match outcome? {
+        Outcome::Applied { reply: service::Reply::Keyspace(reply), .. } => Ok(reply),
+        outcome => Err(outcome_error(outcome)),
     }
 }
 

@@ -47,7 +47,10 @@ pub(crate) async fn execute<S: Store>(
 ) -> Value {
     let executed = match request {
         SagaRequest::Start(saga, command) | SagaRequest::Change(saga, command) => {
-            server.store.saga_command(server.store.placement().group(&saga), command).await.map(reply_value)
+            match server.store.saga_command(server.store.placement().group(&saga), command).await {
+                Ok(reply) => reply.await.map(reply_value),
+                Err(unavailable) => Err(unavailable),
+            }
         }
         SagaRequest::Claim { queue, worker, ttl, wait } => claim(server, &queue, &worker, ttl, wait).await,
         SagaRequest::Get(saga) => {
@@ -87,7 +90,7 @@ async fn claim<S: Store>(
                 Ok(QueryReply::Ready(true)) => {
                     let (worker, work) = (worker.clone(), Work::Queue(queue.clone()));
                     let claim = Box::new(Command::Claim { worker, ttl, work });
-                    let reply = server.store.saga_command(group, claim).await?;
+                    let reply = server.store.saga_command(group, claim).await?.await?;
                     if let Reply::Claimed(_) = reply {
                         return Ok(reply_value(reply));
                     }

@@ -18,7 +18,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -58,6 +58,8 @@ pub struct Server<S> {
     pub(crate) backups: Arc<Semaphore>,
     /// Random number of this server, by which clients recognize it at several addresses.
     pub(crate) run_id: u64,
+    /// The numbers that [`unique_number`](Self::unique_number) has returned.
+    numbers: AtomicU64,
     pub(crate) metrics: ClientMetrics,
     pub(crate) max_connections: usize,
     /// Time after which a silent client is disconnected.
@@ -86,6 +88,7 @@ impl<S: Store> Server<S> {
             disk: DiskMonitor::default(),
             backups: Arc::new(Semaphore::new(1)),
             run_id: RandomState::new().build_hasher().finish(),
+            numbers: AtomicU64::new(0),
             metrics: ClientMetrics::default(),
             max_connections: MAX_CONNECTIONS,
             idle_timeout: None,
@@ -128,6 +131,11 @@ impl<S: Store> Server<S> {
     #[must_use]
     pub fn with_http(self, listener: Option<TcpListener>) -> Self {
         Self { http: listener, ..self }
+    }
+
+    /// Returns a number for an attempt or a pipeline. Other servers are unlikely to use the same one.
+    pub(crate) fn unique_number(&self) -> u64 {
+        self.run_id.wrapping_add(self.numbers.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(crate) fn lock_sessions(&self) -> LockSessions<StoreGroups<'_, S>> {

@@ -8,12 +8,14 @@ use crate::observed_node::ObservedNode;
 use crate::placement::Placement;
 use crate::sagas::ReadyQueues;
 use crate::waiters::Waiters;
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use quorate::lock_service;
 use quorate::raft::{Member, Status};
 use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp, saga};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::{AbortReason, Blob, Command, OperationReply, Query, Reply, WriteSet};
-use quorate_kv::service::{LockCommand, LockTable, SagaCommand, SagaQueryReply};
+use quorate_kv::service::{LockCommand, LockTable, Pipeline, SagaCommand, SagaQueryReply};
 use quorate_tokio::ClusterKey;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,8 +32,8 @@ pub trait Store: Send + Sync + 'static {
     fn placement(&self) -> &Placement;
 
     /// Submits a command to a group. If the node is at capacity, the command queues first. The returned
-    /// future resolves to the reply once the command is durable and applied. Commands of one group take
-    /// effect in the order of submission.
+    /// future resolves to the reply once the command is durable and applied. While a transaction locks its keys,
+    /// later commands on other keys can overtake it.
     fn command(
         &self,
         group: GroupId,
@@ -39,6 +41,25 @@ pub trait Store: Send + Sync + 'static {
     ) -> impl Future<
         Output = Result<impl Future<Output = Result<Reply, Unavailable>> + Send + use<Self>, Unavailable>,
     > + Send;
+
+    /// Like [`command`](Self::command), but the commands of one pipeline and group take effect in the order of submission. The
+    /// default suits a store in which no command waits.
+    fn pipelined_command(
+        &self,
+        group: GroupId,
+        pipeline: Pipeline,
+        command: Command,
+    ) -> impl Future<Output = Result<BoxFuture<'static, Result<Reply, Unavailable>>, Unavailable>> + Send
+    {
+        let _ = pipeline;
+        async move { Ok(self.command(group, command).await?.boxed()) }
+    }
+
+    /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect, or never will. A
+    /// transaction over several groups may remain in doubt.
+    fn settle(&self) -> impl Future<Output = Result<(), Unavailable>> + Send {
+        std::future::ready(Ok(()))
+    }
 
     /// Executes a transaction over several groups, with one write set each. It commits in all groups or in
     /// none, and is visible to others as a whole.
@@ -53,6 +74,15 @@ pub trait Store: Send + Sync + 'static {
         group: GroupId,
         query: Query,
     ) -> impl Future<Output = Result<OperationReply, Unavailable>> + Send;
+
+    /// Executes several queries of a group; linearizable. None of them sees an older state than the one before it.
+    fn query_batch(
+        &self,
+        group: GroupId,
+        queries: Vec<Query>,
+    ) -> impl Future<Output = Result<Vec<OperationReply>, Unavailable>> + Send {
+        stream::iter(queries).then(move |query| self.query(group, query)).try_collect()
+    }
 
     /// Queries the keyspace of a group as this node has applied it, without contacting other nodes. The
     /// result may be stale.
@@ -99,12 +129,18 @@ pub trait Store: Send + Sync + 'static {
     /// The clients of this node that wait for locks of a group, or observe them.
     fn lock_waiters(&self, group: GroupId) -> Arc<Waiters>;
 
-    /// Executes a command of the saga table of a group.
+    /// Submits a command to the saga table of a group, like [`command`](Self::command). Such commands take effect in the order
+    /// of submission.
     fn saga_command(
         &self,
         group: GroupId,
         command: Box<SagaCommand>,
-    ) -> impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + Send;
+    ) -> impl Future<
+        Output = Result<
+            impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + Send + use<Self>,
+            Unavailable,
+        >,
+    > + Send;
 
     /// Queries the saga table of a group; linearizable.
     fn saga_query(

@@ -5,13 +5,14 @@
 //! waiter acts on the latest one, and queries the table unless it is conclusive. It also queries the table from time to
 //! time, and so notices that this node is cut off from the others.
 //!
-//! A session waits for a lock once, for as long as the first of its requests wants. Each request ends in its own time here.
+//! A session waits for a lock once, for as long as the first of its requests wants. Each request ends in its own time here,
+//! and asks again if the wait of the session ends before that.
 
 use crate::subscriptions::{Subscription, Subscriptions};
 use crate::waits::RECHECK_INTERVAL;
 use quorate::Index;
 use quorate::lock_service::{
-    LockStatus, Name, Notification, Query, QueryReply, Reply, SessionId, Token, Wait,
+    Attempt, LockStatus, Name, Notification, Query, QueryReply, Reply, SessionId, Token, Wait,
 };
 use quorate_kv::service::LockCommand;
 use std::collections::BTreeMap;
@@ -30,10 +31,26 @@ enum WaitEvent {
     Granted(Token),
     /// The session has expired. Session IDs are never reused, so this is final.
     SessionEnded,
-    /// The time of the request that was queued is over.
+    /// The time of the request that was queued is over, or its attempt was abandoned.
     TimedOut,
     /// The state may have changed: query the table.
     Changed,
+}
+
+/// What a waiter has been sent.
+#[derive(Clone, Copy, Debug)]
+struct WaitEvents {
+    latest: WaitEvent,
+    /// The wait may have ended without a grant. So a later grant may be the tentative one of another attempt, whose token the
+    /// client must not get.
+    was_interrupted: bool,
+}
+
+impl WaitEvents {
+    const fn push(&mut self, event: WaitEvent) {
+        self.latest = event;
+        self.was_interrupted |= matches!(event, WaitEvent::TimedOut | WaitEvent::Changed);
+    }
 }
 
 /// Clients of this node that wait for locks of a group, or observe them. Each belongs to a connection, so their
@@ -56,7 +73,7 @@ struct Waiter {
     id: u64,
     name: Name,
     since: Instant,
-    events: watch::Sender<WaitEvent>,
+    events: watch::Sender<WaitEvents>,
 }
 
 /// Access to the lock table of a group.
@@ -91,32 +108,42 @@ impl Waiters {
             Wait::AtMost(time) => Instant::now().checked_add(time),
             Wait::Unlimited => None,
         };
-        // Subscribes before the command, so that no notification is missed.
-        let mut subscription = self.subscribe(session, name.clone());
-        let (mut reply, mut requested_at) = table.execute(command.clone()).await?;
-        while let Reply::Queued { .. } = reply {
-            match subscription.event(ends_at.map(|end| end + REPORT_TIME)).await {
-                WaitEvent::Granted(token) if token.get() > requested_at.get() => {
-                    return Ok(Reply::Granted { token });
-                }
-                WaitEvent::SessionEnded => return Ok(Reply::SessionExpired),
-                // An earlier request of the session had less time.
-                WaitEvent::TimedOut if ends_at.is_none_or(|end| Instant::now() < end) => {
-                    (reply, requested_at) = table.execute(command.clone()).await?;
-                }
-                WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {
-                    if let Some(reply) = wait_result(table, session, name, requested_at).await? {
-                        return Ok(reply);
+        // Each turn follows the end of an earlier wait of the session.
+        loop {
+            // Subscribes before the command, so that no notification is missed.
+            let mut subscription = self.subscribe(session, name.clone());
+            let (reply, requested_at) = table.execute(command.clone()).await?;
+            let Reply::Queued { .. } = reply else { return Ok(reply) };
+            let reply = loop {
+                match subscription.event(ends_at.map(|end| end + REPORT_TIME)).await {
+                    WaitEvent::Granted(token) if token.get() > requested_at.get() => {
+                        break Some(Reply::Granted { token });
                     }
-                    // An earlier request of the session has more time. It ends, too: after this one has failed, its client
-                    // does not expect the lock.
-                    if ends_at.is_some_and(|end| Instant::now() >= end + REPORT_TIME) {
-                        table.execute(LockCommand::Cancel { session, name: name.clone() }).await?;
-                    }
+                    WaitEvent::SessionEnded => break Some(Reply::SessionExpired),
+                    // Another request of the session had less time, or was abandoned.
+                    WaitEvent::TimedOut if ends_at.is_none_or(|end| Instant::now() < end) => break None,
+                    WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {}
                 }
+                if let Some(reply) = wait_result(table, session, name, requested_at).await? {
+                    break Some(reply);
+                }
+                // Another request of the session has more time. If it is an earlier one, it ends, too: after this one has
+                // failed, its client does not expect the lock.
+                if ends_at.is_some_and(|end| Instant::now() >= end + REPORT_TIME) {
+                    if let LockCommand::AcquireWith { terms, .. } = &command
+                        && let Some(Attempt { id: attempt, .. }) = terms.attempt
+                    {
+                        table.execute(LockCommand::Abandon { session, name: name.clone(), attempt }).await?;
+                    }
+                    break wait_result(table, session, name, requested_at).await?.or(Some(Reply::Held));
+                }
+            };
+            match reply {
+                Some(Reply::Granted { .. }) if subscription.was_interrupted() => {}
+                Some(reply) => return Ok(reply),
+                None => {}
             }
         }
-        Ok(reply)
     }
 
     /// Forwards a notification of the lock table to its waiters.
@@ -154,20 +181,21 @@ impl Waiters {
     pub(crate) fn recheck_all(&self) {
         self.observers.notify_all(None);
         for waiter in self.registry().by_session.values().flatten() {
-            waiter.events.send_replace(WaitEvent::Changed);
+            waiter.events.send_modify(|events| events.push(WaitEvent::Changed));
         }
     }
 
     fn send(&self, session: SessionId, name: Option<&Name>, event: WaitEvent) {
         for waiter in self.registry().by_session.get(&session).into_iter().flatten() {
             if name.is_none_or(|name| waiter.name == *name) {
-                waiter.events.send_replace(event);
+                waiter.events.send_modify(|events| events.push(event));
             }
         }
     }
 
     fn subscribe(self: &Arc<Self>, session: SessionId, name: Name) -> WaitSubscription {
-        let (sender, events) = watch::channel(WaitEvent::Changed);
+        let (sender, events) =
+            watch::channel(WaitEvents { latest: WaitEvent::Changed, was_interrupted: false });
         let mut registry = self.registry();
         registry.last_id += 1;
         let id = registry.last_id;
@@ -209,17 +237,21 @@ struct WaitSubscription {
     waiters: Arc<Waiters>,
     session: SessionId,
     id: u64,
-    event: watch::Receiver<WaitEvent>,
+    event: watch::Receiver<WaitEvents>,
 }
 
 impl WaitSubscription {
+    fn was_interrupted(&self) -> bool {
+        self.event.borrow().was_interrupted
+    }
+
     /// Waits for an event and returns the latest. Without one, returns [`WaitEvent::Changed`] after a while, and at `end`.
     async fn event(&mut self, end: Option<Instant>) -> WaitEvent {
         let recheck_at = Instant::now() + RECHECK_INTERVAL;
         let wake_at = end.map_or(recheck_at, |end| end.min(recheck_at));
         match timeout_at(wake_at, self.event.changed()).await {
             // The sender is removed only when this subscription is dropped.
-            Ok(_) => *self.event.borrow_and_update(),
+            Ok(_) => self.event.borrow_and_update().latest,
             Err(_) => WaitEvent::Changed,
         }
     }
@@ -241,8 +273,9 @@ impl Drop for WaitSubscription {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
-    use quorate::lock_service::Ttl;
+    use quorate::lock_service::{Grant, Ttl};
     use quorate::{Application, EntryMeta, Timestamp};
+    use quorate_kv::lock_sessions::with_attempt;
     use quorate_kv::service::LockTable;
     use std::pin::pin;
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -301,6 +334,10 @@ mod tests {
 
     fn acquire(session: SessionId) -> LockCommand {
         LockCommand::Acquire { session, name: name(), wait: Wait::Unlimited }
+    }
+
+    fn attempt(id: u64, grant: Grant, session: SessionId, wait: Wait) -> LockCommand {
+        with_attempt(LockCommand::Acquire { session, name: name(), wait }, Attempt { id, grant })
     }
 
     fn granted(token: u64) -> Reply {
@@ -390,13 +427,11 @@ mod tests {
         for (earlier, later) in [(None, Some(second)), (Some(second), None), (Some(second), Some(2 * second))]
         {
             let (table, waits, ann, bob) = held();
-            let acquire = |limit: Option<Duration>| LockCommand::Acquire {
-                session: bob,
-                name: name(),
-                wait: limit.map_or(Wait::Unlimited, Wait::AtMost),
+            let acquire = |id, limit: Option<Duration>| {
+                attempt(id, Grant::Final, bob, limit.map_or(Wait::Unlimited, Wait::AtMost))
             };
-            table.apply(acquire(earlier));
-            let mut waiting = pin!(waits.acquire(&table, acquire(later)));
+            table.apply(acquire(1, earlier));
+            let mut waiting = pin!(waits.acquire(&table, acquire(2, later)));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             advance(second).await;
             let (_, notices, _) = table.apply(LockCommand::Renew { session: ann });
@@ -413,6 +448,34 @@ mod tests {
                 assert_eq!(waiting.now_or_never(), Some(Ok(granted(released_at.get()))));
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_that_ends_late_leaves_the_wait_of_a_later_one() {
+        let (table, waits, ann, bob) = held();
+        let second = Duration::from_secs(1);
+        let mut first = pin!(waits.acquire(&table, attempt(1, Grant::Final, bob, Wait::AtMost(second))));
+        assert_eq!(first.as_mut().now_or_never(), None);
+        // This node hangs until its wait has timed out, and the client waits at another one.
+        advance(10 * second).await;
+        table.apply(attempt(2, Grant::Final, bob, Wait::Unlimited));
+        assert_eq!(first.await, Ok(Reply::Held));
+        let (_, notices, _) = table.apply(release(ann, 3));
+        assert!(matches!(notices[0], Notification::Granted { session, .. } if session == bob), "{notices:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_returns_no_token_that_another_attempt_can_give_back() {
+        let (table, waits, ann, bob) = held();
+        let mut waiting = pin!(waits.acquire(&table, attempt(1, Grant::Final, bob, Wait::Unlimited)));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        let cancel = LockCommand::Cancel { session: bob, name: name() };
+        for command in [cancel, attempt(2, Grant::Tentative, bob, Wait::Unlimited), release(ann, 3)] {
+            table.apply(command).1.iter().for_each(|notice| waits.notify(notice));
+        }
+        assert_eq!(waiting.await, Ok(granted(7)));
+        let (reply, ..) = table.apply(LockCommand::Abandon { session: bob, name: name(), attempt: 2 });
+        assert_eq!(reply, Reply::Cancelled, "the session keeps the lock");
     }
 
     #[tokio::test(start_paused = true)]

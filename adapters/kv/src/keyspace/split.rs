@@ -3,6 +3,7 @@
 //! The merged reply is the same as if all keys were in one group, with two exceptions: each group has limits
 //! of its own, and another reply may exceed the limit on size.
 
+use super::events::writes;
 use super::limits::{OperationError, REPLY_BYTES};
 use super::{
     AbortReason, Blob, Command, Operation, OperationReply, Query, Reply, Transaction, WriteOperation,
@@ -34,7 +35,7 @@ use quorate::GroupId;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Split<T> {
-    /// All keys are in this group. Operations without keys go to the default group.
+    /// All keys are in this group. Commands without keys, and all messages, go to the default group.
     SingleGroup(GroupId, T),
     /// Write set of each group that has some of the keys, and the merge of their replies.
     MultiGroup(Vec<(GroupId, WriteSet)>, ReplyMerge),
@@ -74,16 +75,11 @@ impl Command {
         {
             return Err(OperationError::CrossGroup);
         }
+        // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one order.
+        let publishes = writes(&self).any(|write| matches!(write, WriteOperation::Publish(_)));
         let default_group = match single_group(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
-            Ok(Some(group)) => return Ok(Split::SingleGroup(group, self)),
-            Ok(None) => {
-                let group = match &self {
-                    // Its messages have one order.
-                    Self::Write(WriteOperation::Publish(message)) => group_of(&message.channel),
-                    Self::Write(_) | Self::Transaction(_) => GroupId::default(),
-                };
-                return Ok(Split::SingleGroup(group, self));
-            }
+            Ok(Some(group)) if publishes && group != GroupId::default() => group,
+            Ok(group) => return Ok(Split::SingleGroup(group.unwrap_or_default(), self)),
             Err(first) => first,
         };
         let mut splitter = Splitter { group_of, default_group, write_sets: Vec::new() };
@@ -189,6 +185,9 @@ struct Splitter<P> {
 impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
     fn split_operation(&mut self, operation: Operation) -> Result<OperationPieces, OperationError> {
         match single_group(|visit| operation.keys(&mut |key, _| visit(key)), &self.group_of) {
+            Ok(None) if matches!(operation, Operation::Write(WriteOperation::Publish(_))) => {
+                Ok(self.unsplit(GroupId::default(), operation))
+            }
             Ok(group) => Ok(self.unsplit(group.unwrap_or(self.default_group), operation)),
             Err(_) => match operation {
                 // Rule keyspace.split.transaction: Within a transaction, a command that depends on all its

@@ -1,17 +1,15 @@
-//! The order of pipelined requests.
+//! The order of pipelined requests: those of a connection take effect in the order in which they were sent.
 //!
-//! Requests run concurrently if they are of one class: commands on single groups, queries on single groups, or reads over
-//! several groups. The first request of another class waits until the previous ones have completed. So no request takes
-//! effect before an earlier one of another class. Within a class, requests to different groups may take effect in any
-//! order.
+//! A request starts when the earlier ones have completed, unless all are of one [class](CallClass) that keeps their order.
+//! Groups have no common order, so no class has requests for two of them.
 //!
-//! A transaction that writes to several groups runs alone. A script that releases a lock waits for earlier commands on other
-//! groups, since writes under the lock must take effect before its release. So does a message, which may announce them.
+//! A request that has timed out may still take effect. So the next one that uses the cluster waits until that is
+//! [settled](crate::execute::settle), and is refused if it cannot be.
 
-use crate::command::NodeCommand;
-use crate::connection_state::Call;
+use crate::connection_state::{BlockingCall, Call};
 use crate::metrics::RequestKind;
 use quorate::GroupId;
+use quorate_kv::keyspace::limits::ITEM_BYTES;
 use quorate_kv::keyspace::{
     CollectionCommand, Command, GroupCommand, HashCommand, ListCommand, Operation, Query, SetCommand,
     SortedSetCommand, StreamCommand, Transaction, WriteOperation,
@@ -20,102 +18,118 @@ use quorate_kv::keyspace::{
 /// Fields of a hash that are returned like single values.
 const FEW_FIELDS: usize = 16;
 
-/// Ordering class of a request. It determines the requests that may be in flight at the same time.
+/// Maximum number of concurrent requests of a connection.
+const IN_FLIGHT: usize = 128;
+/// A request for the elements of a collection counts as so many: its reply takes some MiB until the client has read the
+/// earlier ones.
+const LIST_SHARE: usize = 16;
+/// A query counts once more for this size of its keys, so that the keys of a batch fit into a log entry if it has to lock them.
+const KEY_BYTES_PER_SHARE: usize = 4096;
+
+/// Requests that may be in flight together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallClass {
-    /// Concurrent with other commands.
-    Command(CommandGroups),
-    /// Releases a lock or sends a message: concurrent with commands of the same group only.
-    Signal(GroupId),
-    /// Concurrent with other queries.
-    Query,
-    /// Concurrent with other reads over several groups.
-    MultiGroupRead,
-    /// Runs alone.
-    MultiGroupWrite,
-    /// Runs alone, and completes before the connection handles its next request.
-    Blocking,
-    /// Concurrent with all requests.
-    Unordered,
+    /// They are submitted one after the other, as one [pipeline](quorate_kv::service::Pipeline).
+    Commands(GroupId),
+    /// They are submitted one after the other, and never wait in the group.
+    SagaStarts(GroupId),
+    /// They are executed as one batch.
+    Queries(GroupId),
+    /// Their order makes no difference.
+    Renewals,
+    /// The reply is known, and only has to wait for the earlier ones.
+    Reply,
+    /// The request completes before the connection handles the next one.
+    Alone,
 }
 
 impl CallClass {
     pub(super) const fn of(call: &Call) -> Self {
         match call {
-            Call::Command(
-                group,
-                Command::Write(WriteOperation::CompareDelete { .. } | WriteOperation::Publish(_)),
-                _,
-            ) => Self::Signal(*group),
-            Call::Command(group, ..) => Self::Command(CommandGroups::One(*group)),
-            Call::Renew(_) | Call::StartSaga(_) => Self::Command(CommandGroups::Several),
-            Call::Query(..) => Self::Query,
-            Call::Transaction(apart) if apart.is_read_only => Self::MultiGroupRead,
-            Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => Self::MultiGroupWrite,
-            Call::Blocking(_) | Call::Push(_) | Call::Close(_) => Self::Blocking,
-            Call::Reply(_) | Call::Node(_) | Call::ReadUsers(_) => Self::Unordered,
-        }
-    }
-
-    pub(super) const fn kind(self) -> RequestKind {
-        match self {
-            Self::Command(_) | Self::Signal(_) => RequestKind::Write,
-            Self::Query => RequestKind::Read,
-            Self::MultiGroupRead | Self::MultiGroupWrite => RequestKind::Transaction,
-            Self::Blocking => RequestKind::Wait,
-            Self::Unordered => RequestKind::Local,
+            Call::Command(group, ..) => Self::Commands(*group),
+            Call::StartSaga(group, _) => Self::SagaStarts(*group),
+            Call::Query(group, ..) => Self::Queries(*group),
+            Call::Renew(_) => Self::Renewals,
+            Call::Reply(_) => Self::Reply,
+            Call::Transaction(_)
+            | Call::Move(_)
+            | Call::Script(_)
+            | Call::Scan(_)
+            | Call::Node(_)
+            | Call::Blocking(_)
+            | Call::Push(_)
+            | Call::Close(_) => Self::Alone,
         }
     }
 }
 
-/// Class of the requests in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum InFlight {
-    Empty,
-    Commands(CommandGroups),
-    Queries,
-    MultiGroupReads,
-    MultiGroupWrite,
-}
-
-/// Groups of one or more commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CommandGroups {
-    One(GroupId),
-    Several,
+/// The requests in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InFlight {
+    /// `None` if there are only known replies.
+    class: Option<CallClass>,
+    shares: usize,
 }
 
 impl InFlight {
-    /// The state after a request of this class has started, or `None` if it must wait for those in flight.
-    pub(super) fn try_add(self, class: CallClass) -> Option<Self> {
-        match (class, self) {
-            (CallClass::Unordered, in_flight) => Some(in_flight),
-            (CallClass::Command(groups), Self::Empty) => Some(Self::Commands(groups)),
-            (CallClass::Signal(group), Self::Empty) => Some(Self::Commands(CommandGroups::One(group))),
-            (CallClass::Command(groups), Self::Commands(others)) => {
-                Some(Self::Commands(if groups == others { groups } else { CommandGroups::Several }))
-            }
-            (CallClass::Signal(group), Self::Commands(CommandGroups::One(same))) if group == same => {
-                Some(self)
-            }
-            (CallClass::Query, Self::Empty | Self::Queries) => Some(Self::Queries),
-            (CallClass::MultiGroupRead, Self::Empty | Self::MultiGroupReads) => Some(Self::MultiGroupReads),
-            (CallClass::MultiGroupWrite, Self::Empty) => Some(Self::MultiGroupWrite),
-            (
-                CallClass::Command(_)
-                | CallClass::Signal(_)
-                | CallClass::Query
-                | CallClass::MultiGroupRead
-                | CallClass::MultiGroupWrite
-                | CallClass::Blocking,
-                _, //
-            ) => None,
+    /// One request.
+    pub(super) fn of(call: &Call) -> Self {
+        let mut key_bytes = 0;
+        if let Call::Query(_, query, _) = call {
+            query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
+        let shares = if lists_elements(call) { LIST_SHARE } else { 1 + key_bytes / KEY_BYTES_PER_SHARE };
+        Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), shares }
+    }
+
+    /// These requests and the next one, or `None` if that must wait for them.
+    pub(super) fn join(self, next: Self) -> Option<Self> {
+        let class = match (self.class, next.class) {
+            (Some(CallClass::Alone), _) | (_, Some(CallClass::Alone)) => return None,
+            // The replies to a batch are written after all others.
+            (Some(CallClass::Queries(_)), None) => return None,
+            (None, class) | (class, None) => class,
+            (Some(class), Some(next)) => Some((class == next).then_some(class)?),
+        };
+        let shares = self.shares + next.shares;
+        (shares <= IN_FLIGHT).then_some(Self { class, shares })
+    }
+}
+
+/// The kind of a request in the metrics.
+pub(super) const fn kind(call: &Call) -> RequestKind {
+    match call {
+        Call::Command(..) | Call::StartSaga(..) | Call::Renew(_) => RequestKind::Write,
+        Call::Query(..) => RequestKind::Read,
+        Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
+        Call::Blocking(_) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
+        Call::Reply(_) | Call::Node(_) => RequestKind::Local,
+    }
+}
+
+/// Returns true if a request has to wait for earlier ones whose outcome is unknown. The others concern this node, or show and
+/// repair a cluster that does not work.
+pub(super) const fn uses_cluster(call: &Call) -> bool {
+    match call {
+        Call::Node(command) => command.changes_cluster(),
+        Call::Reply(_)
+        | Call::Push(_)
+        | Call::Close(_)
+        | Call::Blocking(BlockingCall::LogIn(..) | BlockingCall::LoadScript(_)) => false,
+        Call::Command(..)
+        | Call::StartSaga(..)
+        | Call::Renew(_)
+        | Call::Query(..)
+        | Call::Transaction(_)
+        | Call::Move(_)
+        | Call::Script(_)
+        | Call::Scan(_)
+        | Call::Blocking(_) => true,
     }
 }
 
 /// Returns true if the reply can have many elements, each of which takes more memory than where it is stored.
-pub(super) fn lists_elements(call: &Call) -> bool {
+fn lists_elements(call: &Call) -> bool {
     let any = |transaction: &Transaction| {
         transaction.operations.iter().any(|operation| match operation {
             Operation::Write(WriteOperation::Collection { command, arguments, .. })
@@ -133,15 +147,14 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         // The copy of a large value.
         Call::Query(_, Query::Item { .. }, _) => true,
         Call::Command(_, Command::Transaction(transaction), _) => any(transaction),
-        Call::Transaction(split) => split.parts.iter().any(|(_, part)| any(&part.transaction)),
-        Call::Node(command) => matches!(command, NodeCommand::Channels(_)),
         Call::Command(..)
         | Call::Query(..)
         | Call::Renew(_)
-        | Call::StartSaga(_)
+        | Call::StartSaga(..)
         | Call::Reply(_)
-        | Call::ReadUsers(_)
         // These run alone.
+        | Call::Transaction(_)
+        | Call::Node(_)
         | Call::Move(_)
         | Call::Script(_)
         | Call::Scan(_)

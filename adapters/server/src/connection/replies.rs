@@ -1,9 +1,12 @@
 //! Replies to the requests of a connection.
 
+use crate::command::AnswerFormat;
 use crate::metrics::RequestKind;
 use crate::resp::{Protocol, Value};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesOrdered, StreamExt};
+use quorate::GroupId;
+use quorate_kv::keyspace::Query;
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::pending;
@@ -15,6 +18,14 @@ pub(super) struct RequestInfo {
     pub(super) protocol: Protocol,
     pub(super) kind: RequestKind,
     pub(super) received_at: Instant,
+}
+
+/// Consecutive queries of one group, which are executed at one moment.
+#[derive(Debug, Default)]
+pub(super) struct QueryBatch {
+    pub(super) group: GroupId,
+    pub(super) queries: Vec<Query>,
+    pub(super) formats: Vec<(AnswerFormat, RequestInfo)>,
 }
 
 /// Replies to the requests in flight, in their order.

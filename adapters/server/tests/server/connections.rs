@@ -12,6 +12,7 @@ use quorate_server::{
     Store, TransactionOutcome, Unavailable, Users, Waiters,
 };
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -166,20 +167,19 @@ async fn unfinished_large_requests_are_limited_for_all_clients_together() {
 async fn slow_reader_does_not_block_other_clients() {
     let served = serve(Arc::new(MemoryStore::default()), 100).await;
     let mut slow = TestClient::connect(&served).await;
-    let value = "x".repeat(512 * 1024);
+    let value = "x".repeat(128 * 1024);
     slow.assert_replies(&[(&format!("SET k {value}"), "OK")]).await;
-    for _ in 0..64 {
-        slow.send_words("GET k").await;
-    }
+    slow.send_bytes(&b"GET k\r\n".repeat(512)).await;
+    assert!(slow.next_reply().await.len() > value.len());
     let mut other = TestClient::connect(&served).await;
     other.assert_replies(&[("PING", "PONG"), ("DEL k", "1")]).await;
-    // While the client does not read, the server makes no more replies than fit into one buffer and the
-    // sockets.
-    let mut answered = 0;
-    while answered < 64 && slow.next_reply().await.len() > value.len() {
+    // While the client does not read, the server makes no more replies than one batch has, beyond those that fit into
+    // the sockets.
+    let mut answered = 1;
+    while answered < 512 && slow.next_reply().await.len() > value.len() {
         answered += 1;
     }
-    assert!((1..64).contains(&answered), "{answered} replies were made before the client read any");
+    assert!(answered < 512, "{answered} replies were made before the client read any");
 }
 
 #[tokio::test]
@@ -221,6 +221,8 @@ struct GatedStore {
     gate: Arc<Semaphore>,
     outcome: Result<(), Unavailable>,
     placement: Placement,
+    /// While this is set, the users cannot be read, and nothing is settled.
+    is_cut_off: AtomicBool,
 }
 
 impl GatedStore {
@@ -230,11 +232,21 @@ impl GatedStore {
 
     fn with_groups(groups: u64, go: usize, outcome: Result<(), Unavailable>) -> Arc<Self> {
         let (calls, gate) = (Mutex::default(), Arc::new(Semaphore::new(go)));
-        Arc::new(Self { calls, gate, outcome, placement: Placement::new(groups) })
+        Arc::new(Self {
+            calls,
+            gate,
+            outcome,
+            placement: Placement::new(groups),
+            is_cut_off: AtomicBool::new(false),
+        })
     }
 
     fn record(&self, what: String) {
         self.calls.lock().expect("no test panicked here").push(what);
+    }
+
+    fn reach_majority(&self) -> Result<(), Unavailable> {
+        if self.is_cut_off.load(Ordering::Relaxed) { Err(Unavailable::Unconfirmed) } else { Ok(()) }
     }
 
     fn calls(&self) -> Vec<String> {
@@ -276,11 +288,7 @@ impl Store for GatedStore {
     }
 
     async fn query(&self, _: GroupId, query: Query) -> Result<OperationReply, Unavailable> {
-        match query {
-            Query::FencingToken { .. } => self.record("fence".to_owned()),
-            Query::Collection { .. } => self.record("collection".to_owned()),
-            _ => {}
-        }
+        self.reach_majority()?;
         // The server reads its users before it executes the first command.
         if !matches!(&query, Query::Get { key } if key.starts_with(b"quorate:users")) {
             wait_for_permit(&self.gate).await;
@@ -335,8 +343,12 @@ impl Store for GatedStore {
         Arc::default()
     }
 
-    async fn saga_command(&self, _: GroupId, _: Box<SagaCommand>) -> Result<saga::Reply<Blob>, Unavailable> {
-        Err(Unavailable::Stopped)
+    async fn saga_command(
+        &self,
+        _: GroupId,
+        _: Box<SagaCommand>,
+    ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
+        Ok(std::future::ready(Err(Unavailable::Stopped)))
     }
 
     async fn saga_query(&self, _: GroupId, _: saga::Query<Blob>) -> Result<SagaQueryReply, Unavailable> {
@@ -412,7 +424,7 @@ async fn pipelined_writes_never_overlap_a_read() {
         store.gate.add_permits(1);
         tokio::task::yield_now().await;
     }
-    assert_eq!(store.calls(), ["add 1", "add 2", "fence", "add 3"]);
+    assert_eq!(store.calls(), ["add 1", "add 2", "batch of 1", "add 3"]);
 }
 
 /// A number for each group, so that `n` and the number form a key of that group.
@@ -440,7 +452,7 @@ async fn assert_calls(store: &GatedStore, all: &[&str]) {
 }
 
 #[tokio::test]
-async fn lock_release_waits_for_writes_to_other_groups() {
+async fn writes_are_in_flight_together_only_in_one_group() {
     // The node queries its address in the keyspace and writes it.
     let store = GatedStore::with_groups(2, 2, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
@@ -453,10 +465,12 @@ async fn lock_release_waits_for_writes_to_other_groups() {
     };
     let requests = [add(a, 1), release(a), add(b, 2), release(b), add(a, 3)].concat();
     client.send_bytes(requests.as_bytes()).await;
-    assert_calls(&store, &["add 1", "release", "add 2"]).await;
-    store.gate.add_permits(2);
-    assert_calls(&store, &["add 1", "release", "add 2"]).await;
+    assert_calls(&store, &["add 1", "release"]).await;
     store.gate.add_permits(1);
+    assert_calls(&store, &["add 1", "release"]).await;
+    store.gate.add_permits(1);
+    assert_calls(&store, &["add 1", "release", "add 2", "release"]).await;
+    store.gate.add_permits(2);
     assert_calls(&store, &["add 1", "release", "add 2", "release", "add 3"]).await;
 }
 
@@ -474,36 +488,61 @@ async fn multi_group_transaction_is_a_pipeline_barrier() {
     let requests = [add(a, 1), transaction.clone(), transaction, add(b, 4), read.clone(), read].concat();
     client.send_bytes(requests.as_bytes()).await;
     let mut all = vec!["add 1"];
-    for next in ["transaction of 2", "transaction of 2", "add 4"] {
+    for next in ["transaction of 2", "transaction of 2", "add 4", "transaction of 2", "transaction of 2"] {
         assert_calls(&store, &all).await;
         all.push(next);
         store.gate.add_permits(1);
     }
     assert_calls(&store, &all).await;
-    // Reads run concurrently.
-    all.extend(["transaction of 2"; 2]);
-    store.gate.add_permits(1);
-    assert_calls(&store, &all).await;
 }
 
 #[tokio::test]
-async fn single_and_multi_group_reads_do_not_overlap() {
+async fn consecutive_reads_of_one_group_are_one_batch() {
     // The node queries its address in the keyspace and writes it.
     let store = GatedStore::with_groups(2, 2, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
-    let all = format!("*3\r\n$4\r\nMGET\r\n$2\r\nn{a}\r\n$2\r\nn{b}\r\n");
-    let one = format!("*2\r\n$5\r\nFENCE\r\n$2\r\nn{a}\r\n");
-    client.send_bytes([all.clone(), all.clone(), one.clone(), one, all].concat().as_bytes()).await;
-    let (transaction, mut requested) = ("transaction of 2", vec!["transaction of 2"; 2]);
-    assert_calls(&store, &requested).await;
-    for next in [&["fence", "fence"][..], &[transaction]] {
+    let requests = format!("GET n{a}\r\nFENCE n{a}\r\nGET n{b}\r\nMGET n{a} n{b}\r\nGET n{b}\r\n");
+    client.send_bytes(requests.as_bytes()).await;
+    let mut calls = Vec::new();
+    for next in ["batch of 2", "batch of 1", "transaction of 2", "batch of 1"] {
+        calls.push(next);
+        assert_calls(&store, &calls).await;
         store.gate.add_permits(1);
-        assert_calls(&store, &requested).await;
-        store.gate.add_permits(1);
-        requested.extend(next);
-        assert_calls(&store, &requested).await;
+    }
+}
+
+#[tokio::test]
+async fn no_request_starts_while_an_earlier_one_may_still_take_effect() {
+    let store = GatedStore::with_groups(2, 1000, Err(Unavailable::Unconfirmed));
+    let served = serve(Arc::clone(&store), 100).await;
+    let mut client = TestClient::connect(&served).await;
+    let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
+    assert!(client.request(&format!("INCRBY n{a} 1")).await.starts_with("CLUSTERDOWN"));
+    store.is_cut_off.store(true, Ordering::Relaxed);
+    let replies = client.pipeline(&[&format!("INCRBY n{b} 2"), "PING", &format!("GET n{a}")]).await;
+    assert!(
+        replies[0].starts_with("CLUSTERDOWN") && replies[1] == "PONG" && replies[2] == replies[0],
+        "{replies:?}"
+    );
+    assert_eq!(store.calls(), ["add 1", "settle"]);
+}
+
+#[tokio::test]
+async fn transaction_is_whole_or_nothing_if_the_majority_returns_in_it() {
+    let requests = ["WATCH n", "MULTI", "INCRBY n 1", "INCRBY n 2", "EXEC"];
+    for refused in 1..=requests.len() {
+        let store = GatedStore::new(1000, Ok(()));
+        store.is_cut_off.store(true, Ordering::Relaxed);
+        let served = serve(Arc::clone(&store), 100).await;
+        let mut client = TestClient::connect(&served).await;
+        let mut replies = client.pipeline(&requests[..refused]).await;
+        store.is_cut_off.store(false, Ordering::Relaxed);
+        replies.extend(client.pipeline(&requests[refused..]).await);
+        assert!(replies[4].starts_with("EXECABORT"), "{replies:?}");
+        assert_eq!(store.calls(), [""; 0], "{replies:?}");
+        client.assert_replies(&[("PING", "PONG")]).await;
     }
 }
 
@@ -514,12 +553,10 @@ async fn few_large_replies_of_a_connection_are_made_at_the_same_time() {
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     client.send_bytes(b"LRANGE l 0 -1\r\n".repeat(20).as_slice()).await;
-    assert_calls(&store, &["collection"; 8]).await;
-    store.gate.add_permits(8);
-    assert_calls(&store, &["collection"; 16]).await;
-    store.gate.add_permits(12);
+    store.gate.add_permits(3);
+    assert_calls(&store, &["batch of 8", "batch of 8", "batch of 4"]).await;
     client.send_bytes(b"LLEN l\r\n".repeat(20).as_slice()).await;
-    assert_calls(&store, &["collection"; 40]).await;
+    assert_calls(&store, &["batch of 8", "batch of 8", "batch of 4", "batch of 20"]).await;
 }
 
 #[tokio::test]
@@ -593,7 +630,9 @@ async fn unavailable_store_maps_to_redis_errors() {
         let mut client = TestClient::connect(&served).await;
         let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
         client.assert_replies(&[(&format!("MGET n{a} n{b}"), error), ("DBSIZE", error)]).await;
-        client.assert_replies(&[("SET k v", error), ("GET k", error), ("WATCH k", error)]).await;
+        client
+            .assert_replies(&[("SET k v", error), ("GET k", error), ("WATCH k", error), ("UNWATCH", "OK")])
+            .await;
         client
             .assert_replies(&[("MULTI", "OK"), ("GET k", "QUEUED"), ("EXEC", error), ("PING", "PONG")])
             .await;

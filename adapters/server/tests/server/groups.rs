@@ -378,7 +378,7 @@ impl<F: Future<Output = ()> + Send + 'static> Store for HookedStore<F> {
         &self,
         group: GroupId,
         command: Box<SagaCommand>,
-    ) -> Result<saga::Reply<Blob>, Unavailable> {
+    ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<F>, Unavailable> {
         self.store.saga_command(group, command).await
     }
 

@@ -9,6 +9,7 @@ mod connections;
 mod groups;
 mod lock_command;
 mod locks;
+mod order;
 mod replicated;
 mod sagas;
 mod scripts;

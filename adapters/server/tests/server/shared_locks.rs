@@ -138,14 +138,20 @@ async fn several_locks_are_acquired_together_or_not_at_all() {
     bob.assert_replies(&[(&format!("LOCK.ACQUIREALL {two} 0 a0 b"), "nil")]).await;
     assert_eq!(eve.request("LOCK.LIST a0").await, "[]");
 
-    // The client disconnects while it has one lock and waits for the next one. It keeps the first one, since it can have
-    // repeated the request at another node.
+    // The client disconnects while it has one lock and waits for the next one. The first one is free again.
     bob.send_words(&format!("LOCK.ACQUIREALL {two} 60000 b a0")).await;
     wait_for_waiter(&mut ann, "b").await;
     bob.close_write().await;
     assert_eq!(bob.next_reply().await, "closed", "once its wait is cancelled");
-    let kept = eve.request("LOCK.LIST a0").await;
-    assert!(kept.starts_with(&format!("[[\"a0\" 1 [[{two} ")), "{kept}");
+    assert_eq!(eve.request("LOCK.LIST a0").await, "[]");
+
+    // A request that fails may be a late copy of one that has succeeded, so the session keeps what it held before.
+    let token = eve.request(&format!("LOCK.ACQUIRE {two} a0")).await;
+    eve.assert_replies(&[
+        (&format!("LOCK.ACQUIREALL {two} 0 a0 b"), "nil"),
+        (&format!("LOCK.RELEASE {two} a0 {token}"), "1"),
+    ])
+    .await;
     ann.assert_replies(&[(&format!("LOCK.CLOSE {one}"), "OK"), ("LOCK.LIST b", "[]")]).await;
 }
 

@@ -139,6 +139,17 @@ impl TestClient {
         self.next_reply().await
     }
 
+    /// Sends requests in one write, and returns their replies.
+    pub(crate) async fn pipeline(&mut self, lines: &[impl AsRef<str>]) -> Vec<String> {
+        let requests: String = lines.iter().flat_map(|line| [line.as_ref(), "\r\n"]).collect();
+        self.send_bytes(requests.as_bytes()).await;
+        let mut replies = Vec::new();
+        for _ in lines {
+            replies.push(self.next_reply().await);
+        }
+        replies
+    }
+
     /// Sends each request and compares its reply.
     pub(crate) async fn assert_replies(&mut self, lines: &[(&str, &str)]) {
         for (line, expected) in lines {

@@ -26,6 +26,45 @@ async fn log_in(served: &TestServer) -> TestClient {
 }
 
 #[tokio::test]
+async fn transaction_has_no_effect_if_any_of_its_requests_is_refused() {
+    let requests = ["SELECT 1", "WATCH guard", "MULTI", "SET a 1", "INCR b", "EXEC"];
+    for rules in ["~* -select", "~* -watch", "~a ~b", "~* -multi", "~* -incr", "~* -exec"] {
+        let (served, mut admin) = serve_ann(&format!("+@all {rules}")).await;
+        let mut ann = log_in(&served).await;
+        let replies = ann.pipeline(&requests).await;
+        assert!(replies[5].starts_with("EXECABORT"), "{rules}: {replies:?}");
+        admin.assert_replies(&[("EXISTS a b", "0"), ("SELECT 1", "OK"), ("EXISTS a b", "0")]).await;
+        ann.assert_replies(&[("SET a 2", "OK")]).await;
+    }
+}
+
+#[tokio::test]
+async fn transaction_takes_effect_once_its_keys_are_watched() {
+    let (served, mut admin) = serve_ann("+@all ~a").await;
+    let mut ann = log_in(&served).await;
+    let transaction =
+        async |ann: &mut TestClient| ann.pipeline(&["MULTI", "SET a 1", "EXEC"]).await.remove(2);
+    ann.assert_replies(&[("WATCH guard", NO_KEY), ("WATCH a", "OK")]).await;
+    assert!(transaction(&mut ann).await.starts_with("EXECABORT"));
+    ann.assert_replies(&[("WATCH guard", NO_KEY), ("UNWATCH", "OK")]).await;
+    assert_eq!(transaction(&mut ann).await, "[OK]");
+    ann.assert_replies(&[("WATCH guard", NO_KEY)]).await;
+    admin.assert_replies(&[("ACL SETUSER ann ~guard", "OK")]).await;
+    ann.assert_replies(&[("WATCH guard", "OK")]).await;
+    assert_eq!(transaction(&mut ann).await, "[OK]");
+}
+
+#[tokio::test]
+async fn change_that_cannot_be_part_of_a_transaction_aborts_it() {
+    let (_served, mut admin) = serve_ann("+@all").await;
+    let publish = format!("PUBLISH {} message", "c".repeat(1025));
+    for change in ["ACL DELUSER ann", "CONFIG SET notify-keyspace-events KEA", "SCRIPT FLUSH", &publish] {
+        let replies = admin.pipeline(&["MULTI", "SET a 1", change, "EXEC", "EXISTS a"]).await;
+        assert!(replies[3].starts_with("EXECABORT") && replies[4] == "0", "{replies:?}");
+    }
+}
+
+#[tokio::test]
 async fn keys_of_each_command_are_checked() {
     let (served, mut admin) = serve_ann("~ann:* %R~shared +@all -@admin -del").await;
     admin.assert_replies(&[("SET shared 1", "OK"), ("SET other 2", "OK")]).await;

@@ -47,6 +47,20 @@ fn single_group_command_is_not_split() {
 }
 
 #[test]
+fn messages_go_to_the_first_group() {
+    let publish =
+        WriteOperation::Publish(Message { channel: "a".into(), payload: "".into(), is_sharded: false });
+    assert!(
+        matches!(Command::Write(publish.clone()).split(group_of), Ok(Split::SingleGroup(group, _)) if group.get() == 0)
+    );
+    let parts =
+        write_sets(transaction(vec![set("a", "1").into(), publish.clone().into()])).expect("it can be split");
+    let operations: Vec<_> =
+        parts.into_iter().map(|(group, part)| (group, part.transaction.operations)).collect();
+    assert_eq!(operations, [(1, vec![set("a", "1").into()]), (0, vec![publish.into()])]);
+}
+
+#[test]
 fn each_group_gets_the_operations_on_its_keys() {
     let watched = vec![("a".into(), None), ("b".into(), Some(Index::new(4)))];
     let all = Query::GetAll { keys: keys(&["b", "a", "b2"]) };
