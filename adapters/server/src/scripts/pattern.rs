@@ -2,10 +2,12 @@
 //! exponential time, and nothing can interrupt them.
 
 /// Maximum number of steps of a search. They take well below a second.
-const MAX_STEPS: u32 = 5_000_000;
+const MAX_STEPS: usize = 5_000_000;
+/// Number of bytes of a set or a capture that a step compares.
+const STEP_BYTES: usize = 16;
 /// Maximum number of captures and repetitions that are open at the same time.
 const MAX_DEPTH: u32 = 200;
-/// Maximum length of a set such as `[a-z]`, with all of which a byte may be compared in a step.
+/// Maximum length of a set such as `[a-z]`.
 const MAX_SET_BYTES: usize = 256;
 
 /// A match: its first byte, the byte after it, and its captures.
@@ -68,13 +70,14 @@ struct Search<'t, 'p> {
     text: &'t [u8],
     pattern: &'p [u8],
     captures: Vec<Capture>,
-    steps: u32,
+    steps: usize,
     depth: u32,
 }
 
 impl Search<'_, '_> {
-    fn count_step(&mut self) -> Result<(), &'static str> {
-        self.steps += 1;
+    /// Counts a step, and more if it compares many bytes.
+    fn count_step(&mut self, bytes: usize) -> Result<(), &'static str> {
+        self.steps += 1 + bytes / STEP_BYTES;
         if self.steps > MAX_STEPS { Err("the search for this pattern takes too long") } else { Ok(()) }
     }
 
@@ -91,7 +94,7 @@ impl Search<'_, '_> {
 
     fn run_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
         loop {
-            self.count_step()?;
+            self.count_step(0)?;
             match self.pattern.get(item..).unwrap_or_default() {
                 [] => return Ok(Some(at)),
                 [b'(', rest @ ..] => {
@@ -125,6 +128,7 @@ impl Search<'_, '_> {
                         return Err("missing '[' after '%f' in pattern");
                     }
                     let (set, end) = (item + 2, self.item_end(item + 2)?);
+                    self.steps += (end - set) / STEP_BYTES;
                     let before = at.checked_sub(1).map_or(0, |before| self.text[before]);
                     let after = self.text.get(at).copied().unwrap_or(0);
                     if self.is_in_item(before, set, end) || !self.is_in_item(after, set, end) {
@@ -139,15 +143,17 @@ impl Search<'_, '_> {
                         return Err("invalid capture index");
                     };
                     let captured = &self.text[*start..*end];
-                    if !self.text[at..].starts_with(captured) {
+                    let pairs = captured.iter().zip(&self.text[at..]);
+                    let equal = pairs.take_while(|(one, other)| one == other).count();
+                    self.count_step(equal)?;
+                    if equal < captured.len() {
                         return Ok(None);
                     }
-                    // A long comparison counts like many steps.
-                    self.steps += captured.len() as u32 / 16;
                     (at, item) = (at + captured.len(), item + 2);
                 }
                 _ => {
                     let end = self.item_end(item)?;
+                    self.steps += (end - item) / STEP_BYTES;
                     match self.pattern.get(end) {
                         Some(b'?') => {
                             if self.matches(at, item, end)
@@ -178,7 +184,7 @@ impl Search<'_, '_> {
     ) -> Result<Option<usize>, &'static str> {
         let mut count = 0;
         while self.matches(at + count, item, end) {
-            self.count_step()?;
+            self.count_step(end - item)?;
             count += 1;
         }
         for count in (least..=count).rev() {
@@ -198,6 +204,7 @@ impl Search<'_, '_> {
             if !self.matches(at, item, end) {
                 return Ok(None);
             }
+            self.steps += (end - item) / STEP_BYTES;
             at += 1;
         }
     }
@@ -209,7 +216,7 @@ impl Search<'_, '_> {
         }
         let mut level = 1;
         for next in at + 1..self.text.len() {
-            self.count_step()?;
+            self.count_step(0)?;
             if self.text[next] == close {
                 level -= 1;
                 if level == 0 {
@@ -338,5 +345,16 @@ mod tests {
         }
         assert!(bounds(&"(".repeat(20_000), "%b()").is_err());
         assert_eq!(bounds("b", &format!("[{}]", "a".repeat(1_000_000))), Err("pattern too complex"));
+    }
+
+    #[test]
+    fn long_comparisons_count_as_many_steps_even_if_they_fail() {
+        let too_long = Err("the search for this pattern takes too long");
+        let nearly = format!("{}x", "a".repeat(9_999)).repeat(4);
+        assert_eq!(bounds(&format!("{}b{nearly}", "a".repeat(10_000)), "^(a*)b.-%1"), too_long);
+        let (text, set) = ("a".repeat(400_000), format!("[a{}]", "b".repeat(250)));
+        for pattern in [format!("^{set}*$"), format!("^{set}-$"), format!("{set}c"), format!("%f{set}c")] {
+            assert_eq!(bounds(&text, &pattern), too_long);
+        }
     }
 }
