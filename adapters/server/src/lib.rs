@@ -90,6 +90,7 @@ pub use recovery::{StoppedNode, SurvivingState, check_backup, restore_backup};
 pub use replica::{Replica, ReplicaConfig};
 pub use resp::{Protocol, Value};
 pub use sagas::ReadyQueues;
+pub use scripts::{ScriptLimits, dry_run_script};
 pub use server::{MAX_CONNECTIONS, Server};
 pub use store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
 pub use tls::{

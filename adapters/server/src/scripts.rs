@@ -5,18 +5,22 @@
 //! variables do not matter, so a library may reformat its scripts in a new version.
 
 mod copies;
+mod dry_run;
 mod execute;
+mod host;
 mod interpreter;
 mod json;
 mod known;
+mod limits;
 mod msgpack;
 mod pattern;
 mod structs;
 mod tokens;
-mod work_limit;
 
+pub use dry_run::dry_run_script;
 pub(crate) use execute::{Interpreters, execute, load};
 pub(crate) use known::{LockScript, ScriptKind};
+pub use limits::ScriptLimits;
 
 use crate::command::{AnswerFormat, QueuedReply};
 use crate::database::Database;

@@ -4,6 +4,7 @@
 use super::Program;
 use super::copies::{Aborted, Copies, KeyReader, LoadingTransaction, ReadKeys, are_unchanged, modified};
 use super::interpreter::{self, Environment};
+use super::limits::ScriptLimits;
 use crate::admission::REQUEST_TIMEOUT;
 use crate::command::{error_reply, refusal_error};
 use crate::contention::Attempts;
@@ -203,7 +204,12 @@ async fn run<S: Store>(
     let (requests, received) = mpsc::channel(1);
     let task = spawn_blocking(move || {
         let _permit = permit;
-        let environment = Environment { scripts: &scripts, channels: &channels, caller: caller.as_deref() };
+        let environment = Environment {
+            scripts: &scripts,
+            channels: &channels,
+            caller: caller.as_deref(),
+            limits: ScriptLimits::SERVER,
+        };
         let mut transaction = LoadingTransaction::new(copies, requests);
         let value = interpreter::run(environment, &program, &mut transaction)?;
         Ok((value, transaction.into_inner()))

@@ -1,40 +1,34 @@
 //! Runs a Lua script on copies of its keys, with limits on its time and memory.
 
 use super::copies::{Aborted, LoadingTransaction};
-use super::pattern::{self, Captured};
-use super::{MAX_SOURCE_BYTES, Program, ScriptCache, ScriptCall, digest, json, msgpack, structs};
+use super::host::{self, compile};
+use super::limits::{self, SMALL_BYTES, ScriptLimits};
+use super::{Program, ScriptCache, ScriptCall};
 use crate::channels::Channels;
 use crate::command::{
     self, AnswerFormat, NOT_ALLOWED, ParsedCommand, QueuedReply, SCRIPT_CONTEXT, StreamRead,
 };
 use crate::resp::{MAX_REQUEST_BYTES, Parts, Value};
-use crate::scan::{MAX_PATTERN_BYTES, Scan, ScanKind, is_match};
+use crate::scan::{Scan, ScanKind, is_match};
 use crate::users::Caller;
 use crate::waits::Awaited;
-use mlua::{
-    ChunkMode, Error, Function, HookTriggers, IntoLua, IntoLuaMulti, Lua, LuaOptions, LuaSerdeExt,
-    MultiValue, StdLib, Table, Value as LuaValue, VmState,
-};
+use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
 use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{Blob, Operation, OperationError, OperationReply, Query, cap_reply_bytes};
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Time limit of a script.
-pub(super) const TIME_LIMIT: Duration = Duration::from_secs(1);
 /// Time limit of a transaction with scripts, after which no other script begins.
 const TRANSACTION_TIME_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum size of the replies of a transaction in memory.
 const REPLIES_BYTES: usize = 8 << 20;
-/// Maximum memory of a script.
-const MEMORY_BYTES: usize = 32 << 20;
-/// Maximum memory of an interpreter between two scripts.
-const MAX_RETAINED_BYTES: usize = 8 << 20;
+/// Maximum memory of an interpreter between two scripts. It leaves the next one a megabyte of full speed.
+const MAX_RETAINED_BYTES: usize = SMALL_BYTES - (1 << 20);
 /// Maximum number of compiled scripts in an interpreter.
 const MAX_COMPILED: usize = 64;
-/// Instructions between two looks at the clock.
-const CLOCK_INTERVAL: u32 = 100;
+/// References that `mlua` has room for from the start: the compiled scripts, and the values of a call.
+const RESERVED_REFERENCES: usize = MAX_COMPILED + 64;
 /// Maximum depth of a reply.
 const REPLY_DEPTH: usize = 32;
 
@@ -43,9 +37,6 @@ const LIBRARY: &str = include_str!("library.lua");
 const COMMANDS: &str = include_str!("commands.lua");
 const CHUNK_NAME: &str = "@user_script";
 const ARGUMENT_TYPES: &str = "ERR Lua redis lib command arguments must be strings or integers";
-/// The error of Lua.
-const NO_MEMORY: &str = "not enough memory";
-const ABORTED: &str = "the script was aborted";
 const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
 
 /// The parts of the server that programs use besides their keys.
@@ -54,27 +45,14 @@ pub(super) struct Environment<'e> {
     pub(super) scripts: &'e ScriptCache,
     pub(super) channels: &'e Channels,
     pub(super) caller: Option<&'e Caller>,
+    pub(super) limits: ScriptLimits,
 }
 
 /// Checks the syntax of a script.
 pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
-    compile(&Lua::new(), body, CHUNK_NAME)
-        .map(drop)
+    Lua::new_with(StdLib::NONE, LuaOptions::default())
+        .and_then(|lua| compile(&lua, body, CHUNK_NAME).map(drop))
         .map_err(|error| error_value("ERR Error compiling script: ", error.to_string().as_bytes()))
-}
-
-fn compile(lua: &Lua, body: &[u8], name: &str) -> mlua::Result<Function> {
-    if body.len() > MAX_SOURCE_BYTES {
-        return Err(Error::runtime(format!(
-            "a script has at most {MAX_SOURCE_BYTES} bytes; pass data as arguments"
-        )));
-    }
-    // The parser of Lua 5.1 keeps a name that the garbage collector may free.
-    lua.gc_stop();
-    // Compiled code is not checked, and can read any memory.
-    let compiled = lua.load(body).set_name(name).set_mode(ChunkMode::Text).into_function();
-    lua.gc_restart();
-    compiled
 }
 
 /// Runs a program on copies of its keys. Returns its reply, and leaves its writes in the transaction.
@@ -93,7 +71,7 @@ pub(super) fn run(
         let value = match reply {
             QueuedReply::Fixed(value) => value.clone(),
             QueuedReply::Script(call) => run_script(environment, call, transaction)?,
-            QueuedReply::Scan(scan) => list_names(scan.clone(), transaction)?,
+            QueuedReply::Scan(scan) => list_names(scan.clone(), environment.limits, transaction)?,
             QueuedReply::Answer(format) => match operations.next() {
                 Some(Operation::Query(Query::FencingToken { .. })) | None => Value::error(NOT_ALLOWED),
                 Some(operation) => format.value(transaction.execute(operation.clone())?),
@@ -125,18 +103,18 @@ fn run_script(
     call: &ScriptCall,
     transaction: &mut LoadingTransaction,
 ) -> Result<Value, Aborted> {
-    let aborted = RefCell::default();
     let mut interpreter = IDLE.take().map_or_else(Interpreter::new, Ok).map_err(aborted_by)?;
-    let result = interpreter.evaluate(environment, call, &RefCell::new(transaction), &aborted);
-    // An interpreter that ran out of memory or time is not used again.
-    if result.is_ok() && interpreter.lua.used_memory() < MAX_RETAINED_BYTES {
+    let result = interpreter.evaluate(environment, call, transaction);
+    // An interpreter whose script was aborted is not used again. As in Redis, an error of the script itself is a
+    // reply, and the writes before it take effect.
+    if let Some(aborted) = limits::finish(&interpreter.lua) {
+        return Err(aborted);
+    }
+    let reply = result.map_err(aborted_by)?;
+    if interpreter.shrink() {
         IDLE.set(Some(interpreter));
     }
-    match aborted.into_inner() {
-        Some(aborted) => Err(aborted),
-        // As in Redis, writes before an error of the script itself take effect. These errors come from outside.
-        None => result.map(|reply| call.format.typed(reply)).map_err(aborted_by),
-    }
+    Ok(call.format.typed(reply))
 }
 
 fn aborted_by(error: Error) -> Aborted {
@@ -150,7 +128,7 @@ thread_local! {
 /// An interpreter that runs one script after another. Loading the library takes longer than most scripts.
 struct Interpreter {
     lua: Lua,
-    /// Functions for the library. Those that depend on the script are replaced before each run.
+    /// Functions for the library. `execute` is replaced before each run.
     host: Table,
     /// Runs a script with global variables of its own.
     start: Function,
@@ -160,8 +138,13 @@ struct Interpreter {
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
-        let host = lua.create_table()?;
-        add_functions(&lua, &host)?;
+        limits::suspend(&lua)?;
+        // `mlua` keeps references on a stack of Lua. If that fails to grow, nothing catches the error.
+        drop((0..RESERVED_REFERENCES).map(|_| lua.globals()).collect::<Vec<_>>());
+        let host = host::functions(&lua)?;
+        host::define(&lua, &host, "check_arity", |lua, (name, parts): (String, usize)| {
+            command::arity_error(&name, parts).map(|error| to_lua(lua, &error)).transpose()
+        })?;
         host.set("commands", lua.load(COMMANDS).set_name("=commands").call::<Table>(&host)?)?;
         let start = lua.load(LIBRARY).set_name("=library").call(&host)?;
         Ok(Self { lua, host, start, compiled: HashMap::new() })
@@ -171,10 +154,8 @@ impl Interpreter {
         &mut self,
         environment: Environment<'_>,
         call: &ScriptCall,
-        transaction: &RefCell<&mut LoadingTransaction>,
-        aborted: &RefCell<Option<Aborted>>,
+        transaction: &mut LoadingTransaction,
     ) -> mlua::Result<Value> {
-        self.lua.set_memory_limit(self.lua.used_memory() + MEMORY_BYTES)?;
         let script = match self.compile(&call.body) {
             // It has written nothing, so only this command of a transaction fails.
             Err(error @ Error::SyntaxError { .. }) => {
@@ -183,66 +164,31 @@ impl Interpreter {
             compiled => compiled?,
         };
         let Self { lua, host, start, .. } = self;
-        let time = transaction.borrow().time.clone();
-        let end = time.elapsed() + TIME_LIMIT;
-        let check_time = move || {
-            let is_over = time.elapsed() > end;
-            if is_over {
-                Err(Error::runtime(format!("script ran for more than {TIME_LIMIT:?}")))
-            } else {
-                Ok(())
+        limits::start(lua, environment.limits, transaction.time.clone());
+        let transaction = RefCell::new(transaction);
+        let execute = |lua: &Lua, (arguments, count): (Table, usize)| {
+            let reply = match to_parts(&arguments, count)? {
+                Ok(parts) => request(environment, call, &mut transaction.borrow_mut(), &parts),
+                Err(refusal) => Ok(refusal),
+            };
+            match reply {
+                Ok(reply) => to_lua(lua, &reply),
+                Err(aborted) => limits::abort(lua, aborted).map(|()| LuaValue::Nil),
             }
         };
-        let every = HookTriggers::new().every_nth_instruction(CLOCK_INTERVAL);
-        let check = check_time.clone();
-        lua.set_hook(every, move |_, _| check().map(|()| VmState::Continue))?;
+        let table = |texts: &[Blob]| {
+            let table = lua.create_table_with_capacity(texts.len(), 0)?;
+            texts.iter().try_for_each(|text| table.raw_push(limits::create_string(lua, text)?))?;
+            Ok::<_, Error>(table)
+        };
         lua.scope(|scope| {
-            let request = scope.create_function(|lua, parts: MultiValue| {
-                let reply = request(environment, call, &mut transaction.borrow_mut(), &parts);
-                to_lua(
-                    lua,
-                    &reply.map_err(|reason| {
-                        *aborted.borrow_mut() = Some(reason);
-                        Error::runtime(ABORTED)
-                    })?,
-                )
-            })?;
-            host.set("request", request)?;
-            let check = scope.create_function(|_, caught: LuaValue| {
-                check_time()?;
-                if caught.as_string().is_some_and(|reason| *reason.as_bytes() == *NO_MEMORY.as_bytes()) {
-                    *aborted.borrow_mut() = Some(Aborted(error_value("ERR ", NO_MEMORY.as_bytes())));
-                }
-                if aborted.borrow().is_none() { Ok(()) } else { Err(Error::runtime(ABORTED)) }
-            })?;
-            host.set("check", check)?;
-            let abort = scope.create_function(|_, reason: String| {
-                *aborted.borrow_mut() = Some(Aborted(Value::error(reason)));
-                Err::<(), _>(Error::runtime(ABORTED))
-            })?;
-            host.set("abort", abort)?;
-            let search =
-                scope.create_function(|lua, (text, pattern, from): (mlua::String, mlua::String, f64)| {
-                    check_time()?;
-                    search(lua, &text.as_bytes(), &pattern.as_bytes(), from)
-                })?;
-            host.set("search", search)?;
-            let matches = scope.create_function(|_, (text, pattern): (mlua::String, mlua::String)| {
-                check_time()?;
-                Ok(pattern.as_bytes().len() <= MAX_PATTERN_BYTES
-                    && is_match(&pattern.as_bytes(), &text.as_bytes()))
-            })?;
-            host.set("matches", matches)?;
-            let table = |texts: &[Blob]| {
-                let table = lua.create_table_with_capacity(texts.len(), 0)?;
-                texts.iter().try_for_each(|text| table.raw_push(lua.create_string(text)?))?;
-                Ok::<_, Error>(table)
-            };
+            host.set("execute", scope.create_function(host::function(execute))?)?;
             // `redis.call` raises tables, which only Lua can catch.
-            let (has_ended, result): (bool, LuaValue) =
-                start.call((script, table(&call.keys)?, table(&call.arguments)?))?;
+            let ended = start.call((script, table(&call.keys)?, table(&call.arguments)?));
+            limits::suspend(lua)?;
+            let (has_ended, result): (bool, LuaValue) = ended?;
             if has_ended {
-                to_reply(&result, REPLY_DEPTH, &mut REPLY_BYTES.clone())
+                to_reply(lua, &result, REPLY_DEPTH, &mut REPLY_BYTES.clone())
             } else {
                 Ok(to_error(&result))
             }
@@ -260,6 +206,34 @@ impl Interpreter {
         self.compiled.insert(body.clone(), script.clone());
         Ok(script)
     }
+
+    /// Collects garbage if there is much. Returns whether the interpreter is small enough for another script.
+    fn shrink(&self) -> bool {
+        let is_small = || self.lua.used_memory() <= MAX_RETAINED_BYTES;
+        is_small() || self.lua.gc_collect().is_ok() && is_small()
+    }
+}
+
+/// The request for the first `count` values of a table, or the reply that refuses them.
+fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value>> {
+    let (mut parts, mut bytes) = (Parts::default(), 0);
+    for index in 1..=count {
+        match arguments.raw_get(index)? {
+            LuaValue::String(text) => {
+                // They can be the same large string many times.
+                bytes += text.as_bytes().len();
+                if bytes > MAX_REQUEST_BYTES {
+                    let error = format!("ERR a command in a script has at most {MAX_REQUEST_BYTES} bytes");
+                    return Ok(Err(Value::error(error)));
+                }
+                parts.push(&text.as_bytes());
+            }
+            LuaValue::Integer(number) => parts.push(number.to_string().as_bytes()),
+            LuaValue::Number(number) => parts.push(number.to_string().as_bytes()),
+            _ => return Ok(Err(Value::error(ARGUMENT_TYPES))),
+        }
+    }
+    Ok(Ok(parts))
 }
 
 /// Executes a command of a script.
@@ -267,23 +241,9 @@ fn request(
     environment: Environment<'_>,
     call: &ScriptCall,
     transaction: &mut LoadingTransaction,
-    arguments: &MultiValue,
+    parts: &Parts,
 ) -> Result<Value, Aborted> {
-    let Environment { scripts, channels, caller } = environment;
-    // They can be the same large string many times.
-    let texts = arguments.iter().filter_map(LuaValue::as_string);
-    if texts.map(|text| text.as_bytes().len()).sum::<usize>() > MAX_REQUEST_BYTES {
-        return Ok(Value::error(format!("ERR a command in a script has at most {MAX_REQUEST_BYTES} bytes")));
-    }
-    let mut parts = Parts::default();
-    for argument in arguments {
-        match argument {
-            LuaValue::String(text) => parts.push(&text.as_bytes()),
-            LuaValue::Integer(number) => parts.push(number.to_string().as_bytes()),
-            LuaValue::Number(number) => parts.push(number.to_string().as_bytes()),
-            _ => return Ok(Value::error(ARGUMENT_TYPES)),
-        }
-    }
+    let Environment { scripts, channels, caller, limits } = environment;
     let mut command = command::parse(&parts.request(), scripts, caller, SCRIPT_CONTEXT);
     if let Ok(command) = &mut command {
         call.database.locate(command);
@@ -298,7 +258,7 @@ fn request(
         Ok(ParsedCommand::Wait(Awaited::Entries(read), _)) if read.group.is_none() || !call.is_read_only => {
             return read_streams(&read.names, read.operations(), transaction);
         }
-        Ok(ParsedCommand::Scan(scan)) => return list_names(scan, transaction),
+        Ok(ParsedCommand::Scan(scan)) => return list_names(scan, limits, transaction),
         Ok(ParsedCommand::Reply(value)) | Err(value) => return Ok(value),
         Ok(
             ParsedCommand::Fence(_)
@@ -343,7 +303,11 @@ fn read_streams(
 }
 
 /// `KEYS`, `DBSIZE`, and `SCAN`, which returns all names at once.
-fn list_names(Scan { database, kind }: Scan, transaction: &mut LoadingTransaction) -> Result<Value, Aborted> {
+fn list_names(
+    Scan { database, kind }: Scan,
+    limits: ScriptLimits,
+    transaction: &mut LoadingTransaction,
+) -> Result<Value, Aborted> {
     let is_count = matches!(kind, ScanKind::Count);
     let (pattern, wanted, is_scan) = match kind {
         ScanKind::All { pattern } => (pattern, None, false),
@@ -351,114 +315,26 @@ fn list_names(Scan { database, kind }: Scan, transaction: &mut LoadingTransactio
         ScanKind::Some { pattern, kind, .. } => (pattern.unwrap_or_else(|| "*".into()), kind, true),
         ScanKind::Delete { .. } => return Ok(Value::error(NOT_ALLOWED)),
     };
+    let (time, started) = (transaction.time.clone(), transaction.time.elapsed());
     let keys = transaction
         .keys_matching(database, &pattern)?
         .keys()
         .filter(|(_, kind)| wanted.is_none_or(|wanted| wanted.name() == kind.name()));
-    let names = keys.filter_map(|(key, _)| database.name(key)).filter(|name| is_match(&pattern, name));
+    let mut names = Vec::new();
+    for name in keys.filter_map(|(key, _)| database.name(key)) {
+        // A match takes the product of both lengths.
+        if time.elapsed().saturating_sub(started) > limits.time {
+            return Err(limits.timeout());
+        }
+        if is_match(&pattern, &name) {
+            names.push(Value::Bulk(name));
+        }
+    }
     if is_count {
-        return Ok(Value::integer(names.count() as u64));
+        return Ok(Value::integer(names.len() as u64));
     }
-    let names = Value::Array(names.map(Value::Bulk).collect());
+    let names = Value::Array(names);
     Ok(if is_scan { Value::Array(vec![Value::text("0"), names]) } else { names })
-}
-
-fn add_functions(lua: &Lua, host: &Table) -> mlua::Result<()> {
-    host.set("sha1hex", lua.create_function(|_, text: mlua::String| Ok(digest(&text.as_bytes())))?)?;
-    // A result, or nil and the reason: an error would reach the script as an object.
-    let compile = |lua: &Lua, (text, name): (mlua::String, mlua::String)| {
-        Ok(match compile(lua, &text.as_bytes(), &name.to_string_lossy()) {
-            Ok(function) => (Some(function), None),
-            Err(Error::SyntaxError { message, .. }) => (None, Some(message)),
-            Err(error) => (None, Some(first_line(error.to_string().as_bytes()))),
-        })
-    };
-    host.set("compile", lua.create_function(compile)?)?;
-    let encode = |lua: &Lua, value: LuaValue| match json::encode(&value) {
-        Ok(text) => Ok((Some(lua.create_string(text)?), None)),
-        Err(reason) => Ok((None, Some(reason))),
-    };
-    host.set("encode_json", lua.create_function(encode)?)?;
-    let decode = |lua: &Lua, text: mlua::String| match json::decode(lua, &text.as_bytes()) {
-        Ok(value) => Ok((value, None)),
-        Err(reason) => Ok((LuaValue::Nil, Some(reason))),
-    };
-    host.set("decode_json", lua.create_function(decode)?)?;
-    let pack = |lua: &Lua, (values, count): (Table, usize)| match msgpack::encode(&values, count) {
-        Ok(bytes) => Ok((Some(lua.create_string(bytes)?), None)),
-        Err(reason) => Ok((None, Some(reason))),
-    };
-    host.set("pack", lua.create_function(pack)?)?;
-    let unpack = |lua: &Lua, bytes: mlua::String| match msgpack::decode(lua, &bytes.as_bytes()) {
-        Ok((values, count)) => Ok((LuaValue::Table(values), count.into_lua(lua)?)),
-        Err(reason) => Ok((LuaValue::Nil, reason.into_lua(lua)?)),
-    };
-    host.set("unpack", lua.create_function(unpack)?)?;
-    let pack = |lua: &Lua, (format, values): (mlua::String, Table)| {
-        Ok(match structs::pack(lua, &format.as_bytes(), &values) {
-            Ok(bytes) => (Some(lua.create_string(bytes)?), None),
-            Err(reason) => (None, Some(reason)),
-        })
-    };
-    host.set("pack_struct", lua.create_function(pack)?)?;
-    let unpack = |lua: &Lua, (format, data, from): (mlua::String, mlua::String, usize)| match structs::unpack(
-        lua,
-        &format.as_bytes(),
-        &data.as_bytes(),
-        from,
-    ) {
-        Ok((values, count)) => Ok((LuaValue::Table(values), count.into_lua(lua)?)),
-        Err(reason) => Ok((LuaValue::Nil, reason.into_lua(lua)?)),
-    };
-    host.set("unpack_struct", lua.create_function(unpack)?)?;
-    let size = |_: &Lua, format: mlua::String| match structs::size(&format.as_bytes()) {
-        Ok(size) => Ok((Some(size), None)),
-        Err(reason) => Ok((None, Some(reason))),
-    };
-    host.set("size_of_struct", lua.create_function(size)?)?;
-    let operate = |_: &Lua, (name, one, other): (String, f64, f64)| Ok(operate_on_bits(&name, one, other));
-    host.set("operate_on_bits", lua.create_function(operate)?)?;
-    let check_arity = |lua: &Lua, (name, parts): (String, usize)| {
-        command::arity_error(&name, parts).map(|error| to_lua(lua, &error)).transpose()
-    };
-    host.set("check_arity", lua.create_function(check_arity)?)?;
-    host.set("null", lua.null())
-}
-
-fn operate_on_bits(name: &str, one: f64, other: f64) -> Option<i32> {
-    let (one, other) = (one as i64 as i32, other as i64 as i32);
-    let count = other as u32 % 32;
-    Some(match name {
-        "band" => one & other,
-        "bor" => one | other,
-        "bxor" => one ^ other,
-        "lshift" => one << count,
-        "rshift" => (one as u32 >> count) as i32,
-        "arshift" => one >> count,
-        "rol" => one.rotate_left(count),
-        "ror" => one.rotate_right(count),
-        _ => return None,
-    })
-}
-
-/// Returns the bounds of a match, counted from 1, and its captures; or nothing; or false and the reason why the pattern is
-/// invalid.
-fn search(lua: &Lua, text: &[u8], pattern: &[u8], from: f64) -> mlua::Result<MultiValue> {
-    // Counted from the end if negative. The conversion saturates.
-    let from = if from < 0.0 { (text.len() as f64 + from) as usize } else { (from - 1.0) as usize };
-    let found = match pattern::find(text, pattern, from.min(text.len())) {
-        Ok(Some(found)) => found,
-        Ok(None) => return Ok(MultiValue::new()),
-        Err(reason) => return (false, reason).into_lua_multi(lua),
-    };
-    let mut values = vec![LuaValue::Integer(found.start as i64 + 1), LuaValue::Integer(found.end as i64)];
-    for capture in found.captures {
-        values.push(match capture {
-            Captured::Text(text) => lua.create_string(text)?.into_lua(lua)?,
-            Captured::Position(position) => LuaValue::Integer(position as i64 + 1),
-        });
-    }
-    Ok(MultiValue::from_iter(values))
 }
 
 fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
@@ -474,7 +350,7 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
         Value::Simple(text) => table("ok", text),
         Value::Error(text) => table("err", text),
         Value::Integer(number) => Ok(LuaValue::Number(*number as f64)),
-        Value::Bulk(bytes) | Value::Double(bytes) => lua.create_string(bytes).map(LuaValue::String),
+        Value::Bulk(bytes) | Value::Double(bytes) => limits::create_string(lua, bytes),
         Value::Null | Value::NullArray => Ok(LuaValue::Boolean(false)),
         Value::Array(values) | Value::Set(values) | Value::Push(values) => sequence(&mut values.iter()),
         Value::Streams(pairs) => {
@@ -488,7 +364,7 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
 }
 
 /// The reply for the result of a script. `room` is what is left of the maximum size of a reply.
-fn to_reply(result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<Value> {
+fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<Value> {
     let mut take = |text: Option<&mlua::String>| {
         let bytes = size_of::<Value>() + text.map_or(0, |text| text.as_bytes().len());
         *room = room.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
@@ -503,6 +379,8 @@ fn to_reply(result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<V
         LuaValue::Table(table) => table,
         _ => return Ok(Value::Null),
     };
+    // A look-up is slow in a table whose keys collide.
+    limits::check(lua)?;
     if let LuaValue::String(text) = table.raw_get("err")? {
         take(Some(&text))?;
         return Ok(to_error(result));
@@ -513,7 +391,7 @@ fn to_reply(result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<V
     }
     let depth = depth.checked_sub(1).ok_or_else(|| Error::runtime("the reply is nested too deeply"))?;
     let values = table.sequence_values::<LuaValue>();
-    values.map(|value| to_reply(&value?, depth, room)).collect::<mlua::Result<_>>().map(Value::Array)
+    values.map(|value| to_reply(lua, &value?, depth, room)).collect::<mlua::Result<_>>().map(Value::Array)
 }
 
 /// The reply for the error that ended a script, or that it returned.
@@ -524,7 +402,6 @@ fn to_error(error: &LuaValue) -> Value {
             Err(_) => Value::error("ERR script raised an error without a message"),
         },
         LuaValue::String(text) => error_value("ERR ", &text.as_bytes()),
-        LuaValue::Error(error) => error_value("ERR ", error.to_string().as_bytes()),
         _ => Value::error("ERR script raised an error without a message"),
     }
 }
@@ -535,7 +412,25 @@ fn error_value(kind: &str, text: &[u8]) -> Value {
 
 /// The first line of a text: errors have stack traces after it, and a reply must not contain a line end.
 fn first_line(text: &[u8]) -> String {
+    let text = &text[..text.len().min(REPLY_BYTES)];
     let line = text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
-    let line = String::from_utf8_lossy(&line[..line.len().min(REPLY_BYTES)]);
-    line.trim_start_matches("runtime error: ").to_owned()
+    String::from_utf8_lossy(line).trim_start_matches("runtime error: ").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The process ends if they do.
+    #[test]
+    fn references_of_a_call_need_no_memory() {
+        let mut interpreter = Interpreter::new().expect("the library is valid");
+        for number in 0..MAX_COMPILED {
+            interpreter.compile(&format!("return {number}").as_str().into()).expect("it is valid");
+        }
+        let lua = &interpreter.lua;
+        lua.set_memory_limit(lua.used_memory()).expect("the allocator is that of mlua");
+        let references: Vec<_> = (0..32).map(|_| lua.globals()).collect();
+        assert!(references.iter().all(|globals| *globals == references[0]));
+    }
 }

@@ -1,17 +1,21 @@
 -- The environment of scripts: what Redis offers, without access to the machine.
 --
 -- The host ends a script that cannot read its keys, or uses too much time or memory. A script must not catch that error, so each
--- function that catches errors calls `check` afterwards, which raises the error again.
+-- function that catches errors calls `host.check` afterwards, which raises the error again.
 --
--- A function of the host must not get many arguments: each takes a place in a small stack, and too many end the process.
+-- Nothing can interrupt a function of Lua's own library. A script gets only those that take linear time in the size of their
+-- arguments; the others are replaced or limited here. From `host.trust` to the next `host.check`, a step may take all memory, and no
+-- code of the script may run.
 --
 -- Many scripts run after each other, and none can change what the next one sees: each has global variables of its own,
 -- with copies of the tables.
 local host = ...
-local error, pcall, tonumber, type, select, unpack = error, pcall, tonumber, type, select, unpack
-local pairs, setfenv, setmetatable = pairs, setfenv, setmetatable
-local byte, find, rep = string.byte, string.find, string.rep
-local concat, insert, sort = table.concat, table.insert, table.sort
+local error, pcall, xpcall, tonumber, type, select, unpack = error, pcall, xpcall, tonumber, type, select, unpack
+local getmetatable, pairs, rawget, rawset = getmetatable, pairs, rawget, rawset
+local setfenv, setmetatable = setfenv, setmetatable
+local byte, char, find, format, match, rep = string.byte, string.char, string.find, string.format, string.match, string.rep
+local concat, getn, insert, remove, sort = table.concat, table.getn, table.insert, table.remove, table.sort
+local floor, max, min = math.floor, math.max, math.min
 local commands = host.commands
 
 -- The `pcall` of Lua itself does not make room for the results of the function.
@@ -24,12 +28,22 @@ local function protect(call, ...)
     return false, reason
 end
 
+-- The result of a function of the host.
+local function checked(result, reason)
+    if reason then error(reason, 0) end
+    return result
+end
+
+local function spread(values) return unpack(values, 1, values.n) end
+
+function host.request(...) return checked(host.execute({ ... }, select("#", ...))) end
+
 redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_SLAVE = 1, REPL_REPLICA = 1, REPL_AOF = 2, REPL_ALL = 3,
 }
 
-function redis.sha1hex(text) return host.sha1hex(text) end
+function redis.sha1hex(text) return checked(host.sha1hex(text)) end
 
 function redis.call(...)
     local reply = redis.pcall(...)
@@ -47,11 +61,12 @@ function redis.pcall(name, ...)
     for at = 1, select("#", ...) do
         local kind = type(arguments[at])
         if kind == "number" then
-            arguments[at] = ("%.17g"):format(arguments[at])
+            arguments[at] = format("%.17g", arguments[at])
         elseif kind ~= "string" then
             return { err = "ERR Lua redis lib command arguments must be strings or integers" }
         end
     end
+    host.trust()
     local succeeded, reply = protect(composed, unpack(arguments))
     if succeeded or type(reply) == "table" then return reply end
     return { err = "ERR syntax error" }
@@ -66,42 +81,29 @@ function redis.breakpoint() return false end
 function redis.debug() end
 function redis.replicate_commands() return true end
 
-local function checked(result, reason)
-    if reason then error(reason, 0) end
-    return result
-end
-
 cjson = { null = host.null }
 function cjson.encode(value) return checked(host.encode_json(value)) end
 function cjson.decode(text) return checked(host.decode_json(text)) end
 
 cmsgpack = {}
 function cmsgpack.pack(...) return checked(host.pack({ ... }, select("#", ...))) end
-function cmsgpack.unpack(text)
-    local values, count = host.unpack(text)
-    if not values then error(count, 0) end
-    return unpack(values, 1, count)
-end
+function cmsgpack.unpack(text) return spread(checked(host.unpack(text))) end
 
 struct = {}
 function struct.pack(format, ...) return checked(host.pack_struct(format, { ... })) end
 function struct.size(format) return checked(host.size_of_struct(format)) end
-function struct.unpack(format, bytes, from)
-    local values, count = host.unpack_struct(format, bytes, from or 1)
-    if not values then error(count, 0) end
-    return unpack(values, 1, count)
-end
+function struct.unpack(format, bytes, from) return spread(checked(host.unpack_struct(format, bytes, from or 1))) end
 
 -- Operations on 32 bits, as in LuaBitOp.
 bit = {}
 for _, name in ipairs({ "band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror" }) do
     bit[name] = function(result, ...)
         result = bit.tobit(result)
-        for _, number in ipairs({ ... }) do result = host.operate_on_bits(name, result, number) end
+        for _, number in ipairs({ ... }) do result = checked(host.operate_on_bits(name, result, number)) end
         return result
     end
 end
-function bit.tobit(number) return host.operate_on_bits("bor", number, 0) end
+function bit.tobit(number) return checked(host.operate_on_bits("bor", number, 0)) end
 function bit.bnot(number) return -1 - bit.tobit(number) end
 function bit.tohex(number, digits)
     digits = digits or 8
@@ -124,16 +126,90 @@ _G.xpcall = function(call, handle)
     return finish(protect(call))
 end
 
--- Nothing can interrupt a function of Lua's own library, so these have limits.
-function string.rep(text, count) return text == "" and "" or rep(text, count) end
+-- Ends trusted code, and returns its result.
+local function distrust(result)
+    host.check()
+    return result
+end
 
+-- These make garbage of several times the size of their result.
+function string.rep(text, count)
+    if text == "" then return "" end
+    host.trust()
+    return distrust(rep(text, count))
+end
+
+function table.concat(list, separator, first, last)
+    host.trust()
+    return distrust(concat(list, separator, first, last))
+end
+
+-- Many arguments can be the same large string, and Lua reads all of it to convert it to a number.
+local function check_size(...)
+    local values, bytes = { ... }, 0
+    for at = 1, select("#", ...) do
+        if type(values[at]) == "string" then bytes = bytes + #values[at] end
+    end
+    if bytes > 2 ^ 25 then error("the arguments are too long", 3) end
+end
+
+function string.char(...) if select("#", ...) > 8 then check_size(...) end return char(...) end
+function string.format(...) if select("#", ...) > 8 then check_size(...) end return format(...) end
+function math.max(...) if select("#", ...) > 8 then check_size(...) end return max(...) end
+function math.min(...) if select("#", ...) > 8 then check_size(...) end return min(...) end
+
+-- Gives each position the element that is a step further. A table with 30 elements can have the length 2^29.
+local function shift(list, first, last, step)
+    if getmetatable(list) == nil then
+        for at = first, last, step do list[at] = list[at + step] end
+    else
+        for at = first, last, step do rawset(list, at, rawget(list, at + step)) end
+    end
+end
+
+-- The functions of Lua get the calls that shift nothing, and those with invalid arguments.
 function table.insert(list, ...)
-    local position = select("#", ...) == 2 and tonumber((...)) or 1
-    -- Lua uses the lowest 32 bits. Also refuses what is no number.
+    local position = select("#", ...) == 2 and tonumber((...))
+    if not position or type(list) ~= "table" then return insert(list, ...) end
     if not (position >= 1 and position < 2 ^ 31) then
         error("bad argument #2 to 'insert' (position out of bounds)", 2)
     end
-    return insert(list, ...)
+    position = floor(position)
+    shift(list, #list + 1, position + 1, -1)
+    rawset(list, position, (select(2, ...)))
+end
+
+function table.remove(list, position)
+    if not tonumber(position) or type(list) ~= "table" then return remove(list, position) end
+    local first, last = floor(position), #list
+    if not (first >= 1 and first <= last) then return end
+    local removed = rawget(list, first)
+    shift(list, first, last - 1, 1)
+    rawset(list, last, nil)
+    return removed
+end
+
+function table.foreachi(list, visit)
+    for at = 1, getn(list) do
+        local result = visit(at, rawget(list, at))
+        if result ~= nil then return result end
+    end
+end
+
+-- `next` goes through all keys that collide with the last one.
+function table.foreach(list, visit)
+    for key, value in pairs(list) do
+        local result = visit(key, value)
+        if result ~= nil then return result end
+    end
+end
+
+function table.maxn(list)
+    local greatest = 0
+    for key in pairs(list) do
+        if type(key) == "number" and key > greatest then greatest = key end
+    end
+    return greatest
 end
 
 _G.unpack = function(list, first, last)
@@ -146,11 +222,9 @@ end
 
 -- The position of a match and its captures. Numbers are valid texts and patterns.
 local function search(text, pattern, from)
-    local function raise_invalid(first, ...)
-        if first == false then error((...), 0) end
-        return first, ...
-    end
-    return raise_invalid(host.search(text, pattern, from))
+    local found = checked(host.search(text, pattern, from))
+    if found then return unpack(found) end
+    return nil
 end
 
 function string.find(text, pattern, from, is_plain)
@@ -161,12 +235,16 @@ function string.find(text, pattern, from, is_plain)
     return search(text, pattern, from or 1)
 end
 
--- The comparison is a function of Lua, which can be interrupted.
+-- The comparison is a function of Lua, which can be interrupted. It cannot reach the copy, so it cannot make `sort` add a key
+-- right after the garbage collector has made room for a larger table.
 function table.sort(list, is_less)
-    sort(list, function(one, other)
+    local copy, length = {}, getn(list)
+    for at = 1, length do copy[at] = rawget(list, at) end
+    sort(copy, function(one, other)
         if is_less then return is_less(one, other) end
         return one < other
     end)
+    for at = 1, length do rawset(list, at, copy[at]) end
 end
 
 -- The captures of a match, or all of it if there are none.
@@ -186,7 +264,7 @@ function string.gmatch(text, pattern)
     local position = 1
     local function step(first, last, ...)
         -- An empty match ends before it begins.
-        position = first and math.max(last, first) + 1 or #text + 2
+        position = first and max(last, first) + 1 or #text + 2
         return captures(text, first, last, ...)
     end
     return function()
@@ -204,6 +282,8 @@ local function substitute(replacement, whole, ...)
         result = replacement[found[1]]
     elseif type(replacement) == "function" then
         result = replacement(unpack(found))
+    elseif not find(replacement, "%", 1, true) then
+        result = replacement
     else
         local parts, from = {}, 1
         while true do
@@ -245,7 +325,7 @@ function string.gsub(text, pattern, replacement, limit)
     end
     while (not limit or count < limit) and step(search(text, pattern, position)) do end
     parts[#parts + 1] = text:sub(position)
-    return concat(parts), count
+    return table.concat(parts), count
 end
 
 -- The generator of Lua itself is shared by the whole process. As in Redis, each script gets the same numbers unless it sets a
@@ -257,7 +337,7 @@ local function next_state()
 end
 
 function math.randomseed(seed)
-    state = math.floor(seed) % 2147483646 + 1
+    state = floor(seed) % 2147483646 + 1
     -- The first numbers of similar seeds are similar.
     for _ = 1, 4 do next_state() end
 end
@@ -267,7 +347,7 @@ function math.random(low, high)
     if not low then return fraction end
     if not high then low, high = 1, low end
     if low > high then error("bad argument to 'random' (interval is empty)", 2) end
-    return math.floor(low + fraction * (high - low + 1))
+    return floor(low + fraction * (high - low + 1))
 end
 
 for _, name in ipairs({
@@ -294,16 +374,29 @@ function inherit.__index(globals, name)
     return copy
 end
 
+-- Gives an error of the library the position of its call in the script, as in Redis.
+local function locate(reason)
+    local text = type(reason) == "string" and match(reason, "^library:%d+: (.*)")
+    if not text then return reason end
+    for level = 3, 10 do
+        local _, position = pcall(error, "", level)
+        if match(position, ": $") and not match(position, "^library:") then return position .. text end
+    end
+    return text
+end
+
 -- Runs a compiled script. Returns whether it ended without an error, and its first result or the error.
 return function(script, keys, arguments)
+    host.check()
     local globals = setmetatable({ KEYS = keys, ARGV = arguments }, inherit)
     globals._G = globals
     math.randomseed(0)
     function globals.loadstring(text, name)
-        host.check()
         local loaded, reason = host.compile(text, name or text)
         return loaded and setfenv(loaded, globals), reason
     end
-    local has_ended, result = protect(setfenv(script, globals))
+    setfenv(script, globals)
+    local has_ended, result = xpcall(function() return (script()) end, locate)
+    host.check(not has_ended and result)
     return has_ended, result
 end

@@ -1,44 +1,44 @@
 //! `cmsgpack` for scripts.
 
-use super::work_limit::{MAX_BYTES, WorkLimit};
-use mlua::{IntoLua, Lua, Table, Value as LuaValue};
+use super::limits::{self, MAX_ENCODED_BYTES, MAX_TABLE_KEYS};
+use mlua::{Error, IntoLua, Lua, Result, Table, Value as LuaValue};
+use rmp::Marker;
+use rmp::decode::{read_array_len, read_map_len};
 use rmp::encode::{write_array_len, write_map_len, write_str_len};
 use rmpv::Value;
-use rmpv::decode::read_value_with_max_depth;
+use rmpv::decode::read_value;
 use rmpv::encode::write_value;
 
 /// Maximum depth of tables.
 const MAX_DEPTH: usize = 16;
 
 /// Encodes the first `count` values in a table, one after the other.
-pub(super) fn encode(values: &Table, count: usize) -> Result<Vec<u8>, String> {
-    let (mut bytes, mut limit) = (Vec::new(), WorkLimit::new(MAX_BYTES));
+pub(super) fn encode(lua: &Lua, values: &Table, count: usize) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
     for index in 1..=count {
-        let value = values.raw_get(index).map_err(|error| error.to_string())?;
-        append(&value, MAX_DEPTH, &mut limit, &mut bytes)?;
+        append(lua, &values.raw_get(index)?, MAX_DEPTH, &mut bytes)?;
     }
     Ok(bytes)
 }
 
-/// Decodes all values. Returns a table, and their number.
-pub(super) fn decode(lua: &Lua, mut bytes: &[u8]) -> Result<(Table, usize), String> {
-    if bytes.len() > MAX_BYTES {
-        return Err(format!("Cannot unpack more than {MAX_BYTES} bytes"));
+/// Decodes all values. Returns a table with them, and with their number as `n`.
+pub(super) fn decode(lua: &Lua, mut bytes: &[u8]) -> Result<Table> {
+    if bytes.len() > MAX_ENCODED_BYTES {
+        return Err(Error::runtime(format!("Cannot unpack more than {MAX_ENCODED_BYTES} bytes")));
     }
-    let (values, mut count) = (lua.create_table().map_err(|error| error.to_string())?, 0);
+    let (values, mut count) = (lua.create_table()?, 0);
     while !bytes.is_empty() {
-        let value =
-            read_value_with_max_depth(&mut bytes, MAX_DEPTH).map_err(|_| "Bad data format in input.")?;
         count += 1;
-        let set = to_lua(lua, value).and_then(|value| values.raw_set(count, value));
-        set.map_err(|error| error.to_string())?;
+        values.raw_set(count, read(lua, &mut bytes, MAX_DEPTH)?)?;
     }
-    Ok((values, count))
+    values.raw_set("n", count)?;
+    Ok(values)
 }
 
-fn append(value: &LuaValue, depth: usize, limit: &mut WorkLimit, bytes: &mut Vec<u8>) -> Result<(), String> {
-    if bytes.len() + value.as_string().map_or(0, |text| text.as_bytes().len()) > MAX_BYTES {
-        return Err(format!("Cannot pack more than {MAX_BYTES} bytes"));
+fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
+    limits::check(lua)?;
+    if bytes.len() + value.as_string().map_or(0, |text| text.as_bytes().len()) > MAX_ENCODED_BYTES {
+        return Err(Error::runtime(format!("Cannot pack more than {MAX_ENCODED_BYTES} bytes")));
     }
     let scalar = match value {
         LuaValue::Boolean(value) => Value::Boolean(*value),
@@ -49,70 +49,92 @@ fn append(value: &LuaValue, depth: usize, limit: &mut WorkLimit, bytes: &mut Vec
         LuaValue::Number(number) => Value::F64(*number),
         LuaValue::String(text) => {
             let text = text.as_bytes();
-            write_str_len(bytes, text.len() as u32).map_err(|error| error.to_string())?;
+            write_str_len(bytes, text.len() as u32).map_err(Error::runtime)?;
             bytes.extend_from_slice(&text);
             return Ok(());
         }
         LuaValue::Table(table) => {
-            return append_table(table, depth.checked_sub(1).ok_or("too many nested tables")?, limit, bytes);
+            return append_table(lua, table, descend(depth)?, bytes);
         }
         _ => Value::Nil,
     };
-    write_value(bytes, &scalar).map_err(|error| error.to_string())
+    write_value(bytes, &scalar).map_err(Error::runtime)
 }
 
 /// A table whose keys are the numbers from 1 on becomes an array.
-fn append_table(
-    table: &Table,
-    depth: usize,
-    limit: &mut WorkLimit,
-    bytes: &mut Vec<u8>,
-) -> Result<(), String> {
+fn append_table(lua: &Lua, table: &Table, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
     let mut count = 0;
-    limit.check_time()?;
     for pair in table.pairs::<LuaValue, LuaValue>() {
-        pair.map_err(|error| error.to_string())?;
-        limit.count()?;
+        pair?;
+        limits::check(lua)?;
         count += 1;
     }
     if table.raw_len() == count {
-        write_array_len(bytes, count as u32).map_err(|error| error.to_string())?;
+        write_array_len(bytes, count as u32).map_err(Error::runtime)?;
         for value in table.sequence_values::<LuaValue>() {
-            append(&value.map_err(|error| error.to_string())?, depth, limit, bytes)?;
+            append(lua, &value?, depth, bytes)?;
         }
         return Ok(());
     }
-    write_map_len(bytes, count as u32).map_err(|error| error.to_string())?;
+    write_map_len(bytes, count as u32).map_err(Error::runtime)?;
     for pair in table.pairs::<LuaValue, LuaValue>() {
-        let (key, value) = pair.map_err(|error| error.to_string())?;
-        append(&key, depth, limit, bytes)?;
-        append(&value, depth, limit, bytes)?;
+        let (key, value) = pair?;
+        append(lua, &key, depth, bytes)?;
+        append(lua, &value, depth, bytes)?;
     }
     Ok(())
 }
 
-fn to_lua(lua: &Lua, value: Value) -> mlua::Result<LuaValue> {
-    match value {
-        Value::Nil | Value::Ext(..) => Ok(LuaValue::Nil),
-        Value::Boolean(value) => Ok(LuaValue::Boolean(value)),
-        Value::Integer(number) => number.as_f64().into_lua(lua),
-        Value::F32(number) => f64::from(number).into_lua(lua),
-        Value::F64(number) => number.into_lua(lua),
-        Value::String(text) => lua.create_string(text.into_bytes()).map(LuaValue::String),
-        Value::Binary(bytes) => lua.create_string(bytes).map(LuaValue::String),
-        Value::Array(values) => {
-            let table = lua.create_table()?;
-            for (index, value) in (1..).zip(values) {
-                table.raw_set(index, to_lua(lua, value)?)?;
+/// Reads a value. Tables are filled while they are read, so that they count as memory of the script.
+fn read(lua: &Lua, bytes: &mut &[u8], depth: usize) -> Result<LuaValue> {
+    limits::check(lua)?;
+    match bytes.first().copied().map(Marker::from_u8) {
+        Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32) => {
+            let (table, depth) = (lua.create_table()?, descend(depth)?);
+            let len = read_array_len(bytes).map_err(bad_format)?;
+            for index in 1..=len {
+                let value = read(lua, bytes, depth)?;
+                // The elements after a gap are keys of a hash table.
+                if value.is_nil() {
+                    check_keys(len)?;
+                }
+                table.raw_set(index, value)?;
             }
             Ok(LuaValue::Table(table))
         }
-        Value::Map(pairs) => {
-            let table = lua.create_table()?;
-            for (key, value) in pairs {
-                table.raw_set(to_lua(lua, key)?, to_lua(lua, value)?)?;
+        Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32) => {
+            let (table, depth) = (lua.create_table()?, descend(depth)?);
+            let len = read_map_len(bytes).map_err(bad_format)?;
+            check_keys(len)?;
+            for _ in 0..len {
+                table.raw_set(read(lua, bytes, depth)?, read(lua, bytes, depth)?)?;
             }
             Ok(LuaValue::Table(table))
         }
+        _ => match read_value(bytes).map_err(bad_format)? {
+            Value::Boolean(value) => Ok(LuaValue::Boolean(value)),
+            Value::Integer(number) => number.as_f64().into_lua(lua),
+            Value::F32(number) => f64::from(number).into_lua(lua),
+            Value::F64(number) => number.into_lua(lua),
+            Value::String(text) => lua.create_string(text.into_bytes()).map(LuaValue::String),
+            Value::Binary(bytes) => lua.create_string(bytes).map(LuaValue::String),
+            _ => Ok(LuaValue::Nil),
+        },
     }
+}
+
+fn check_keys(count: u32) -> Result<()> {
+    if count as usize > MAX_TABLE_KEYS {
+        return Err(Error::runtime(format!("Cannot unpack a table of more than {MAX_TABLE_KEYS} keys")));
+    }
+    Ok(())
+}
+
+/// The depth that is left inside a table.
+fn descend(depth: usize) -> Result<usize> {
+    depth.checked_sub(1).ok_or_else(|| Error::runtime("too many nested tables"))
+}
+
+fn bad_format<E>(_: E) -> Error {
+    Error::runtime("Bad data format in input.")
 }

@@ -1,7 +1,7 @@
 //! `struct` for scripts: numbers and texts as bytes, by a format such as `Lc0`.
 
-use super::work_limit::MAX_BYTES;
-use mlua::{IntoLua, Lua, Table, Value as LuaValue};
+use super::limits::{self, MAX_ENCODED_BYTES};
+use mlua::{Error, IntoLua, Lua, Table, Value as LuaValue};
 
 const TOO_SHORT: &str = "data string too short";
 
@@ -79,7 +79,7 @@ impl<'f> Format<'f> {
             return Ok(default);
         }
         let number = str::from_utf8(number).ok().and_then(|number| number.parse().ok());
-        number.filter(|number| *number <= MAX_BYTES).ok_or_else(|| "integral size overflow".into())
+        number.filter(|number| *number <= MAX_ENCODED_BYTES).ok_or_else(|| "integral size overflow".into())
     }
 
     /// Brings the bytes of a number into the order of the format, or back.
@@ -91,18 +91,21 @@ impl<'f> Format<'f> {
 }
 
 /// Packs the values of a table, one after the other.
-pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> Result<Vec<u8>, String> {
+pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> mlua::Result<Vec<u8>> {
     let (mut format, mut bytes, mut index) = (Format::new(format), Vec::new(), 0);
-    while let Some((kind, size, padding)) = format.next(bytes.len())? {
+    let too_large = || Error::runtime(format!("Cannot pack more than {MAX_ENCODED_BYTES} bytes"));
+    while let Some((kind, size, padding)) = format.next(bytes.len()).map_err(Error::runtime)? {
+        limits::check(lua)?;
         bytes.resize(bytes.len() + padding, 0);
         let start = bytes.len();
         let value: LuaValue = if kind == Kind::Padding {
             LuaValue::Nil
         } else {
             index += 1;
-            values.raw_get(index).map_err(|error| error.to_string())?
+            values.raw_get(index)?
         };
-        let expected = |kind| format!("bad argument #{} to 'pack' ({kind} expected)", index + 1);
+        let expected =
+            |kind| Error::runtime(format!("bad argument #{} to 'pack' ({kind} expected)", index + 1));
         let number = || lua.coerce_number(value.clone()).ok().flatten().ok_or_else(|| expected("number"));
         match kind {
             Kind::Padding => bytes.push(0),
@@ -123,40 +126,48 @@ pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> Result<Vec<u8>, 
                 let text =
                     lua.coerce_string(value.clone()).ok().flatten().ok_or_else(|| expected("string"))?;
                 let text = text.as_bytes();
-                let text = if size == 0 { &*text } else { text.get(..size).ok_or("string too short")? };
-                if start + text.len() > MAX_BYTES {
-                    return Err(format!("Cannot pack more than {MAX_BYTES} bytes"));
+                let text = if size == 0 {
+                    &*text
+                } else {
+                    text.get(..size).ok_or_else(|| Error::runtime("string too short"))?
+                };
+                if start + text.len() > MAX_ENCODED_BYTES {
+                    return Err(too_large());
                 }
                 bytes.extend_from_slice(text);
                 bytes.extend((kind == Kind::Terminated).then_some(0));
             }
         }
-        if bytes.len() > MAX_BYTES {
-            return Err(format!("Cannot pack more than {MAX_BYTES} bytes"));
+        if bytes.len() > MAX_ENCODED_BYTES {
+            return Err(too_large());
         }
     }
     Ok(bytes)
 }
 
-/// Unpacks values from a position on, counted from 1. Returns a table with them and the position after them, and their
-/// number.
-pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> Result<(Table, usize), String> {
+/// Unpacks values from a position on, counted from 1. Returns a table with them and the position after them, and with
+/// their number as `n`.
+pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua::Result<Table> {
     let mut format = Format::new(format);
-    let mut position = from.checked_sub(1).ok_or("offset must be 1 or greater")?;
-    let (values, mut count) = (lua.create_table().map_err(|error| error.to_string())?, 0);
-    while let Some((kind, mut size, padding)) = format.next(position)? {
+    let mut position = from.checked_sub(1).ok_or_else(|| Error::runtime("offset must be 1 or greater"))?;
+    let (values, mut count) = (lua.create_table()?, 0);
+    while let Some((kind, mut size, padding)) = format.next(position).map_err(Error::runtime)? {
+        limits::check(lua)?;
         position += padding;
-        let rest = data.get(position..).ok_or(TOO_SHORT)?;
+        let rest = data.get(position..).ok_or_else(|| Error::runtime(TOO_SHORT))?;
         if kind == Kind::Text && size == 0 {
             // The value before it is the length.
             let length = values.raw_get::<Option<f64>>(count).ok().flatten();
-            let length = length.ok_or("format 'c0' needs a previous size")?;
+            let length = length.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
             size = if length < 0.0 { usize::MAX } else { length as usize };
             count -= 1;
         } else if kind == Kind::Terminated {
-            size = rest.iter().position(|byte| *byte == 0).ok_or("unfinished string in data")?;
+            size = rest
+                .iter()
+                .position(|byte| *byte == 0)
+                .ok_or_else(|| Error::runtime("unfinished string in data"))?;
         }
-        let part = rest.get(..size).ok_or(TOO_SHORT)?;
+        let part = rest.get(..size).ok_or_else(|| Error::runtime(TOO_SHORT))?;
         position += size + usize::from(kind == Kind::Terminated);
         let mut bytes = [0; 8];
         if !matches!(kind, Kind::Text | Kind::Terminated) {
@@ -173,22 +184,23 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> Resu
             }
             Kind::Float if size == 4 => f64::from(f32::from_bits(number as u32)).into_lua(lua),
             Kind::Float => f64::from_bits(number).into_lua(lua),
-            Kind::Text | Kind::Terminated => lua.create_string(part).map(LuaValue::String),
+            Kind::Text | Kind::Terminated => limits::create_string(lua, part),
         };
         count += 1;
-        value.and_then(|value| values.raw_set(count, value)).map_err(|error| error.to_string())?;
+        values.raw_set(count, value?)?;
     }
-    values.raw_set(count + 1, position + 1).map_err(|error| error.to_string())?;
-    Ok((values, count + 1))
+    values.raw_set(count + 1, position + 1)?;
+    values.raw_set("n", count + 1)?;
+    Ok(values)
 }
 
 /// The number of bytes of a format without texts of unknown length.
-pub(super) fn size(format: &[u8]) -> Result<usize, String> {
+pub(super) fn size(format: &[u8]) -> mlua::Result<usize> {
     let (mut format, mut position) = (Format::new(format), 0);
-    while let Some((kind, size, padding)) = format.next(position)? {
+    while let Some((kind, size, padding)) = format.next(position).map_err(Error::runtime)? {
         if size == 0 {
             let length = if kind == Kind::Text { "length" } else { "size" };
-            return Err(format!("variable-{length} format in struct.size"));
+            return Err(Error::runtime(format!("variable-{length} format in struct.size")));
         }
         position += padding + size;
     }

@@ -12,6 +12,7 @@ mod locks;
 mod order;
 mod replicated;
 mod sagas;
+mod script_limits;
 mod scripts;
 mod shared_locks;
 mod streams;
