@@ -23,6 +23,7 @@ pub mod radio;
 pub mod record;
 mod records;
 pub mod resp;
+pub mod script;
 pub mod spaces;
 mod store;
 mod tape;
@@ -74,6 +75,7 @@ pub static TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {
         Target::new("config", config::run),
         Target::new("acl", acl::run),
         Target::new("import", import::run),
+        Target::new("script", script::run),
     ];
     let worlds = MACHINES.iter().map(|machine| {
         Target::new(format!("{machine}_world"), move |bytes: &[u8]| worlds::run(machine, bytes))
