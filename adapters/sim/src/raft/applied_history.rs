@@ -70,7 +70,11 @@ impl AppliedHistory {
 
     /// The state of a node after its last applied entry.
     pub(super) fn snapshot(&self, node: NodeId) -> (Position, Vec<u8>) {
-        let index = self.applied(node);
+        self.snapshot_at(self.applied(node))
+    }
+
+    /// The state after an entry that was applied.
+    pub(super) fn snapshot_at(&self, index: Index) -> (Position, Vec<u8>) {
         let (term, chain) =
             self.entry(index).map_or((Term::default(), 0), |link| (link.term, link.chain_hash));
         (Position { term, index }, self.snapshot_of(chain))

@@ -88,7 +88,8 @@ impl History {
     }
 
     /// Returns a node that has passed a critical moment since the last call. It was elected, has committed the
-    /// first entry of its term, has appended a change of the members, or has received a whole snapshot.
+    /// first entry of its term, has appended a change of the members, is in the middle of sending a snapshot, or
+    /// has received a whole one.
     pub const fn take_critical_node(&mut self) -> Option<NodeId> {
         self.critical_node.take()
     }
@@ -143,6 +144,9 @@ impl History {
     /// # Errors
     /// The message violates an invariant.
     pub fn on_sent<C: Serialize>(&mut self, at: At, to: NodeId, message: &Message<'_, C>) -> Check {
+        if matches!(message, Message::InstallSnapshot { offset: 1.., .. }) {
+            self.critical_node = Some(at.node);
+        }
         match *message {
             Message::RequestVote { .. }
             | Message::AppendEntriesConflict { .. }

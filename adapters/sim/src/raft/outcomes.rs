@@ -21,8 +21,11 @@ impl Proposals {
             index = index.next();
             Ok(())
         })?;
-        if index.get() % self.snapshot_every < entries.len() as u64 {
-            self.write_snapshot(at.node, context);
+        if (first_index.get()..index.get()).any(|index| index.is_multiple_of(self.snapshot_every)) {
+            // All nodes choose the same entries, so a new leader often has the snapshot that the old one was sending.
+            let applied = self.applied.applied(at.node).get();
+            let (last, bytes) = self.applied.snapshot_at(Index::new(applied - applied % self.snapshot_every));
+            context.write_snapshot(at.node, last, bytes);
         }
         Ok(())
     }
