@@ -2,6 +2,7 @@
 
 mod support;
 
+use quorate::codec::Sink;
 use quorate::{ClusterId, DurableMachine, Instant, NodeId, Position, Rng, Term, raft, replicated};
 use quorate_radio::{FlashError, LinkConfig, MessageKind, NodeError, Phy, StartError, Store};
 use support::cluster::{ClusterLink, Machine, TestCluster};
@@ -44,6 +45,17 @@ fn acknowledged_commands_survive_power_cuts_during_writes() {
         world.wait_for_convergence();
         assert!(world.acknowledged.len() > 60, "{} only", world.acknowledged.len());
     }
+}
+
+#[test]
+fn message_that_is_too_long_is_reported_once() {
+    let mut world = TestCluster::new(1, 0);
+    let node = world.boards[0].node.as_mut().expect("it runs");
+    assert!(
+        !node.enqueue(Instant::default(), NodeId::new(9), MessageKind::Reply, |room| room.put(&[0; 513]))
+    );
+    world.run_for_millis(1_000);
+    assert_eq!(world.too_long_reports, 1);
 }
 
 #[test]

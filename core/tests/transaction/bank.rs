@@ -19,6 +19,9 @@ pub enum BankWriteSet {
     ReadBalances(Vec<u8>),
     /// Changes an account that nobody else uses, so it needs no lock.
     PayWithoutLock(Pay),
+    /// Has no encoding.
+    #[serde(skip)]
+    Local,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +80,7 @@ impl Transactional for Bank {
             BankWriteSet::ReadBalances(accounts) => {
                 accounts.iter().for_each(|&account| visit(&[account], Mode::Shared))
             }
-            BankWriteSet::PayWithoutLock(_) => {}
+            BankWriteSet::PayWithoutLock(_) | BankWriteSet::Local => {}
         }
     }
 
@@ -97,6 +100,7 @@ impl Transactional for Bank {
 
     fn prepare(&mut self, _: EntryMeta, tx: TxId, write_set: &BankWriteSet) -> Result<Vec<i64>, Overdrawn> {
         let result = match write_set {
+            BankWriteSet::Local => unreachable!("it never enters a log"),
             BankWriteSet::Pay(pay) | BankWriteSet::PayWithoutLock(pay) => {
                 let balance = self.balance(pay.account) + pay.amount;
                 if balance < 0 {

@@ -129,6 +129,18 @@ fn restarted_coordinator_gets_a_recent_timestamp() {
 }
 
 #[test]
+fn transaction_that_cannot_be_encoded_is_refused_as_a_whole() {
+    let ids = [1].map(NodeId::new);
+    let settings = transaction::spread_leaders(2, &ids, &Settings::<Space>::new(ids[0], &ids));
+    let stored = StoredState { records: core::iter::empty::<&[u8]>(), snapshots: &[] };
+    let mut machine = BankNode::restore(&settings, 1, Instant::default(), stored).expect("valid settings");
+    let write_sets = vec![(group(0), pay(1, 0)), (group(1), BankWriteSet::Local)];
+    let refusal =
+        machine.request(Instant::default(), Request::Transact { write_sets }).expect_err("it is refused");
+    assert_eq!(refusal.reason, Reason::Encoding(quorate::codec::EncodingError::Unencodable));
+}
+
+#[test]
 fn transaction_larger_than_an_entry_is_refused() {
     let ids = [1].map(NodeId::new);
     let mut settings = Settings::<Space>::new(ids[0], &ids);

@@ -160,6 +160,7 @@ pub struct TestCluster {
     leaders: BTreeMap<u64, u64>,
     /// Numbers with an outcome.
     pub acknowledged: Vec<u32>,
+    pub too_long_reports: u32,
 }
 
 pub const OPTIONS: FlashOptions = FlashOptions {
@@ -194,6 +195,7 @@ impl TestCluster {
             boards: (0..3).map(board).collect(),
             leaders: BTreeMap::new(),
             acknowledged: Vec::new(),
+            too_long_reports: 0,
         };
         (0..3).for_each(|at| world.boot(at).expect("a blank flash is a new node"));
         world
@@ -262,7 +264,7 @@ impl TestCluster {
                 }
             }
             NodeEvent::Machine(_) => {}
-            NodeEvent::MessageTooLong => panic!("a message is too long for the link"),
+            NodeEvent::MessageTooLong => self.too_long_reports += 1,
             NodeEvent::Message(message) => panic!("unexpected client message: {message:?}"),
         });
         if let Err(stopped) = turned {
