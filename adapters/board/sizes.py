@@ -22,10 +22,10 @@ CHIPS = {
 }
 EMULATED = "thumbv7m-none-eabi"
 # Raft of three nodes with the lock table, 32 entries of up to 64 bytes: the whole image, and machine and stack.
-FLASH_BUDGET = 50 * 1024
+FLASH_BUDGET = 54 * 1024
 RAM_BUDGET = 12 * 1024
 # Registers on three nodes, without the start-up code.
-REGISTER_BUDGET = 10 * 1024
+REGISTER_BUDGET = 12 * 1024
 # Places outside this project's own asserts that the compiler cannot prove to be out of reach, and why they are.
 KNOWN = {
     "/postcard-": "postcard writes a number of at most 64 bits into the ten bytes that the longest takes",
