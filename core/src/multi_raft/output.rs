@@ -40,7 +40,6 @@ pub enum Message<'a, V> {
     },
 }
 
-// Rule groups.quiesce.batch: One message names a limited number of quiescent groups.
 /// The number of groups in one quiesce message.
 const MAX_QUIESCE_BATCH: usize = 256;
 
@@ -148,6 +147,7 @@ impl<M: GroupMachine> MultiRaft<M> {
     fn fill_quiesce_batch(&mut self) -> bool {
         self.quiesce_batch.clear();
         let Some(peer) = self.peers.get_mut(self.next_peer) else { return false };
+        // Rule groups.quiesce.batch: One message names a limited number of quiescent groups.
         while self.quiesce_batch.len() < MAX_QUIESCE_BATCH
             && let Some(at) = peer.quiesce_pending.pop()
         {
