@@ -194,10 +194,15 @@ fn node_that_resigns_leads_no_group_for_a_while() {
         cluster.advance(Duration::from_millis(4));
     }
     let now = cluster.now;
+    cluster.sent.clear();
     cluster.host(NODES[0]).node.transfer_leaderships(now, None);
     cluster.drain(NODES[0]);
     cluster.advance(SECOND);
     assert!((0..6).all(|number| cluster.leader(number) != NODES[0]));
+    assert!(
+        !cluster.sent.iter().any(|sent| sent.is_timeout_now() && sent.to == NODES[0]),
+        "its successors do not try to hand the leadership back"
+    );
     cluster.advance(30 * SECOND);
     assert_preferred_leaders(&cluster);
 }

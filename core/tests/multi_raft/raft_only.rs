@@ -1,6 +1,6 @@
 //! Groups of Raft without an application.
 
-use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};
+use quorate::multi_raft::{GroupMachine, Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{self, Config, Event, Role, WantedMember, WantedRole};
 use quorate::space::Heap;
 use quorate::{DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Raft, StoredState};
@@ -152,6 +152,27 @@ fn group_with_an_uncommitted_entry_stays_active() {
     cluster.advance_dropping(Duration::from_secs(10), &|_| false);
     assert_eq!(cluster.leader(), leader, "nothing makes it step down");
     assert!(!cluster.nodes[leader].is_quiescent(GROUP));
+}
+
+#[test]
+fn follower_that_missed_the_commit_of_an_entry_cannot_quiesce() {
+    let mut cluster = Cluster::quiescent(|_| {});
+    let leader = cluster.leader();
+    let can_quiesce = |cluster: &Cluster| {
+        let follower = cluster.nodes[(leader + 1) % 3].get(GROUP).expect("it is hosted");
+        follower.quiescent_state(&|_| false).is_some()
+    };
+    let is_heartbeat = |envelope: &Envelope| {
+        let message = Node::decode_message(&envelope.2).expect("what is sent can be read");
+        let Message::Group { message, .. } = message else { return false };
+        matches!(message, raft::Message::AppendEntries { entries, .. } if entries.is_empty())
+    };
+    let request = Request { group: GROUP, request: raft::Request::Propose(1) };
+    cluster.nodes[leader].request(cluster.now, request).expect("it leads");
+    cluster.advance_dropping(Duration::from_millis(10), &is_heartbeat);
+    assert!(!can_quiesce(&cluster), "it has the entry, and has not applied it");
+    cluster.advance_dropping(Duration::from_millis(100), &|_| false);
+    assert!(can_quiesce(&cluster));
 }
 
 /// Proposes a command every twelve seconds, for a minute.
