@@ -5,12 +5,21 @@ import time
 import traceback
 
 
+class NotInstalled(Exception):
+    """A program or a package that some claims need is missing."""
+
+
 class Claims:
-    """Numbers of claims that passed and failed."""
+    """Numbers of claims that passed and failed, and what was skipped."""
 
     def __init__(self):
         self.passed = 0
         self.failed = 0
+        self.skipped = []
+
+    def skip(self, text, reason):
+        """Leaves out claims that this machine cannot test. The end of the run lists them."""
+        self.skipped.append(f"{text}: {reason}")
 
     @contextlib.contextmanager
     def claim(self, text):

@@ -80,6 +80,7 @@ def one_leads(claims, cluster, kind, candidates):
         for token, at, _ in candidates.lines():
             times.setdefault(token, []).append(at)
         leaderships = [(min(times[token]), max(times[token])) for token in sorted(times)]
+        assert len(leaderships) >= len(FAULTS) - FAULTS.count(None), leaderships
         for (_, end), (begin, _) in zip(leaderships, leaderships[1:]):
             assert end < begin, leaderships
         note(f"{len(leaderships)} leaders")
@@ -91,7 +92,7 @@ def elections(claims, binary, directory):
     if rust.exists():
         programs["Rust"] = [rust]
     else:
-        print(f"skipped the Rust client: {rust} is not there; `cargo build -p quorate-client --examples` builds it")
+        claims.skip("the Rust client", f"{rust} is not there; `cargo build -p quorate-client --examples` builds it")
     for kind, program in programs.items():
         with Cluster(binary, directory / kind) as cluster:
             cluster.leader()

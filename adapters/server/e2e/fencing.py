@@ -20,7 +20,7 @@ from threading import Thread
 
 import redis
 
-from claims import equal, until
+from claims import NotInstalled, equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
 from sagas import postgres
 
@@ -106,7 +106,7 @@ def sqlite(directory):
 @contextlib.contextmanager
 def redis_server(directory, program="redis-server"):
     if not shutil.which(program):
-        raise LookupError(f"{program} is not installed")
+        raise NotInstalled(f"{program} is not installed")
     [port] = free_ports(1)
     command = [program, "--port", str(port), "--bind", HOST, "--dir", str(directory), "--save", ""]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
@@ -146,7 +146,7 @@ def s3(directory):
         import s3
         from moto.server import ThreadedMotoServer
     except ImportError:
-        raise LookupError("boto3 and moto[server] are not installed") from None
+        raise NotInstalled("boto3 and moto[server] are not installed") from None
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     server = ThreadedMotoServer(HOST, port=0, verbose=False)
     server.start()
@@ -223,10 +223,12 @@ def fencing(claims, binary, directory, holders=30):
                             equal(read(name), "by the next holder")
                         else:
                             raise AssertionError(f"{name}: token {paused} was accepted after {token}")
+                if store is sqlite and not programs:
+                    claims.skip("scripts of SQLite", "sqlite3 is not installed")
                 for run_script in programs:
                     with claims.claim(f"{kind}: a script with a stale token fails, and writes nothing"):
                         equal(run_script(name, token, "by a script"), 0)
                         assert run_script(name, paused, "late")
                         equal(read(name), "by a script")
-        except LookupError as missing:
-            print(f"skipped {kind}: {missing}")
+        except NotInstalled as missing:
+            claims.skip(kind, missing)

@@ -59,7 +59,7 @@ def full_disk(claims, binary, directory):
         for number in (1, 2, 3):
             disk = directory / f"node-{number}"
             if reason := mount(disk):
-                print(f"skipped the claims about full disks, which need small file systems: {reason}", flush=True)
+                claims.skip("the claims about full disks, which need small file systems", reason)
                 return
             mounted.callback(subprocess.run, ["umount", "--lazy", str(disk)], check=True)
         with Cluster(binary, directory) as cluster:

@@ -50,6 +50,7 @@ def recipes(claims, binary, directory):
             for number, node in enumerate(cluster.nodes, 7411):
                 program = program.replace(str(number), str(node.port))
             with claims.claim(f"the examples of {page} run") as note:
+                assert blocks, "the page has no examples"
                 environment = os.environ | {"PYTHONPATH": os.pathsep.join([*sys.path, str(PYTHON)])}
                 command = [sys.executable, "-c", program]
                 ended = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT)

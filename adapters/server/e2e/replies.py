@@ -374,7 +374,7 @@ def replies(claims, binary, directory):
     server = shutil.which("redis-server")
     version = server and subprocess.run([server, "--version"], capture_output=True, text=True).stdout
     if not version or int(re.search(r"v=(\d+)", version)[1]) < OLDEST:
-        print(f"skipped: Redis {OLDEST} or later is not installed")
+        claims.skip("the comparison of replies", f"Redis {OLDEST} or later is not installed")
         return
     (port,) = free_ports(1)
     options = ["--port", str(port), "--bind", HOST, "--save", "", "--dir", str(directory)]

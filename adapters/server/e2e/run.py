@@ -847,8 +847,10 @@ def main():
             if claims.failed > failed:
                 for log in sorted(pathlib.Path(directory).rglob("node-*.log")):
                     print(f"-- {log.name}:\n{log.read_text(errors='replace')[:LOG_BYTES]}")
+    for skipped in claims.skipped:
+        print(f"SKIPPED {skipped}")
     print(f"{claims.passed} passed, {claims.failed} failed")
-    return 1 if claims.failed else 0
+    return 1 if claims.failed or not claims.passed else 0
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 
-from claims import equal
+from claims import NotInstalled, equal
 from cluster import HOST, TIMEOUT, Cluster, free_ports
 
 EXAMPLES = pathlib.Path(__file__).parent.parent / "examples"
@@ -55,8 +55,8 @@ def barrier(claims, _, directory):
     with contextlib.ExitStack() as stack:
         try:
             connect = stack.enter_context(postgres(directory))
-        except LookupError as missing:
-            print(f"skipped the barrier in PostgreSQL: {missing}")
+        except NotInstalled as missing:
+            claims.skip("the barrier in PostgreSQL", missing)
         else:
             check_barrier(claims, "PostgreSQL", connect, "%s", "BEGIN")
 
@@ -67,12 +67,12 @@ def postgres(directory):
     try:
         import psycopg
     except ImportError:
-        raise LookupError("psycopg is not installed") from None
+        raise NotInstalled("psycopg is not installed") from None
     programs = sorted(pathlib.Path("/usr/lib/postgresql").glob("*/bin"))
     path = os.pathsep.join([*map(str, reversed(programs)), os.environ["PATH"]])
     initdb, server = shutil.which("initdb", path=path), shutil.which("postgres", path=path)
     if not initdb or not server:
-        raise LookupError("initdb and postgres are not installed")
+        raise NotInstalled("initdb and postgres are not installed")
     data, port, options = directory / "postgres", free_ports(1)[0], {}
     data.mkdir()
     if os.geteuid() == 0:  # PostgreSQL refuses to run as root

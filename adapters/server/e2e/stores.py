@@ -312,7 +312,7 @@ def stores(claims, binary, directory):
     kinds = {"quorate": [quorate_node(at, binary, directory / "quorate") for at in (1, 2, 3)]}
     for name, server in servers.items():
         if server is None:
-            print(f"skipped {name}: it is not installed")
+            claims.skip(name, "it is not installed")
             continue
         version = subprocess.run([server, "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
         kind = f"{name} {version[2:]}"
