@@ -169,25 +169,38 @@ mod tests {
             quorum.highest_agreed(|voter| reached.get(voter).copied()) == naive(reached.clone())
         }
 
-        fn two_quorums_intersect(voters: usize, a: usize, b: usize) -> bool {
-            let quorum = Quorum::new(NodeSet(voters));
-            let both = NodeSet(a).intersection(NodeSet(b)).intersection(NodeSet(voters));
-            !both.is_empty() || !quorum.is_met(NodeSet(a)) || !quorum.is_met(NodeSet(b))
-        }
-
-        fn joint_quorums_intersect_those_of_the_old_and_the_new_voters(old: usize, new: usize, a: usize, b: usize) -> bool {
-            let (old, new, a, b) = (NodeSet(old), NodeSet(new), NodeSet(a), NodeSet(b));
-            let joint = Quorum::joint(new, old);
-            [old, new].into_iter().all(|voters| {
-                let meet = !a.intersection(b).is_empty();
-                meet || !joint.is_met(a) || !Quorum::new(voters).is_met(b)
-            })
-        }
-
         fn next_wrapping_visits_every_node(set: usize, from: u8) -> bool {
             let (set, from) = (NodeSet(set), usize::from(from) % NodeSet::MAX_NODES);
             let naive = (from..from + NodeSet::MAX_NODES).map(|node| node % NodeSet::MAX_NODES).find(|&node| set.contains(node));
             set.next_wrapping(from) == naive
+        }
+    }
+
+    /// All pairs of sets of five nodes. Random sets of 64 nodes would hardly ever be disjoint.
+    fn pairs() -> impl Iterator<Item = (NodeSet, NodeSet)> {
+        (0..32).flat_map(|one| (0..32).map(move |other| (NodeSet(one), NodeSet(other))))
+    }
+
+    fn assert_intersect(one: Quorum, other: Quorum) {
+        assert!(one.is_met(NodeSet::first(5)) && other.is_met(NodeSet::first(5)));
+        for (a, b) in pairs().filter(|(a, b)| a.intersection(*b).is_empty()) {
+            assert!(!one.is_met(a) || !other.is_met(b), "{a:?} of {one:?}, {b:?} of {other:?}");
+        }
+    }
+
+    #[test]
+    fn two_quorums_intersect() {
+        for quorum in (1..32).map(NodeSet).map(Quorum::new) {
+            assert_intersect(quorum, quorum);
+        }
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "so many sets take an interpreter too long")]
+    fn joint_quorums_intersect_those_of_the_old_and_the_new_voters() {
+        for (old, new) in pairs().filter(|(old, new)| !old.is_empty() && !new.is_empty()) {
+            assert_intersect(Quorum::joint(new, old), Quorum::new(old));
+            assert_intersect(Quorum::joint(new, old), Quorum::new(new));
         }
     }
 

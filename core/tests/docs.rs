@@ -58,6 +58,7 @@ fn documented_tests_and_fields_exist() {
 
 #[test]
 fn links_between_documents_resolve() {
+    let mut resolved = 0;
     for (path, text) in documents() {
         for link in between(&text, "](", ')').filter(|link| !link.starts_with("http")) {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
@@ -72,6 +73,8 @@ fn links_between_documents_resolve() {
                 line.trim_start_matches(['#', ' ']).to_lowercase().replace('`', "").replace(' ', "-")
             });
             assert!(anchors.any(|anchor| anchor == heading), "{}: {link}", path.display());
+            resolved += 1;
         }
     }
+    assert!(resolved > 20, "only {resolved} links lead to headings");
 }

@@ -1,7 +1,7 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
 #![cfg(feature = "alloc")]
 
-use quickcheck::{Arbitrary, Gen, quickcheck};
+use quickcheck::{Arbitrary, Gen, TestResult, quickcheck};
 use quorate::codec::Malformed;
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
@@ -499,13 +499,13 @@ fn matches_model<S: Space>(calls: &[ManagerCall]) -> bool {
     })
 }
 
-/// Returns whether the bytes are malformed, or restore a lock manager that works.
-fn is_malformed_or_restorable(bytes: &[u8]) -> bool {
-    let Ok(mut locks) = Manager::<OnHeap>::restore(&mut &bytes[..]) else { return true };
+/// Returns whether the lock manager in these bytes works, or `None` if they are malformed.
+fn works_if_restored(bytes: &[u8]) -> Option<bool> {
+    let mut locks = Manager::<OnHeap>::restore(&mut &bytes[..]).ok()?;
     let (_, _) = (granted(&mut locks), wounded(&mut locks));
     let all: Vec<_> = locks.transactions().map(|(tx, _, _)| tx).collect();
     all.into_iter().for_each(|tx| locks.release(tx));
-    snapshot(&locks) == [1, 0, 0]
+    Some(snapshot(&locks) == [1, 0, 0])
 }
 
 quickcheck! {
@@ -514,10 +514,10 @@ quickcheck! {
     }
 
     fn arbitrary_bytes_restore_or_are_malformed(bytes: Vec<u8>) -> bool {
-        is_malformed_or_restorable(&bytes) && is_malformed_or_restorable(&[&[1], &bytes[..]].concat())
+        [[&[1], &bytes[..]].concat(), bytes].iter().all(|bytes| works_if_restored(bytes) != Some(false))
     }
 
-    fn corrupt_snapshot_restores_or_is_malformed(calls: Vec<ManagerCall>, place: usize, byte: u8) -> bool {
+    fn corrupt_snapshot_restores_or_is_malformed(calls: Vec<ManagerCall>, place: usize, bit: u8) -> TestResult {
         let mut locks = Manager::<OnHeap>::default();
         for call in calls {
             match call {
@@ -530,8 +530,9 @@ quickcheck! {
         }
         let mut bytes = snapshot(&locks);
         let place = place % bytes.len();
-        bytes[place] = byte;
-        is_malformed_or_restorable(&bytes)
+        bytes[place] ^= 1 << (bit % 8);
+        // Only a snapshot that is restored counts as a case.
+        works_if_restored(&bytes).map_or(TestResult::discard(), TestResult::from_bool)
     }
 
     fn several_lock_managers_never_deadlock(plans: Vec<LockPlan>, chance: Vec<u8>) -> bool {

@@ -3,7 +3,7 @@
 
 mod support;
 
-use quickcheck::quickcheck;
+use quickcheck::{TestResult, quickcheck};
 use quorate::codec::decode_exact;
 use quorate::raft::{
     Campaign, Config, Content, Entry, Message, Record, Request, Round, WantedMember, WantedRole,
@@ -188,7 +188,7 @@ quickcheck! {
         true
     }
 
-    fn restoring_valid_records_in_any_order_never_panics(seed: u64) -> bool {
+    fn restoring_valid_records_in_any_order_never_panics(seed: u64) -> TestResult {
         let mut rng = Rng::new(seed);
         let mut snapshots = Vec::new();
         let records: Vec<Vec<u8>> = (0..rng.below(8)).map(|_| {
@@ -206,21 +206,22 @@ quickcheck! {
             Node::encode_record(&record, &mut bytes).expect("a vector is never full");
             bytes
         }).collect();
-        restore_and_run(&records, &snapshots);
-        true
+        // Most orders are refused, and do not count as cases.
+        let has_run = restore_and_run(&records, &snapshots) && !records.is_empty();
+        if has_run { TestResult::passed() } else { TestResult::discard() }
     }
 }
 
-/// Restores a node from these records, and runs it if that succeeds.
-fn restore_and_run(records: &[Vec<u8>], snapshots: &[(SnapshotId, u64)]) {
+/// Restores a node from these records, and runs it if that succeeds. Returns whether it did.
+fn restore_and_run(records: &[Vec<u8>], snapshots: &[(SnapshotId, u64)]) -> bool {
     let ids = [1, 2, 3].map(NodeId::new);
     let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots };
     let restored =
         <Node as DurableMachine>::restore(&Config::new(ids[0], &ids), 1, Instant::default(), stored);
-    if let Ok(mut node) = restored {
-        node.handle(Instant::from_micros(1_000_000), Input::Wake);
-        (0..50).for_each(|_| _ = node.poll());
-    }
+    let Ok(mut node) = restored else { return false };
+    node.handle(Instant::from_micros(1_000_000), Input::Wake);
+    (0..50).for_each(|_| _ = node.poll());
+    true
 }
 
 #[test]

@@ -310,14 +310,16 @@ quickcheck! {
             let receipt = write.commit(|_| Ok::<_, ()>(())).expect("this disk never fails");
             member.handle(Instant::default(), Input::Saved(receipt));
         }
-        for id in ids.into_iter().filter(|&id| id != u64::MAX) {
+        for id in ids.into_iter().chain([1]).filter(|&id| id != u64::MAX) {
             let target = node(u64::MAX - 1);
             let probe = Probe { prober: node(id), number: u32::MAX };
             let updates = [claim(id, u32::MAX, 300, Status::Alive), suspicion(id, u64::MAX)];
             tell(&mut member, Instant::default(), id, MessageKind::PingRequest { probe, target }, &updates);
         }
+        let mut sent = 0;
         while let Some(output) = member.poll() {
             if let Output::Send { message, .. } = output {
+                sent += 1;
                 let mut bytes = Vec::new();
                 Member::encode_message(&message, &mut bytes).expect("a vector has room");
                 if bytes.len() > limit || message.updates.is_empty() {
@@ -325,7 +327,7 @@ quickcheck! {
                 }
             }
         }
-        true
+        sent > 0
     }
 
     fn damaged_messages_are_harmless(bytes: Vec<u8>, from: u8) -> bool {

@@ -269,8 +269,8 @@ mod tests {
         replace_file(&path, "settings", b"{}").expect("there is room");
         let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
-        for name in directory.list().expect("it is there") {
-            assert_eq!(mode(&path.join(&name)), 0o600, "{name}");
+        for name in ["1.log", "settings"] {
+            assert_eq!(mode(&path.join(name)), 0o600, "{name}");
         }
     }
 

@@ -92,20 +92,19 @@ impl RandomCommands {
     fn command(&mut self, waiting: &[TxId]) -> KeyspaceCommand {
         let tx = TxId { coordinator: NodeId::new(1), number: self.below(6) };
         let decide_by = Timestamp::from_micros(u64::MAX);
-        match self.below(16) {
+        match self.below(24) {
             0 | 1 => Command::Application(keyspace::Command::Write(self.write_operation())),
             2 => Command::Application(keyspace::Command::Transaction(self.transaction())),
             3 => Command::OnePhaseCommit(self.write_set()),
             4 => Command::AcquireReadLocks(vec![Box::from(&*self.key())]),
-            5 | 6 if !waiting.is_empty() => {
-                Command::ExecuteQueued { tx: waiting[self.below(waiting.len() as u64) as usize] }
-            }
+            5..=7 | 16..=19 if !waiting.is_empty() => Command::ExecuteQueued { tx: waiting[0] },
+            16..=19 => Command::Application(keyspace::Command::Write(self.write_operation())),
             5..=9 => {
                 let (timestamp, write_set) = (TxTimestamp::new(self.below(20)), self.write_set());
                 Command::Prepare { tx, timestamp, commit_group: GROUP, decide_by, write_set }
             }
             10 | 11 => Command::Decide { tx, participants: vec![GROUP], decide_by },
-            12 | 13 => Command::ApplyDecision { tx, commit: self.below(2) == 0 },
+            12 | 13 | 20.. => Command::ApplyDecision { tx, commit: self.below(2) == 0 },
             14 => Command::DecideHeuristically { tx, commit: self.below(2) == 0 },
             _ => Command::End(vec![tx]),
         }
@@ -156,6 +155,7 @@ fn read_key(
 
 #[test]
 fn replicas_agree_and_a_revision_has_one_value() {
+    let mut changes = 0;
     for seed in 1..=40_u64 {
         let mut random = RandomCommands(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let (mut participant, mut copy) =
@@ -177,7 +177,13 @@ fn replicas_agree_and_a_revision_has_one_value() {
                 (snapshot(&participant), participant.deadline()),
                 "{when}"
             );
-            if let Reply::Queued { tx, .. } = reply.0 {
+            // A request that gets its locks and is never executed would block its keys for seconds.
+            if let Command::ExecuteQueued { tx } = command {
+                waiting.retain(|other| *other != tx);
+            }
+            if let Reply::Queued { tx, .. } = reply.0
+                && !matches!(command, Command::Prepare { .. })
+            {
                 waiting.push(tx);
             }
             for key in KEYS {
@@ -188,10 +194,12 @@ fn replicas_agree_and_a_revision_has_one_value() {
                         "{when}"
                     );
                     assert!(older != revision || was == value, "{when}");
+                    changes += usize::from(was != value);
                 }
             }
         }
     }
+    assert!(changes > 100, "only {changes} values changed");
 }
 
 #[test]

@@ -132,7 +132,9 @@ fn incoming_snapshot_restarts_when_reboots_used_up_its_pages() {
             // Later chunks are longer than a page.
             let len = if have < 60 { 15 } else { 192 }.min(300 - have) as usize;
             match perform(&mut flash, &StoreWrite::SnapshotChunk { of, offset: have, len }) {
-                Ok(()) if have + len as u64 == 300 => return,
+                Ok(()) if have + len as u64 == 300 => {
+                    return assert!(refused > 0, "the pages were never used up");
+                }
                 Ok(()) => {}
                 Err(error) => {
                     assert_eq!(error, FlashError::Full);

@@ -245,11 +245,13 @@ fn flipped_bit_is_detected_or_harmless() {
 
 #[test]
 fn random_writes_survive_random_power_cuts() {
-    fn holds(seed: u64, deeds: u8, cut: u16) -> bool {
-        run_with_power_cut::<4, 256, 1>(OPTIONS, seed, deeds.into(), cut.into());
-        true
+    fn holds(seed: u64, writes: u8, cut: u64) -> TestResult {
+        // A write takes some tens of operations. A run that ends before its cut does not count.
+        let writes = 1 + u64::from(writes % 128);
+        let is_cut = run_with_power_cut::<4, 256, 1>(OPTIONS, seed, writes as usize, cut % (30 * writes));
+        if is_cut { TestResult::passed() } else { TestResult::discard() }
     }
-    QuickCheck::new().tests(100).quickcheck(holds as fn(u64, u8, u16) -> bool);
+    QuickCheck::new().tests(100).min_tests_passed(100).quickcheck(holds as fn(u64, u8, u64) -> TestResult);
 }
 
 #[test]

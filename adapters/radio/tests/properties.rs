@@ -3,7 +3,7 @@
 mod common;
 
 use common::*;
-use quickcheck::{QuickCheck, quickcheck};
+use quickcheck::{QuickCheck, TestResult, quickcheck};
 use quorate::Rng;
 use quorate_radio::MessageKind;
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ fn corrupt(mut frame: Vec<u8>, rng: &mut Rng) -> Vec<u8> {
 
 #[test]
 fn each_message_arrives_intact_from_its_sender_at_most_once() {
-    fn property(seed: u64, lengths: Vec<u16>, mtu: u8) -> bool {
+    fn property(seed: u64, lengths: Vec<u16>, mtu: u8) -> TestResult {
         let mtu = [64, 127, 300][usize::from(mtu) % 3];
         let (frames, mut sent) = all_frames(&lengths, mtu);
         let mut two = link(2, 1);
@@ -97,14 +97,18 @@ fn each_message_arrives_intact_from_its_sender_at_most_once() {
             let epoch = message[1];
             let newest = newest.entry(from).or_insert(epoch);
             if kind != MessageKind::Peer || epoch < *newest || sent.remove(&message) != Some(from) {
-                return false;
+                return TestResult::failed();
             }
             *newest = epoch;
         }
         let counters = two.counters();
-        counters.frames_received >= counters.messages_received + counters.dropped.total()
+        assert!(counters.frames_received >= counters.messages_received + counters.dropped.total());
+        if newest.is_empty() { TestResult::discard() } else { TestResult::passed() }
     }
-    QuickCheck::new().tests(400).quickcheck(property as fn(u64, Vec<u16>, u8) -> bool);
+    QuickCheck::new()
+        .tests(400)
+        .min_tests_passed(400)
+        .quickcheck(property as fn(u64, Vec<u16>, u8) -> TestResult);
 }
 
 #[test]
@@ -158,7 +162,8 @@ fn forged_fragments_do_not_break_reassembly() {
     }
     let counters = two.counters();
     assert!(
-        counters.dropped.orphaned_fragments > 0
+        counters.messages_received > 0
+            && counters.dropped.orphaned_fragments > 0
             && counters.dropped.replayed > 0
             && counters.dropped.stale_incarnation > 0
     );

@@ -4,7 +4,7 @@ use crate::model::{LIMITS, Model, detecting_terms, random_terms};
 use crate::rare_cases;
 use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;
-use quickcheck::{Arbitrary, Gen, QuickCheck, Testable};
+use quickcheck::{Arbitrary, Gen, QuickCheck, TestResult, Testable};
 use quorate::lock_service::{
     Command, LockTable, Name, Notification, Reply, SessionId, Terms, Token, Ttl, Wait,
 };
@@ -144,7 +144,7 @@ fn sorted(mut notifications: Vec<Notification>) -> Vec<Notification> {
 }
 
 fn check(tests: u64, property: impl Testable) {
-    QuickCheck::new().rng(Gen::new(200)).tests(tests).quickcheck(property);
+    QuickCheck::new().rng(Gen::new(200)).tests(tests).min_tests_passed(tests).quickcheck(property);
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn tokens_increase_and_waits_end_once_in_fifo_order() {
 
 #[test]
 fn corrupt_snapshot_restores_or_is_malformed() {
-    fn property(commands: Vec<RandomCommand>, more: Vec<RandomCommand>, at: usize, bits: u8) {
+    fn property(commands: Vec<RandomCommand>, more: Vec<RandomCommand>, at: usize, bit: u8) -> TestResult {
         let (mut log, mut table) = (ModelLog::new(), OnHeap::default());
         for step in commands {
             let (now, command) = log.next(step);
@@ -333,8 +333,8 @@ fn corrupt_snapshot_restores_or_is_malformed() {
         }
         let mut damaged = snapshot(&table);
         let at = at % damaged.len();
-        damaged[at] ^= bits;
-        let Ok(mut other) = OnHeap::restore(&damaged) else { return };
+        damaged[at] ^= 1 << (bit % 8);
+        let Ok(mut other) = OnHeap::restore(&damaged) else { return TestResult::discard() };
         assert_eq!(other.check_invariants(), Ok(()));
         // Entries must come after all those that a snapshot mentions.
         log.entry = u64::MAX / 2;
@@ -342,8 +342,10 @@ fn corrupt_snapshot_restores_or_is_malformed() {
             let (now, command) = log.next(step);
             carry_out(&mut other, now, command.as_ref());
         }
+        TestResult::passed()
     }
-    check(500, property as fn(Vec<RandomCommand>, Vec<RandomCommand>, usize, u8));
+    // So many damaged snapshots are restored; malformed ones do not count.
+    check(200, property as fn(Vec<RandomCommand>, Vec<RandomCommand>, usize, u8) -> TestResult);
 }
 
 #[test]

@@ -215,11 +215,10 @@ fn group_quiesces_without_a_crashed_node() {
 fn restarted_follower_finds_the_quiescent_leader() {
     let mut cluster = Cluster::quiescent(four_groups);
     let leaders = leaders(&cluster);
-    for id in NODES {
+    let followers: Vec<_> = NODES.into_iter().filter(|id| !leaders.contains(id)).collect();
+    assert!(!followers.is_empty(), "a node leads no group");
+    for id in followers {
         let statuses: Vec<_> = (0..4).map(|number| cluster.status(cluster.leader(number), number)).collect();
-        if leaders.contains(&id) {
-            continue;
-        }
         cluster.crash(id);
         cluster.advance(SECOND);
         cluster.restart(id);
@@ -518,7 +517,7 @@ fn thousand_quiescent_groups_share_heartbeats() {
     cluster.sent.clear();
     cluster.advance(SECOND);
     assert!(cluster.sent.iter().all(Envelope::is_heartbeat));
-    assert!(cluster.sent.len() <= 60);
+    assert!((1..=60).contains(&cluster.sent.len()));
 }
 
 #[test]

@@ -270,7 +270,9 @@ fn acknowledgement_does_not_resend_in_flight_entries() {
         Message::AppendEntriesReply { term: term(1), matched, round: Round::default() },
     );
     cluster.propose(1, 99);
-    for envelope in take_sent(&mut cluster, 1, 2) {
+    let sent = take_sent(&mut cluster, 1, 2);
+    assert!(!sent.is_empty());
+    for envelope in sent {
         let Message::AppendEntries { prev_log, .. } = envelope.message() else { panic!("a leader appends") };
         assert_eq!(prev_log.index.get(), 7);
     }

@@ -852,8 +852,8 @@ fn restarted_coordinator_does_not_wait_for_readers() {
 fn application_can_ack_what_the_participant_lost() {
     let mut cluster = Cluster::new(2);
     let tx = cluster.begin(1, &[2]);
-    let prepare = cluster.deliver_only(|envelope| envelope.kind() == MessageKind::Prepare);
-    assert!(prepare.iter().all(|envelope| envelope.is(MessageKind::Ack, 1)), "the answer is lost");
+    let lost = cluster.deliver_only(|envelope| envelope.kind() == MessageKind::Prepare);
+    assert!(matches!(&lost[..], [answer] if answer.is(MessageKind::Ack, 1)), "the answer is lost");
     // The write of the application is durable, and the record of the machine is not.
     cluster.crash(2);
     cluster.at(2).disk.clear();

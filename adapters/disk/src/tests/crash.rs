@@ -52,9 +52,9 @@ impl LogOperation {
     }
 }
 
-/// Runs operations until one fails.
-fn run(log: &mut Log, steps: &[LogOperation], history: &mut History) {
-    for step in steps {
+/// Runs operations until one fails. Returns whether all succeeded.
+fn run(log: &mut Log, steps: &[LogOperation], history: &mut History) -> bool {
+    steps.iter().all(|step| {
         let record = record(history.appended.len());
         let result = match step {
             LogOperation::Append(group) => {
@@ -65,10 +65,8 @@ fn run(log: &mut Log, steps: &[LogOperation], history: &mut History) {
                 .map(|()| history.appended.push((true, (*group, record)))),
             LogOperation::Sync => log.sync().map(|_| history.durable = history.appended.len()),
         };
-        if result.is_err() {
-            return;
-        }
-    }
+        result.is_ok()
+    })
 }
 
 fn assert_recovers(disk: &Arc<MemoryDisk>, options: Options, history: &mut History, context: &str) -> Log {
@@ -100,17 +98,16 @@ fn crash_with_options(steps: &[LogOperation], seeds: u64, options: Options) {
             once: false,
         }));
         let opened = disk.open_log(IDENTITY, options);
-        if let Ok((mut log, _)) = opened {
-            run(&mut log, steps, &mut history);
-        }
+        let has_succeeded = opened.is_ok_and(|(mut log, _)| run(&mut log, steps, &mut history));
         let finished = disk.operations() <= after_operation;
+        assert!(has_succeeded || !finished, "an operation failed without a fault");
         for seed in 0..seeds {
             let left = disk.after_power_failure(&mut chooser(seed * 7919 + after_operation as u64));
             let context = format!("crash after operation {after_operation}, seed {seed}");
             let mut history = History { appended: history.appended.clone(), durable: history.durable };
             let mut log = assert_recovers(&left, options, &mut history, &context);
             // The recovered log accepts records and survives another crash.
-            run(
+            let has_succeeded = run(
                 &mut log,
                 &[
                     LogOperation::Append(0),
@@ -120,6 +117,7 @@ fn crash_with_options(steps: &[LogOperation], seeds: u64, options: Options) {
                 ],
                 &mut history,
             );
+            assert!(has_succeeded, "{context}");
             let again = left.after_power_failure(&mut chooser(seed));
             assert_recovers(&again, options, &mut history, &context);
         }

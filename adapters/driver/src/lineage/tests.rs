@@ -112,7 +112,7 @@ fn new_cluster_starts_once_all_nodes_have_met() {
 
 #[test]
 fn nodes_emptied_while_a_new_cluster_forms_agree_on_its_key() {
-    let mut rng = Rng::new(1);
+    let (mut rng, mut formed) = (Rng::new(1), 0);
     for _ in 0..300 {
         let mut cluster = Cluster::new(4);
         (1..=4).for_each(|id| cluster.start(id));
@@ -130,8 +130,10 @@ fn nodes_emptied_while_a_new_cluster_forms_agree_on_its_key() {
         if nodes.clone().all(|node| node.data_lost().is_none()) {
             let key = cluster.running[&1].cluster();
             assert!(nodes.all(|node| node.cluster() == key && node.waiting_for().is_empty()));
+            formed += 1;
         }
     }
+    assert!(formed > 100, "only {formed} clusters formed without a loss");
 }
 
 #[test]

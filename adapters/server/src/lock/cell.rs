@@ -29,7 +29,6 @@ pub(super) fn decode(text: &str) -> Option<Acceptor<Lock>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
     use quorate::paxos::lock::Lease;
     use quorate::paxos::synod::Ballot;
 
@@ -74,13 +73,17 @@ mod tests {
         }
     }
 
-    quickcheck! {
-        fn damaged_cells_are_rejected_or_keep_their_form(at: usize, new: char) -> bool {
-            let mut text: Vec<char> = GOLDEN.chars().collect();
-            let at = at % text.len();
-            text[at] = new;
-            let text: String = text.into_iter().collect();
-            decode(&text).is_none_or(|acceptor| encode(&acceptor) == text)
+    #[test]
+    fn damaged_cells_are_rejected_or_keep_their_form() {
+        let mut accepted = 0;
+        for at in 0..GOLDEN.len() {
+            for new in ('\0'..='~').chain(['é']) {
+                let text = format!("{}{new}{}", &GOLDEN[..at], &GOLDEN[at + 1..]);
+                let Some(acceptor) = decode(&text) else { continue };
+                assert_eq!(encode(&acceptor), text);
+                accepted += usize::from(text != GOLDEN);
+            }
         }
+        assert!(accepted > 100, "only {accepted} damaged cells are valid");
     }
 }

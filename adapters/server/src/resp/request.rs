@@ -312,9 +312,12 @@ mod tests {
     }
 
     quickcheck! {
-        fn any_bytes_decode_or_fail(bytes: Vec<u8>, prefix: bool) -> bool {
-            let bytes = [if prefix { &b"*2\r\n$1\r\n"[..] } else { b"" }, &bytes].concat();
+        fn any_bytes_decode_or_fail(bytes: Vec<u8>, cut: usize) -> bool {
+            // Random bytes alone would hardly ever get beyond the first line.
+            let request: &[u8] = b"*2\r\n$1\r\na\r\n$2\r\nbc\r\n";
+            let bytes = [request, &request[..cut % request.len()], &bytes].concat();
             let mut requests = decoder(&bytes);
+            assert!(matches!(requests.next(parts), Ok(Some(_))));
             while let Ok(Some(parts)) = requests.next(parts) {
                 assert!(!parts.is_empty());
             }
