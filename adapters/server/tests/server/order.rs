@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-/// Pipelines of a test. Most of them overtook themselves before the order was kept.
+/// Repetitions in a test, so that a wrong order is likely to show.
 const ROUNDS: u64 = 40;
 
 /// A name with this prefix in each group.
