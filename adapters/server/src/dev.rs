@@ -361,7 +361,7 @@ async fn start_node(
         .with_max_connections(*max_connections)
         .with_http(http);
     let (stop, stopped) = watch::channel(false);
-    let server = tokio::spawn(server.serve(socket, stopped));
+    let server = server.spawn(socket, stopped);
     Ok(NodeState::Running(RunningNode { replica, server, stop }))
 }
 

@@ -106,8 +106,9 @@ impl Replica {
     ///
     /// # Errors
     /// The stored state cannot be read or restored.
-    pub async fn start(config: ReplicaConfig) -> Result<Self, StartError> {
-        Self::start_release(config, Release::THIS).await
+    pub fn start(config: ReplicaConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Each crate that awaits an `async fn` compiles it again, and this one contains the whole machine.
+        Box::pin(Self::start_release(config, Release::THIS))
     }
 
     pub(crate) async fn start_release(config: ReplicaConfig, release: Release) -> Result<Self, StartError> {

@@ -265,7 +265,7 @@ async fn run_node(
         .with_tls(tls.clone())
         .with_users(Arc::clone(&users))
         .with_http(http);
-    let front = tokio::spawn(server.serve(clients, stopped));
+    let front = server.spawn(clients, stopped);
     let plural = if groups == 1 { "" } else { "s" };
     println!("quorate: node {} ready, listening on {listen} ({groups} group{plural})", id.get());
     // Only a service manager listens.

@@ -232,6 +232,13 @@ impl<S: Store> Server<S> {
     }
 }
 
+impl Server<crate::Replica> {
+    /// Runs [`serve`](Self::serve) in a task. Programs and tests share the code that is compiled for this function.
+    pub fn spawn(self, listener: TcpListener, stop: watch::Receiver<bool>) -> tokio::task::JoinHandle<()> {
+        tokio::spawn(self.serve(listener, stop))
+    }
+}
+
 /// Counts a frequent event and limits how often it is logged.
 #[derive(Debug, Default)]
 struct Repeated {
