@@ -91,4 +91,5 @@ byte_strings! {
     #[cfg(feature = "alloc")] [] alloc::string::String,
     #[cfg(feature = "alloc")] [] alloc::vec::Vec<u8>,
     #[cfg(feature = "alloc")] [] alloc::sync::Arc<[u8]>,
+    #[cfg(feature = "alloc")] [] bytes::Bytes,
 }

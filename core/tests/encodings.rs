@@ -214,6 +214,7 @@ fn raft_refuses_commands_by_name() {
 fn strings_and_bytes_are_commands() {
     assert_eq!("text".to_string().size_bytes(), 6);
     assert_eq!(vec![0_u8; 40_000].size_bytes(), 40_002);
+    assert_eq!(bytes::Bytes::from_static(b"bytes").size_bytes(), 7);
 }
 
 #[test]

@@ -385,7 +385,7 @@ impl<'a> RangeOptions<'a> {
         match self.find(by_score)? {
             Selection::Positions(range) => elements(by_score, range, self.is_reversed),
             Selection::Names(names) => {
-                let selected = by_score.iter().map(element).filter(|(member, _)| names.contains(member));
+                let selected = by_score.iter().map(element).filter(|(member, _)| is_between(names, member));
                 let mut selected: Vec<_> = selected.collect();
                 if self.is_reversed {
                     selected.reverse();
@@ -426,8 +426,8 @@ impl<'a> RangeOptions<'a> {
                 } else if score(by_score.first()) != score(by_score.last()) {
                     return Ok(Selection::Names(names));
                 } else {
-                    let is_below = |name: &[u8]| !(names.0, Bound::Unbounded).contains(&name);
-                    let is_within = |name: &[u8]| (Bound::Unbounded, names.1).contains(&name);
+                    let is_below = |name: &[u8]| !is_between((names.0, Bound::Unbounded), name);
+                    let is_within = |name: &[u8]| is_between((Bound::Unbounded, names.1), name);
                     let start = by_score.partition_point(|[member, _]| is_below(member));
                     start..by_score.partition_point(|[member, _]| is_within(member)).max(start)
                 }
@@ -470,6 +470,10 @@ fn parse_score_bound(text: &[u8]) -> Result<Bound<f64>, OperationError> {
         [b'(', score @ ..] => parse_float(score).map(Bound::Excluded),
         score => parse_float(score).map(Bound::Included),
     }
+}
+
+fn is_between(bounds: (Bound<&[u8]>, Bound<&[u8]>), name: &[u8]) -> bool {
+    RangeBounds::<[u8]>::contains(&bounds, name)
 }
 
 /// `[` includes a name, `(` excludes it, and `-` and `+` stand for the ends.
