@@ -255,6 +255,16 @@ fn replicated_refuses_commands_by_name() {
 }
 
 #[test]
+fn replicated_log_counts_the_measured_size() {
+    let mut cluster =
+        Cluster::<Node>::new(&[Settings { snapshot_bytes: 50_000, ..Settings::new(ONE, &[ONE]) }]);
+    for snapshot_count in [0, 1] {
+        cluster.request(0, Request::Command(order(40_000))).expect("the log has room");
+        assert_eq!(cluster.snapshot_count, snapshot_count);
+    }
+}
+
+#[test]
 fn leader_applies_a_command_as_followers_decode_it() {
     let mut cluster = single_node();
     cluster.request(0, Request::Command(Order { local_amount: 9, ..order(1) })).expect("a valid command");
