@@ -288,6 +288,17 @@ fn forwarded_command_that_is_too_large_for_the_leader_fails() {
 }
 
 #[test]
+fn few_large_commands_cause_a_snapshot() {
+    let mut settings = Settings::new(ONE, &[ONE]);
+    settings.snapshot_bytes = 100_000;
+    let mut cluster = Cluster::<Node>::new(&[settings]);
+    for _ in 0..4 {
+        cluster.request(0, Request::Command(order(40_000))).expect("the log has room");
+    }
+    assert_eq!(cluster.snapshot_count, 1, "the log counts the measured size");
+}
+
+#[test]
 fn state_that_does_not_decode_never_replaces_the_log() {
     let mut cluster = single_node();
     let refusal = (0..32).find_map(|_| cluster.request(0, Request::Command(order(0))).err());

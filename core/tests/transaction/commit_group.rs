@@ -94,6 +94,22 @@ fn commit_group_aborts_when_late_or_unable() {
 }
 
 #[test]
+fn released_locks_are_granted_by_a_later_entry() {
+    let mut participant = Participant::<Bank>::default();
+    let is_granted = |participant: &mut Participant<Bank>| {
+        std::iter::from_fn(|| participant.next_notification())
+            .any(|notification| matches!(notification, Notification::LocksGranted(TX)))
+    };
+    apply_at(&mut participant, 1, &conflicting_transaction(-1));
+    assert!(matches!(apply_at(&mut participant, 2, &prepare()), Reply::Queued { .. }));
+    apply_at(&mut participant, 3, &Command::ApplyDecision { tx: TxId { number: 1, ..TX }, commit: true });
+    assert!(!is_granted(&mut participant), "one entry would write a key twice, with one revision");
+    assert_eq!(participant.deadline(), Some(Timestamp::from_micros(4)));
+    assert_eq!(apply_at(&mut participant, 4, &prepare()), Reply::Prepared(vec![100]));
+    assert!(is_granted(&mut participant));
+}
+
+#[test]
 fn commit_group_with_locked_keys_queues_then_prepares() {
     let mut participant = Participant::<Bank>::default();
     assert_eq!(apply_at(&mut participant, 1, &conflicting_transaction(-1)), Reply::Prepared(vec![99]));
