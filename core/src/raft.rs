@@ -382,7 +382,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The index of the sender of a message.
     fn sender_index(&mut self, node: NodeId) -> Option<usize> {
         // A new leader may have joined in entries that this node lacks.
-        if S::MEMBERSHIP_CHANGES { self.find_or_add_peer(node) } else { self.peer_index(node) }
+        self.peer_index(node).or_else(|| if S::MEMBERSHIP_CHANGES { self.add_peer(node) } else { None })
     }
 
     /// The other nodes to which a leader sends the log.

@@ -285,7 +285,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             peer.role = role_in(&members, peer.id);
         }
         for &member in members.iter() {
-            match self.find_or_add_peer(member.id).and_then(|at| self.members.get_mut(at)) {
+            let at = self.peer_index(member.id).or_else(|| self.add_peer(member.id));
+            match at.and_then(|at| self.members.get_mut(at)) {
                 Some(peer) => peer.role = member.role,
                 None if member.role.is_member() => return Err(TooManyMembers),
                 None => {}
@@ -300,12 +301,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(())
     }
 
-    /// The index of a node among the peers. A new peer takes the place of one that is not a member, if there is no
+    /// Adds a node to the peers, and returns its index. It takes the place of one that is not a member, if there is no
     /// space left. `None` if all peers are members.
-    pub(super) fn find_or_add_peer(&mut self, id: NodeId) -> Option<usize> {
-        if let Some(at) = self.peer_index(id) {
-            return Some(at);
-        }
+    #[cold]
+    pub(super) fn add_peer(&mut self, id: NodeId) -> Option<usize> {
         let stranger = Member { id, role: MemberRole::Stranger };
         if self.members.push(stranger).is_ok() {
             let mut fits = self.pending_replies.push(None).is_ok();
