@@ -5,6 +5,7 @@ mod clients;
 mod durable_facts;
 mod events;
 mod explored;
+mod locks;
 mod participants;
 mod path;
 mod transactions;

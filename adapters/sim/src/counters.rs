@@ -8,14 +8,16 @@ pub use stock::{Command, Stock};
 use crate::coverage::Coverage;
 use crate::paths;
 use crate::rng::SimRng;
+use crate::timeouts::check_deadline;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
 use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use stock::{OnlineSet, SHARED};
 
 /// Limits of the simulated machine.
 pub type Space = Heap<9, 1, 1, 8>;
@@ -73,12 +75,24 @@ struct History {
     /// The node's own versions in records that are not durable, and in the durable ones.
     written: VecDeque<OwnVersions>,
     durable: OwnVersions,
+    /// The set in its records. The versions of a single delta leave out the elements that it does not repeat.
+    online: OnlineSet,
+}
+
+/// The addition of a shared element, which no removal can have seen.
+#[derive(Clone, Copy, Debug)]
+struct SharedAddition {
+    node: NodeId,
+    ticket: u64,
+    is_complete: bool,
 }
 
 /// Clients of all nodes.
 #[derive(Debug)]
 pub struct Clients {
-    seed: u64,
+    exchange_interval: Duration,
+    /// The shared elements whose last command adds them, and found no removal pending.
+    additions: BTreeMap<NodeId, SharedAddition>,
     nodes: BTreeMap<NodeId, History>,
     commands: BTreeMap<u64, Command>,
     last_tag: u64,
@@ -93,7 +107,8 @@ impl Clients {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
-            seed,
+            exchange_interval: Duration::from_millis(10 + SimRng::seeded(seed ^ 0xC0).below(200)),
+            additions: BTreeMap::new(),
             nodes: BTreeMap::new(),
             commands: BTreeMap::new(),
             last_tag: 0,
@@ -113,7 +128,8 @@ impl Clients {
 
     fn random_command(&self, node: NodeId, rng: &mut SimRng) -> Command {
         match rng.below(10) {
-            0..=3 => Command::Count(rng.below(200) as i8),
+            0..=1 => Command::Count(rng.below(200) as i8),
+            2..=3 => Command::SetOnline { node: rng.choose(&SHARED), is_online: rng.below(2) == 0 },
             4 => Command::Increment(rng.below(20) as u8),
             5..=7 => Command::Decrement(rng.below(8) as u8),
             8 => Command::SetOnline { node, is_online: rng.below(2) == 0 },
@@ -141,7 +157,7 @@ impl Clients {
                     Command::Share(_) | Command::SetOnline { .. } => {}
                 }
             }
-            let is_presence = |(command, _): &&(Command, bool)| matches!(command, Command::SetOnline { .. });
+            let is_presence = |(command, _): &&(Command, bool)| matches!(command, Command::SetOnline { node: of, .. } if of == node);
             let last = history.ended.iter().rev().find(is_presence);
             if let Some((Command::SetOnline { is_online, .. }, true)) = last.filter(|_| is_up) {
                 ensure(
@@ -151,6 +167,23 @@ impl Clients {
                 )?;
             }
         }
+        for (element, addition) in self.additions.iter().filter(|(_, addition)| addition.is_complete) {
+            let is_up = machines.iter().any(|(up, _)| *up == addition.node);
+            ensure(
+                !is_up || document.online.contains(element),
+                "an addition wins over earlier removals",
+                || format!("{element} is missing after {addition:?}"),
+            )?;
+        }
+        let rights: u64 = self
+            .nodes
+            .values()
+            .filter_map(|history| history.actor)
+            .map(|actor| document.quota.rights(actor))
+            .sum();
+        ensure(rights == document.quota.value(), "the rights add up to the quota", || {
+            format!("{rights} rights for {}", document.quota.value())
+        })?;
         ensure(count.contains(document.count.value()), "each change is counted once", || {
             format!("{} is not within {count:?}", document.count.value())
         })?;
@@ -162,8 +195,7 @@ impl Clients {
 
 impl Workload<Machine> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> ClusterConfig<Space> {
-        let mut rng = SimRng::seeded(self.seed ^ 0xC0);
-        ClusterConfig::new(node, nodes, Duration::from_millis(10 + rng.below(200)))
+        ClusterConfig::new(node, nodes, self.exchange_interval)
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
@@ -178,7 +210,7 @@ impl Workload<Machine> for Clients {
             self.last_tag += 1;
             self.commands.insert(self.last_tag, command);
             context.submit(node, self.last_tag, command);
-            let next = Duration::from_micros(context.rng.below(10_000));
+            let next = Duration::from_micros(context.rng.below(16_000));
             context.set_timer(next, 0);
         }
         Ok(())
@@ -196,6 +228,21 @@ impl Workload<Machine> for Clients {
             SubmitResult::Accepted(ticket) => {
                 if let Command::Increment(amount) = command {
                     self.greatest_quota += i64::from(amount);
+                }
+                if let Command::SetOnline { node: element, is_online } = command
+                    && SHARED.contains(&element)
+                {
+                    let removal = Command::SetOnline { node: element, is_online: false };
+                    let is_contested = self
+                        .nodes
+                        .values()
+                        .flat_map(|history| history.pending.values())
+                        .any(|other| *other == removal);
+                    self.additions.remove(&element);
+                    if is_online && !is_contested {
+                        self.additions
+                            .insert(element, SharedAddition { node: at.node, ticket, is_complete: false });
+                    }
                 }
                 self.history(at.node).pending.insert(ticket, command);
             }
@@ -225,8 +272,10 @@ impl Workload<Machine> for Clients {
 
     fn on_record(&mut self, at: At, record: &Record<Stock>) -> Check {
         let actor = Actor { node: at.node, incarnation: record.incarnation };
-        let written = versions_of(actor, &record.delta.versions());
-        self.history(at.node).written.push_back(written);
+        let History { written, online, .. } = self.history(at.node);
+        online.merge(&record.delta.online).expect("the set has room for all elements");
+        let Stock { count, quota, .. } = &record.delta;
+        written.push_back(versions_of(actor, &(count.versions(), quota.versions(), online.versions())));
         Ok(())
     }
 
@@ -247,6 +296,9 @@ impl Workload<Machine> for Clients {
         let Some(command) = self.history(at.node).pending.remove(&event.ticket) else {
             return Err(BrokenInvariant::new("a command has one outcome", format!("{event:?}")));
         };
+        let is_ended =
+            |addition: &&mut SharedAddition| (addition.node, addition.ticket) == (at.node, event.ticket);
+        self.additions.values_mut().filter(is_ended).for_each(|addition| addition.is_complete = true);
         match (event.reply, command) {
             (Ok(()), Command::Decrement(amount)) => self.greatest_quota -= i64::from(amount),
             (Ok(()), Command::Share(_)) => self.hit(Path::Transferred),
@@ -264,6 +316,7 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
+        self.additions.retain(|_, addition| addition.node != at.node || addition.is_complete);
         let history = self.history(at.node);
         history.written.clear();
         let lost = std::mem::take(&mut history.pending);
@@ -277,10 +330,17 @@ impl Workload<Machine> for Clients {
     fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
         let history = self.history(at.node);
         history.actor = Some(machine.actor());
+        history.online = machine.document().online.delta_since(&Default::default());
         let restored = versions_of(machine.actor(), &machine.document().versions());
         ensure(restored == history.durable, "a node restores its own changes", || {
             format!("{} restores {restored:?}, its disk has {:?}", at.node, history.durable)
         })
+    }
+
+    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        ensure(machine.counters().full == 0, "the tables are large enough", || at.node.to_string())?;
+        let deadline = quorate::Machine::deadline(machine);
+        deadline.map_or(Ok(()), |_| check_deadline(at, deadline, self.exchange_interval, "next exchange"))
     }
 
     fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
@@ -301,6 +361,15 @@ impl Workload<Machine> for Clients {
             return Ok(Some(format!(
                 "{behind} nodes differ from the first, {pending} commands have no outcome"
             )));
+        }
+        let values = |Stock { count, quota, online }: &Stock| {
+            (count.value(), quota.value(), online.iter().copied().collect::<BTreeSet<_>>())
+        };
+        for (node, other) in others {
+            let (ours, theirs) = (values(first.document()), values(other.document()));
+            ensure(ours == theirs, "replicas with the same versions are equal", || {
+                format!("{node} has {theirs:?}, the first node {ours:?}")
+            })?;
         }
         machines.iter().try_for_each(|(_, machine)| self.check_sums(machines, machine.document()))?;
         Ok(None)

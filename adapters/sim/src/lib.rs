@@ -49,6 +49,7 @@ mod process;
 mod replicated;
 mod rng;
 mod script;
+mod timeouts;
 mod trace;
 mod workload;
 mod world;

@@ -2,8 +2,11 @@
 
 mod checks;
 mod client;
+mod comparison;
+mod erratic;
 mod grants;
 mod leases;
+mod model;
 mod workload;
 
 pub(crate) use grants::{GrantChecker, Held};

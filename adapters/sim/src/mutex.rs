@@ -2,6 +2,7 @@
 
 use crate::coverage::Coverage;
 use crate::rng::SimRng;
+use crate::timeouts::check_deadline;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
@@ -33,9 +34,15 @@ pub struct Clients {
     /// The nodes that are expected to stay up.
     nodes: Vec<NodeId>,
     holder: Option<NodeId>,
+    /// The Lamport time of each node that waits, and the peers of whose current start it knew then.
+    waiting: BTreeMap<NodeId, (u64, Vec<NodeId>)>,
+    /// Nodes, each with a peer of whose current start it knows.
+    acquainted: BTreeSet<(NodeId, NodeId)>,
     /// Incarnations that are not durable yet, and the latest durable one, by node.
     unsynced: BTreeMap<NodeId, VecDeque<u64>>,
     incarnations: BTreeMap<NodeId, u64>,
+    /// Nodes whose current start is durable.
+    started: BTreeSet<NodeId>,
     /// Nodes that have crashed and not restarted.
     down: BTreeSet<NodeId>,
     /// Peers that were down while a node waited for them, by both. The node will learn of it.
@@ -62,8 +69,11 @@ impl Clients {
             timeout: Duration::from_millis(10 + SimRng::seeded(seed ^ 0x3EC5).below(200)),
             nodes: Vec::new(),
             holder: None,
+            waiting: BTreeMap::new(),
+            acquainted: BTreeSet::new(),
             unsynced: BTreeMap::new(),
             incarnations: BTreeMap::new(),
+            started: BTreeSet::new(),
             down: BTreeSet::new(),
             reports: BTreeMap::new(),
             served: BTreeSet::new(),
@@ -85,7 +95,7 @@ impl Workload<Machine> for Clients {
         self.nodes.iter().for_each(|node| context.set_timer(Duration::ZERO, node.get()));
     }
 
-    /// A node releases the resource if it holds it, and requests it otherwise.
+    /// A node mostly releases the resource if it holds it, and requests it otherwise.
     fn on_timer(&mut self, _: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
         if context.rng.below(8) == 0
             && let Some(((node, _), silent)) = self.reports.pop_first()
@@ -93,7 +103,7 @@ impl Workload<Machine> for Clients {
             context.submit(node, 0, Request::Gone(silent));
         }
         let node = NodeId::new(timer);
-        match self.holder == Some(node) {
+        match (self.holder == Some(node)) == (context.rng.below(8) > 0) {
             true => context.submit(node, Self::RELEASE, Request::Release),
             false => context.submit(node, 0, Request::Acquire),
         }
@@ -110,7 +120,17 @@ impl Workload<Machine> for Clients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         match answer {
-            SubmitResult::Accepted(Ticket::Done) if tag == Self::RELEASE => self.holder = None,
+            SubmitResult::Accepted(Ticket::Done) if tag == Self::RELEASE => {
+                let holder = self.holder.take();
+                return ensure(holder == Some(at.node), "only the holder releases", || at.node.to_string());
+            }
+            SubmitResult::Accepted(Ticket::Acquire(time)) => {
+                let peers =
+                    self.acquainted.iter().filter(|(node, _)| *node == at.node).map(|(_, peer)| *peer);
+                let is_idle = self.waiting.insert(at.node, (time, peers.collect())).is_none()
+                    && self.holder != Some(at.node);
+                return ensure(is_idle, "a node has one request at a time", || at.node.to_string());
+            }
             SubmitResult::Accepted(Ticket::Done) => self.coverage.hit(Path::Gone as usize),
             SubmitResult::Refused(Refusal { reason: Reason::Outdated, .. }) => {
                 self.coverage.hit(Path::Outdated as usize);
@@ -120,7 +140,7 @@ impl Workload<Machine> for Clients {
                     at.node.to_string()
                 });
             }
-            SubmitResult::Accepted(_) | SubmitResult::Refused(_) | SubmitResult::Unreachable => {}
+            SubmitResult::Refused(_) | SubmitResult::Unreachable => {}
         }
         Ok(())
     }
@@ -132,6 +152,13 @@ impl Workload<Machine> for Clients {
         })
     }
 
+    fn on_delivered(&mut self, at: At, from: NodeId, message: &Message) -> Check {
+        if self.started.contains(&from) && self.incarnations.get(&from) == Some(&message.incarnation) {
+            self.acquainted.insert((at.node, from));
+        }
+        Ok(())
+    }
+
     fn on_record(&mut self, at: At, incarnation: &u64) -> Check {
         self.unsynced.entry(at.node).or_default().push_back(*incarnation);
         Ok(())
@@ -139,6 +166,7 @@ impl Workload<Machine> for Clients {
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
         for incarnation in self.unsynced.entry(at.node).or_default().drain(..count) {
+            self.started.insert(at.node);
             let last = self.incarnations.insert(at.node, incarnation);
             ensure(last < Some(incarnation), "each start has a greater incarnation", || {
                 format!("{} at {incarnation}", at.node)
@@ -147,7 +175,22 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn on_event(&mut self, at: At, _: Acquired, _: &mut WorkloadContext<Machine>) -> Check {
+    fn on_event(&mut self, at: At, Acquired(ticket): Acquired, _: &mut WorkloadContext<Machine>) -> Check {
+        let Some((time, peers)) =
+            self.waiting.remove(&at.node).filter(|(time, _)| ticket == Ticket::Acquire(*time))
+        else {
+            return Err(BrokenInvariant::new(
+                "each grant answers a request",
+                format!("{ticket:?} of {}", at.node),
+            ));
+        };
+        let is_earlier = |peer: &&NodeId| {
+            self.waiting.get(peer).is_some_and(|(since, _)| (*since, **peer) < (time, at.node))
+        };
+        let overtaken = peers.iter().find(is_earlier);
+        ensure(overtaken.is_none(), "the resource is granted in the order of the requests", || {
+            format!("{} overtakes {overtaken:?}", at.node)
+        })?;
         self.served.insert(at.node);
         let earlier = self.holder.replace(at.node);
         ensure(earlier.is_none(), "at most one node holds the resource", || {
@@ -157,6 +200,10 @@ impl Workload<Machine> for Clients {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.unsynced.remove(&at.node);
+        self.started.remove(&at.node);
+        self.waiting.remove(&at.node);
+        self.waiting.values_mut().for_each(|(_, peers)| peers.retain(|peer| *peer != at.node));
+        self.acquainted.retain(|(node, peer)| ![node, peer].contains(&&at.node));
         if self.holder.take_if(|holder| *holder == at.node).is_some() {
             self.coverage.hit(Path::CrashHolding as usize);
         }
@@ -170,6 +217,9 @@ impl Workload<Machine> for Clients {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        if self.waiting.contains_key(&at.node) {
+            check_deadline(at, quorate::Machine::deadline(machine), self.timeout, "next request")?;
+        }
         if !self.down.is_empty() {
             let silent = machine.silent_peers().filter(|silent| self.down.contains(&silent.node));
             silent.for_each(|silent| _ = self.reports.entry((at.node, silent.node)).or_insert(silent));

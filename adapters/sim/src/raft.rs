@@ -8,6 +8,8 @@ mod history;
 mod liveness;
 mod outcomes;
 mod replayed_log;
+mod rounds;
+mod timers;
 mod workload;
 
 pub(crate) use configuration::Configuration;

@@ -9,6 +9,7 @@ pub use explored::{Changes, ExploredMachine};
 
 use crate::coverage::Coverage;
 use crate::rng::SimRng;
+use crate::timeouts::Timeouts;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
@@ -124,7 +125,9 @@ struct Disk {
 /// Clients that change and read registers on any node.
 #[derive(Debug)]
 pub struct Clients {
-    seed: u64,
+    retry_interval: Duration,
+    request_timeout: Duration,
+    timeouts: Timeouts<Ticket>,
     interval_micros: u64,
     nodes: Vec<NodeId>,
     disks: Vec<Disk>,
@@ -144,9 +147,12 @@ impl Clients {
     /// The workload of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        let mut rng = SimRng::seeded(seed ^ 0xCA5);
         Self {
-            seed,
-            interval_micros: 500 + SimRng::seeded(seed ^ 0xCA5).below(30_000),
+            retry_interval: Duration::from_millis(5 + rng.below(100)),
+            request_timeout: Duration::from_millis(1_000 + rng.below(3_000)),
+            timeouts: Timeouts::default(),
+            interval_micros: 500 + rng.below(30_000),
             nodes: Vec::new(),
             disks: Vec::new(),
             histories: Default::default(),
@@ -273,9 +279,7 @@ impl Clients {
 
 impl Workload<Machine> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> <Machine as DurableMachine>::Settings {
-        let mut rng = SimRng::seeded(self.seed ^ 0x5E7);
-        let retry_interval = Duration::from_millis(5 + rng.below(100));
-        let request_timeout = Duration::from_millis(1_000 + rng.below(3_000));
+        let Self { retry_interval, request_timeout, .. } = *self;
         Config { retry_interval, request_timeout, ..Config::new(node, nodes) }
     }
 
@@ -309,7 +313,10 @@ impl Workload<Machine> for Clients {
     ) -> Check {
         let sent = self.sent.remove(&tag);
         match (answer, sent) {
-            (SubmitResult::Accepted(ticket), Some(sent)) => _ = self.pending.insert((at.node, ticket), sent),
+            (SubmitResult::Accepted(ticket), Some(sent)) => {
+                self.pending.insert((at.node, ticket), sent);
+                self.timeouts.on_accepted(at, ticket);
+            }
             (SubmitResult::Refused(refusal), _) if refusal.reason == Reason::Busy => self.hit(Path::Busy),
             (SubmitResult::Accepted(_) | SubmitResult::Refused(_) | SubmitResult::Unreachable, _) => {}
         }
@@ -382,6 +389,8 @@ impl Workload<Machine> for Clients {
         let sent = sent.ok_or_else(|| {
             BrokenInvariant::new("a request has one outcome", format!("{at:?} reports {event:?}"))
         })?;
+        let is_timeout = matches!(event.outcome, Outcome::TimedOut);
+        self.timeouts.on_ended(at, &event.ticket, is_timeout.then_some(self.request_timeout))?;
         let is_complete = matches!(event.outcome, Outcome::Applied(_) | Outcome::Current(_));
         if let Some(probes) = self.probes.as_mut().filter(|_| is_complete) {
             probes.remove(&(at.node, sent.register, sent.change.is_none()));
@@ -392,6 +401,7 @@ impl Workload<Machine> for Clients {
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.disks[node_index(at.node)].written.clear();
         self.pending.retain(|(node, _), _| *node != at.node);
+        self.timeouts.on_crash(at.node);
         Ok(())
     }
 
@@ -404,6 +414,10 @@ impl Workload<Machine> for Clients {
             })?;
         }
         Ok(())
+    }
+
+    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        self.timeouts.after_step(at, quorate::Machine::deadline(machine), self.request_timeout)
     }
 
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {

@@ -1,11 +1,17 @@
 //! Helpers for the workloads of replicated applications.
 
+mod reference;
+mod sessions;
+mod time;
+
+pub(crate) use reference::{Model, Reference, agree};
+
 use crate::raft::{Configuration, History};
 use crate::workload::{At, BrokenInvariant, Check};
 use quorate::multi_raft::WithGroup;
-use quorate::raft::{Config, Message, Record, Status};
+use quorate::raft::{CommitPropagation, Config, Message, Record, Status};
 use quorate::replicated::Settings;
-use quorate::{GroupId, NodeId, Rng, Space};
+use quorate::{GroupId, Instant, NodeId, Rng, Space};
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,10 +19,40 @@ use std::time::Duration;
 /// Random settings. All nodes get the same.
 pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Settings<S> {
     let mut settings = Settings::with_raft(config);
-    settings.request_timeout = Duration::from_millis(500 + rng.below(3_000));
+    settings.request_timeout = Duration::from_millis(500 + rng.below(2_000) * (1 + rng.below(3)));
     settings.tick_interval = Duration::from_millis(50 + rng.below(1_000));
-    settings.snapshot_entries = 8 + rng.below(24) as usize;
+    settings.snapshot_entries = 4 + rng.below(40) as usize;
     settings
+}
+
+/// Random limits for the log and its messages. In half of the runs a few entries fill a message, a record and the
+/// window of a follower, and some more may fill the log.
+pub(crate) fn random_limits<S: Space>(mut config: Config<S>, rng: &mut Rng) -> Config<S> {
+    if rng.below(2) == 0 {
+        config.append_bytes = 400 + rng.below(400) as usize;
+        config.inflight_bytes = 100 + rng.below(2_000);
+        config.record_bytes = config.append_bytes + rng.below(200) as usize;
+        if rng.below(2) == 0 {
+            config.window_bytes = config.append_bytes as u64 * (3 + rng.below(4));
+        }
+    }
+    if rng.below(4) == 0 {
+        config.commit_propagation = CommitPropagation::Piggybacked;
+    }
+    config
+}
+
+/// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never goes on
+/// leading its followers beside the new one.
+pub(crate) fn random_elections<S: Space>(config: Config<S>, rng: &mut Rng) -> Config<S> {
+    let is_slow = rng.below(4) == 0 && (rng.next() >> (config.id.get() % 64)).is_multiple_of(2);
+    Config {
+        election_timeout: Duration::from_millis((250 + rng.below(100)) * if is_slow { 3 } else { 1 }),
+        heartbeat_interval: Duration::from_millis(40 + rng.below(40)),
+        pre_vote: rng.below(8) > 0,
+        check_quorum: rng.below(3) > 0,
+        ..config
+    }
 }
 
 /// One history per Raft group, for groups that share the log of a node.
@@ -51,6 +87,11 @@ impl GroupHistories {
     /// The latest leader of the group that had the last critical moment.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.groups.get(self.target).and_then(History::leader)
+    }
+
+    /// Returns true if any group [has exhausted the reserve of its log](History::has_exhausted_log_reserve).
+    pub(crate) fn has_exhausted_log_reserve(&mut self, now: Instant) -> bool {
+        self.groups.iter_mut().any(|history| history.has_exhausted_log_reserve(now))
     }
 
     /// Returns a node that has passed a critical moment in any group.

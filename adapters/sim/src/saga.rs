@@ -3,6 +3,8 @@
 
 mod attempts;
 mod clients;
+mod erratic;
+mod model;
 mod services;
 mod workload;
 

@@ -1,14 +1,17 @@
 //! Simulation of SWIM: members that crash, stand still and lose each other, and find out about it.
 
+mod view;
+
 use crate::coverage::Coverage;
 use crate::paths;
 use crate::rng::SimRng;
 use crate::workload::{At, BrokenInvariant, Check, TraceItem, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Status, Swim, Update};
-use quorate::{Instant, NodeId};
+use quorate::{DurableMachine, Instant, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use view::View;
 
 /// The simulated machine.
 pub type Machine = Swim<Heap<9, 1, 1, 64>, 16>;
@@ -46,7 +49,9 @@ struct Announced {
 /// Checks what the members believe. There are no requests.
 #[derive(Debug)]
 pub struct Observer {
-    seed: u64,
+    /// The settings, without ID and contacts.
+    config: Config<Heap<9, 1, 1, 64>>,
+    views: BTreeMap<NodeId, View>,
     members: BTreeMap<NodeId, Announced>,
     accusers: BTreeMap<(NodeId, Incarnation), NodeId>,
     /// Time since which all members agree on the truth.
@@ -58,8 +63,19 @@ impl Observer {
     /// Creates the workload. Intervals and message sizes depend on the seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        let mut rng = SimRng::seeded(seed ^ 0x5717);
+        // A round trip takes up to 102 ms.
+        let probe_timeout = Duration::from_millis(110 + rng.below(50));
+        let config = Config {
+            probe_timeout,
+            probe_interval: 2 * probe_timeout + Duration::from_millis(rng.below(200)),
+            gossip_interval: Duration::from_millis(20 + rng.below(80)),
+            message_bytes: 93 + rng.choose(&[0, 5, 30, 200]),
+            ..Config::new(NodeId::default(), &[])
+        };
         Self {
-            seed,
+            config,
+            views: BTreeMap::new(),
             members: BTreeMap::new(),
             accusers: BTreeMap::new(),
             agreed_since: None,
@@ -73,6 +89,10 @@ impl Observer {
 
     fn announced(&mut self, member: NodeId) -> &mut Announced {
         self.members.entry(member).or_default()
+    }
+
+    fn view(&mut self, at: At) -> &mut View {
+        self.views.entry(at.node).or_default()
     }
 
     fn check_update(&mut self, at: At, update: &Update) -> Check {
@@ -112,18 +132,10 @@ impl Observer {
 
 impl Workload<Machine> for Observer {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Config<Heap<9, 1, 1, 64>> {
-        let mut rng = SimRng::seeded(self.seed ^ 0x5717);
         // One contact more than can stay down.
-        let config = Config::new(node, &nodes[..nodes.len() / 2 + 1]);
-        // A round trip takes up to 102 ms.
-        let probe_timeout = Duration::from_millis(110 + rng.below(50));
-        Config {
-            probe_timeout,
-            probe_interval: 2 * probe_timeout + Duration::from_millis(rng.below(200)),
-            gossip_interval: Duration::from_millis(20 + rng.below(80)),
-            message_bytes: 93 + rng.below(200) as usize,
-            ..config
-        }
+        let Config { id, contacts, .. } =
+            Config::<Heap<9, 1, 1, 64>>::new(node, &nodes[..nodes.len() / 2 + 1]);
+        Config { id, contacts, ..self.config }
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_>) -> Check {
@@ -132,7 +144,18 @@ impl Workload<Machine> for Observer {
         {
             self.hit(Path::Relayed);
         }
+        let mut bytes = Vec::new();
+        Machine::encode_message(message, &mut bytes).expect("a vector is never full");
+        ensure(bytes.len() <= self.config.message_bytes, "no message exceeds its limit", || {
+            format!("{} bytes", bytes.len())
+        })?;
+        self.view(at).on_sent(at, to, message)?;
         message.updates.try_for_each(|update| self.check_update(at, update))
+    }
+
+    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_>) -> Check {
+        self.view(at).on_delivered(at, message);
+        Ok(())
     }
 
     fn on_record(&mut self, at: At, starts: &u32) -> Check {
@@ -146,7 +169,8 @@ impl Workload<Machine> for Observer {
         Ok(())
     }
 
-    fn on_event(&mut self, _: At, event: Event, _: &mut WorkloadContext<Machine>) -> Check {
+    fn on_event(&mut self, at: At, event: Event, _: &mut WorkloadContext<Machine>) -> Check {
+        self.view(at).on_event(event);
         let Event { member, incarnation, status } = event;
         let Announced { latest, is_running, .. } = *self.announced(member);
         if status == Status::Dead && incarnation == latest && is_running {
@@ -166,7 +190,13 @@ impl Workload<Machine> for Observer {
 
     fn on_restored(&mut self, at: At, _: &Machine) -> Check {
         self.announced(at.node).is_running = true;
+        *self.view(at) = View::default();
         Ok(())
+    }
+
+    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        let probe_interval = self.config.probe_interval;
+        self.view(at).after_step(at, machine, probe_interval)
     }
 
     fn check_liveness(

@@ -61,7 +61,8 @@ impl Sink for Trace {
 
 /// Hash of the state that a snapshot contains.
 pub(crate) fn hash_snapshot(snapshot: &(impl Snapshot + ?Sized)) -> u64 {
-    let mut hash = Trace::default();
-    snapshot.write(&mut hash).expect("a hash is never full");
+    let (mut bytes, mut hash) = (Vec::with_capacity(4_096), Trace::default());
+    snapshot.write(&mut bytes).expect("a vector is never full");
+    hash.mix_bytes(&bytes);
     hash.digest()
 }

@@ -65,6 +65,16 @@ pub enum SubmitResult<M: Machine> {
     Unreachable,
 }
 
+impl<M: Machine> SubmitResult<M> {
+    /// The ticket, if the node accepted the request.
+    pub fn ticket(self) -> Option<M::Ticket> {
+        match self {
+            Self::Accepted(ticket) => Some(ticket),
+            Self::Refused(_) | Self::Unreachable => None,
+        }
+    }
+}
+
 /// A request to a node. The workload identifies it by its tag.
 pub(crate) struct SubmittedRequest<M: Machine> {
     pub(crate) node: NodeId,

@@ -3,6 +3,8 @@
 
 mod attempts;
 mod bytes;
+mod deadlocks;
+#[path = "../../../adapters/sim/src/lock/model.rs"]
 mod model;
 mod properties;
 mod queues;

@@ -1,16 +1,20 @@
 //! Random commands, compared with the model, with both kinds of storage, and across snapshots.
 
-use crate::model::{LIMITS, Model, detecting_terms, random_terms};
+use crate::model::Model;
 use crate::rare_cases;
+use core::num::NonZeroU32;
 use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;
 use quickcheck::{Arbitrary, Gen, QuickCheck, TestResult, Testable};
 use quorate::lock_service::{
-    Command, LockTable, Name, Notification, Reply, SessionId, Terms, Token, Ttl, Wait,
+    Command, LockTable, Name, Notification, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, EntryMeta, Index, Space, Timestamp};
 use std::collections::BTreeMap;
+
+/// Limits for the sessions, the holders and the waiters.
+const LIMITS: [usize; 3] = [3, 3, 3];
 
 type SmallTable<S> = LockTable<S, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Terms>;
 type OnHeap = SmallTable<Heap<4, 64>>;
@@ -37,6 +41,19 @@ impl Arbitrary for RandomCommand {
     }
 }
 
+/// Terms of requests that detect deadlocks, or not. They share a lock without a limit, or not at all.
+fn detecting_terms(number: u8) -> Terms {
+    let max_holders = if number.is_multiple_of(3) { NonZeroU32::MAX } else { NonZeroU32::MIN };
+    Terms { max_holders, detect_deadlock: !number.is_multiple_of(4), ..Terms::default() }
+}
+
+/// Terms that differ in all other fields.
+fn random_terms(number: u8) -> Terms {
+    let max_holders = [1, 2, u32::MAX][usize::from(number % 3)].try_into().expect("not zero");
+    let delay = Ttl::new(Duration::from_secs(2)).filter(|_| number.is_multiple_of(4));
+    Terms { max_holders, value: Value::new([number]), delay, ..Terms::default() }
+}
+
 /// Entries and their results.
 struct ModelLog {
     model: Model,
@@ -50,7 +67,7 @@ struct ModelLog {
 impl ModelLog {
     fn new() -> Self {
         Self {
-            model: Model::default(),
+            model: Model::new(LIMITS, Model::would_wait_forever),
             entry: 0,
             time: Timestamp::default(),
             opened: [SessionId::new(0); 4],

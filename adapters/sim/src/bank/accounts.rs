@@ -6,7 +6,7 @@
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
 use quorate::transaction::Transactional;
-use quorate::{Application, EntryMeta, Index, Timestamp, TxId};
+use quorate::{Application, EntryMeta, FrozenSnapshot, Index, Snapshot, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub struct BankWriteSet {
     pub tag: u64,
     /// Changes of balances. Each account occurs once.
     pub deltas: Vec<(u8, i64)>,
-    /// Further accounts to read.
+    /// Accounts to read, after the changes.
     pub reads: Vec<u8>,
 }
 
@@ -41,7 +41,7 @@ pub struct AccountRead {
     pub balance: i64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) balance: i64,
     pub(super) version: u64,
@@ -81,7 +81,7 @@ impl Account {
 }
 
 /// The prepared operations of a transaction.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct PreparedWriteSet {
     write_set: BankWriteSet,
     entry: Index,
@@ -89,7 +89,7 @@ struct PreparedWriteSet {
 }
 
 /// The accounts of one group.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Bank {
     pub(super) accounts: BTreeMap<u8, Account>,
     prepared_write_sets: BTreeMap<TxId, PreparedWriteSet>,
@@ -117,11 +117,14 @@ impl Bank {
     /// Returns the accounts after the operations, or an error if the balance is too low.
     fn evaluate(&self, work: &BankWriteSet) -> Result<Vec<AccountRead>, Overdrawn> {
         let moves = work.deltas.iter().map(|&(account, amount)| self.read(account, amount));
-        let all: Vec<_> = moves.chain(work.reads.iter().map(|&account| self.read(account, 0))).collect();
+        let delta =
+            |account| work.deltas.iter().find(|(other, _)| *other == account).map_or(0, |(_, delta)| *delta);
+        let reads = work.reads.iter().map(|&account| self.read(account, delta(account)));
+        let all: Vec<_> = moves.chain(reads).collect();
         if all.iter().all(|seen| seen.balance >= 0) { Ok(all) } else { Err(Overdrawn) }
     }
 
-    fn write(&mut self, work: &BankWriteSet, token: Index) {
+    fn apply_deltas(&mut self, work: &BankWriteSet, token: Index) {
         for &(account, amount) in &work.deltas {
             self.accounts.entry(account).or_default().write(work.tag, amount, token);
         }
@@ -149,7 +152,7 @@ impl Application for Bank {
     fn apply(&mut self, now: EntryMeta, work: &BankWriteSet) -> Result<Vec<AccountRead>, Overdrawn> {
         self.assert_isolated(work);
         let seen = self.evaluate(work)?;
-        self.write(work, now.index);
+        self.apply_deltas(work, now.index);
         Ok(seen)
     }
 
@@ -162,9 +165,19 @@ impl Application for Bank {
         codec::encode(self, sink)
     }
 
+    fn freeze(&self) -> Option<FrozenSnapshot> {
+        Some(Box::new(self.clone()))
+    }
+
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         *self = codec::decode_exact(bytes)?;
         Ok(())
+    }
+}
+
+impl Snapshot for Bank {
+    fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.write_snapshot(sink)
     }
 }
 
@@ -174,8 +187,12 @@ impl Transactional for Bank {
     type AbortReason = Overdrawn;
 
     fn keys(work: &BankWriteSet, visit: &mut dyn FnMut(&[u8], Mode)) {
+        // An account that is read and written is reported twice, in either order.
+        let (before, after) =
+            work.reads.split_at(if work.tag.is_multiple_of(2) { 0 } else { work.reads.len() });
+        before.iter().for_each(|account| visit(&[*account], Mode::Shared));
         work.deltas.iter().for_each(|(account, _)| visit(&[*account], Mode::Exclusive));
-        work.reads.iter().for_each(|account| visit(&[*account], Mode::Shared));
+        after.iter().for_each(|account| visit(&[*account], Mode::Shared));
     }
 
     fn is_read_only(work: &BankWriteSet) -> bool {
@@ -211,7 +228,7 @@ impl Transactional for Bank {
             "a transaction that holds no lock changed an account: {work:?}"
         );
         if commit {
-            self.write(work, held.entry);
+            self.apply_deltas(work, held.entry);
         }
     }
 

@@ -7,6 +7,7 @@ use super::workload::{Clients, Path};
 use crate::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::GroupId;
 use quorate::transaction::{Failure, Outcome};
+use std::collections::BTreeMap;
 
 impl Clients {
     /// An operation completed, as reported by a node.
@@ -74,11 +75,13 @@ impl Clients {
 
     /// A transaction that reads all accounts sees the initial total.
     fn check_total_balance(&self, tag: u64, seen: &[(GroupId, AccountRead)]) -> Check {
-        let is_all = seen.len() == self.layout.accounts_of_all_groups().count();
+        let balances: BTreeMap<_, _> =
+            seen.iter().map(|(group, seen)| ((group, seen.account), seen.balance)).collect();
+        let is_all = balances.len() == self.layout.accounts_of_all_groups().count();
         if !is_all || self.heuristics.any_requested() {
             return Ok(());
         }
-        let sum: i64 = seen.iter().map(|(_, seen)| seen.balance).sum();
+        let sum: i64 = balances.values().sum();
         ensure(sum == self.layout.total(), "the sum of all balances is constant", || {
             format!("#{tag} sees {sum} of {}: {seen:?}", self.layout.total())
         })
@@ -137,7 +140,7 @@ impl Clients {
     /// Commands for one group that were sent to the same node take effect in the order of submission.
     fn check_submission_order(&self) -> Check {
         for ((node, _), tags) in &self.submission_order {
-            let mut latest = std::collections::BTreeMap::new();
+            let mut latest = BTreeMap::new();
             for operation in tags.iter().filter_map(|tag| self.operations.get(tag)) {
                 for (group, account, _) in operation.deltas() {
                     let Some(version) = self.write_history.version(operation.tag, group, account) else {

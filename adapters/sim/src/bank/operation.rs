@@ -122,7 +122,20 @@ impl BankLayout {
         GroupId::new(rng.below(self.groups))
     }
 
-    /// A transfer between accounts of several groups, which also reads other accounts.
+    fn some_accounts(self, rng: &mut SimRng) -> Vec<u8> {
+        (0..self.accounts).filter(|_| rng.below(3) == 0).collect()
+    }
+
+    /// A request that each node has to refuse.
+    pub(super) fn invalid_request(self, rng: &mut SimRng) -> Request<Bank> {
+        let (group, unhosted) = (self.group(rng), GroupId::new(self.groups));
+        let choices: [&[GroupId]; 4] = [&[], &[unhosted], &[group, unhosted], &[group, group]];
+        Request::Transact {
+            write_sets: rng.choose(&choices).iter().map(|&group| (group, BankWriteSet::default())).collect(),
+        }
+    }
+
+    /// A transfer between accounts of several groups, which also reads some accounts.
     fn transfer(self, tag: u64, rng: &mut SimRng) -> OperationKind {
         let count = if rng.below(3) > 0 { 2 } else { 2 + rng.below(self.groups - 1) };
         let mut groups: Vec<u64> = (0..self.groups).collect();
@@ -143,9 +156,7 @@ impl BankLayout {
                 _ => 0,
             };
             let deltas = if amount == 0 { Vec::new() } else { vec![(account, amount)] };
-            let wants =
-                |other: &u8, rng: &mut SimRng| (*other != account || amount == 0) && rng.below(3) == 0;
-            let reads = (0..self.accounts).filter(|other| wants(other, rng)).collect();
+            let reads = self.some_accounts(rng);
             parts.push((GroupId::new(*group), BankWriteSet { tag, deltas, reads }));
         }
         OperationKind::Transact(parts)
@@ -156,9 +167,7 @@ impl BankLayout {
         let from = rng.below(self.accounts.into()) as u8;
         let to = (from + 1 + rng.below(u64::from(self.accounts) - 1) as u8) % self.accounts;
         let amount = 1 + rng.below(30) as i64;
-        (
-            self.group(rng),
-            BankWriteSet { tag, deltas: vec![(from, -amount), (to, amount)], reads: Vec::new() },
-        )
+        let reads = self.some_accounts(rng);
+        (self.group(rng), BankWriteSet { tag, deltas: vec![(from, -amount), (to, amount)], reads })
     }
 }

@@ -7,19 +7,23 @@ use super::operation::{BankLayout, Operation, OperationKind, OperationResult};
 use super::transactions::TransactionTracker;
 use super::write_history::WriteHistory;
 use crate::coverage::Coverage;
+use crate::driver::node_index;
 use crate::raft::History;
-use crate::replicated::{GroupHistories, random_settings};
+use crate::replicated::{GroupHistories, random_limits, random_settings};
 use crate::rng::SimRng;
+use crate::timeouts::Timeouts;
 use crate::trace::hash_snapshot;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
 use quorate::multi_raft::{Message, WithGroup};
-use quorate::raft::{Config, Content, Record};
+use quorate::raft::{CommitPropagation, Config, Content, Record};
 use quorate::replicated::{self, StampedOperation};
 use quorate::space::Heap;
-use quorate::transaction::{self, Command, Counters, Event, Outcome, Request, Ticket, TransactionManager};
-use quorate::{GroupId, Index, Instant, NodeId, Rng};
+use quorate::transaction::{
+    self, Command, Counters, Event, Failure, Outcome, Request, Ticket, TransactionManager,
+};
+use quorate::{GroupId, Index, Instant, NodeId, Rng, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -34,6 +38,15 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const OPERATOR_TAGS: u64 = 1 << 40;
 /// The timer of the operator.
 const OPERATOR_TIMER: u64 = 1_000;
+/// The tags of requests that take effect at once, and of those that must be refused.
+const IMMEDIATE_TAG: u64 = 0;
+const INVALID_TAG: u64 = u64::MAX;
+/// A transaction waits this long for its locks.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A queued request has a second of its group's time to run after it gets its locks, less the drift of clocks.
+const QUEUED_GRANT_TIMEOUT: Duration = Duration::from_millis(990);
+/// A request is queued for 5 s at most, and its node looks at that twice a second. Pauses add to the running time.
+const LONGEST_WAIT: Duration = Duration::from_secs(6);
 
 crate::paths! {
     /// Rare paths that many seeds must reach together.
@@ -111,7 +124,15 @@ pub struct Clients {
     pub(super) layout: BankLayout,
     histories: GroupHistories,
     /// The last log entry whose state was checked, by node and group.
-    applied: BTreeMap<(NodeId, GroupId), Index>,
+    applied: Vec<Vec<Option<Index>>>,
+    /// Pending transactions over several groups, and pending requests to one group.
+    transaction_timeouts: Timeouts<Ticket>,
+    request_timeouts: Timeouts<Ticket>,
+    request_timeout: Duration,
+    /// True if followers learn of each commit at once.
+    pub(super) commits_promptly: bool,
+    /// Number of times that a node has recovered or repeated the decision of another one.
+    pub(super) recoveries: u64,
     state_hashes: BTreeMap<(GroupId, Index), u64>,
     clients: Vec<BankClient>,
     pub(super) operations: BTreeMap<u64, Operation>,
@@ -122,7 +143,7 @@ pub struct Clients {
     pub(super) write_history: WriteHistory,
     pub(super) heuristics: HeuristicDecisions,
     transactions: TransactionTracker,
-    counters: BTreeMap<NodeId, Counters>,
+    counters: Vec<Counters>,
     loaded: BTreeSet<(NodeId, GroupId)>,
     pub(super) liveness: Option<LivenessPhase>,
     pub(super) last_tag: u64,
@@ -135,7 +156,7 @@ impl Clients {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0xBA4C);
         let layout = BankLayout { groups: 2 + rng.below(4), accounts: 2 + rng.below(3) as u8 };
-        let count = 1 + rng.below(8);
+        let count = 1 + rng.below(6);
         let client = |rng: &mut SimRng| BankClient {
             node: NodeId::new(1),
             pending: Vec::new(),
@@ -147,7 +168,12 @@ impl Clients {
             nodes: Vec::new(),
             layout,
             histories: GroupHistories::default(),
-            applied: BTreeMap::new(),
+            applied: Vec::new(),
+            transaction_timeouts: Timeouts::default(),
+            request_timeouts: Timeouts::default(),
+            request_timeout: Duration::ZERO,
+            commits_promptly: false,
+            recoveries: 0,
             state_hashes: BTreeMap::new(),
             clients: (0..count).map(|_| client(&mut rng)).collect(),
             operations: BTreeMap::new(),
@@ -157,7 +183,7 @@ impl Clients {
             write_history: WriteHistory::default(),
             heuristics: HeuristicDecisions::new(rng.below(10) == 0),
             transactions: TransactionTracker::default(),
-            counters: BTreeMap::new(),
+            counters: Vec::new(),
             loaded: BTreeSet::new(),
             liveness: None,
             last_tag: 0,
@@ -196,6 +222,17 @@ impl Clients {
     /// Lets a client take its next step.
     fn step_client(&mut self, at: usize, now: Instant, context: &mut WorkloadContext<Machine>) {
         let anywhere = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
+        match context.rng.below(200) {
+            0 => {
+                let to = Some(context.rng.choose(&self.nodes)).filter(|_| context.rng.below(2) == 0);
+                context.submit(anywhere, IMMEDIATE_TAG, Request::TransferLeaderships { to });
+            }
+            1 => {
+                let request = self.layout.invalid_request(&mut context.rng);
+                context.submit(anywhere, INVALID_TAG, request);
+            }
+            _ => {}
+        }
         let client = &mut self.clients[at];
         if !client.pending.is_empty() && now.since(client.waiting_since) > CLIENT_TIMEOUT {
             client.pending.clear();
@@ -224,6 +261,16 @@ impl Clients {
         }
     }
 
+    /// The pending requests of the kind of a ticket, and their shortest wait for locks.
+    const fn timeouts_of(&mut self, ticket: Ticket) -> (&mut Timeouts<Ticket>, Duration) {
+        match ticket {
+            Ticket::Transaction(_) => (&mut self.transaction_timeouts, PREPARE_TIMEOUT),
+            Ticket::SingleGroup(..) | Ticket::Held(_) | Ticket::Immediate => {
+                (&mut self.request_timeouts, QUEUED_GRANT_TIMEOUT)
+            }
+        }
+    }
+
     /// No client waits for this operation any longer.
     fn stop_waiting_for(&mut self, tag: u64) {
         if let Some(operation) = self.operations.get(&tag) {
@@ -243,11 +290,12 @@ impl Clients {
         let Some(member) = machine.groups().get(group) else { return Ok(()) };
         let status = member.status();
         self.histories.group(group).after_step(at, &status)?;
-        let before = self.applied.insert((at.node, group), status.applied);
+        let before = self.applied[node_index(at.node)][group.get() as usize].replace(status.applied);
         if before == Some(status.applied) {
             return Ok(());
         }
-        if status.applied.get().is_multiple_of(16) {
+        // A node that has yet to load its snapshot is at index 0, and knows no members.
+        if status.applied > Index::default() && status.applied.get().is_multiple_of(16) {
             self.on_state(at, group, status.applied, hash_snapshot(&member.snapshot()))?;
         }
         let bank = member.application().application();
@@ -287,10 +335,12 @@ impl Clients {
     }
 
     fn count_paths(&mut self, node: NodeId, now: Counters) {
-        let before = self.counters.insert(node, now).unwrap_or_default();
+        let before = std::mem::replace(&mut self.counters[node_index(node)], now);
         if before == now {
             return;
         }
+        self.recoveries +=
+            now.recoveries - before.recoveries + now.redelivered_decisions - before.redelivered_decisions;
         let pairs = [
             (before.prepares_queued, now.prepares_queued, Path::Waited),
             (before.commands_queued, now.commands_queued, Path::LinedUp),
@@ -315,13 +365,18 @@ impl Workload<Machine> for Clients {
         transaction::spread_leaders(
             self.layout.groups,
             nodes,
-            &random_settings(Config::new(node, nodes), &mut rng),
+            &random_settings(random_limits(Config::new(node, nodes), &mut rng), &mut rng),
         )
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
         self.histories = GroupHistories::of((0..self.layout.groups).map(|_| History::of(nodes)));
+        self.applied = vec![vec![None; self.layout.groups as usize]; nodes.len()];
+        self.counters = vec![Counters::default(); nodes.len()];
+        let (_, settings) = &self.settings(nodes[0], nodes).groups[0];
+        self.request_timeout = settings.request_timeout;
+        self.commits_promptly = settings.raft.commit_propagation == CommitPropagation::Immediate;
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
@@ -362,7 +417,10 @@ impl Workload<Machine> for Clients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         match answer {
+            SubmitResult::Accepted(Ticket::Immediate) => {}
             SubmitResult::Accepted(ticket) => {
+                ensure(tag != INVALID_TAG, "an invalid transaction is refused", || format!("{ticket:?}"))?;
+                self.timeouts_of(ticket).0.on_accepted(at, ticket);
                 self.tickets.insert((at.node, ticket), tag);
                 if self.operations.get(&tag).is_some_and(Operation::is_single_group) {
                     let incarnation = self.incarnations.get(&at.node).copied().unwrap_or_default();
@@ -422,6 +480,11 @@ impl Workload<Machine> for Clients {
                 let tag =
                     tag.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
                 self.stop_waiting_for(tag);
+                // A heuristic decision ends the wait of a transaction early.
+                let is_timeout =
+                    matches!(outcome, Outcome::Failed(Failure::LockTimeout)) && !self.heuristics.is_enabled;
+                let (timeouts, lock_timeout) = self.timeouts_of(ticket);
+                timeouts.on_ended(at, &ticket, is_timeout.then_some(lock_timeout))?;
                 match outcome {
                     Outcome::HeuristicDecision(settled) => {
                         if self.heuristics.on_result(tag, settled)? {
@@ -445,15 +508,21 @@ impl Workload<Machine> for Clients {
             Event::Group(WithGroup {
                 group,
                 inner: replicated::Event::WriteSnapshot { last_included: of, snapshot },
-            }) => self.on_state(at, group, of.index, hash_snapshot(&snapshot)),
+            }) => {
+                let frozen = snapshot.freeze().expect("a bank can be copied");
+                self.on_state(at, group, of.index, hash_snapshot(&*frozen))?;
+                self.on_state(at, group, of.index, hash_snapshot(&snapshot))
+            }
             Event::Notification { .. } | Event::Group(_) => Ok(()),
         }
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         *self.incarnations.entry(at.node).or_default() += 1;
-        self.counters.remove(&at.node);
-        self.applied.retain(|(node, _), _| *node != at.node);
+        self.counters[node_index(at.node)] = Counters::default();
+        self.applied[node_index(at.node)].fill(None);
+        self.transaction_timeouts.on_crash(at.node);
+        self.request_timeouts.on_crash(at.node);
         self.loaded.retain(|(node, _)| *node != at.node);
         self.histories.on_crash(at);
         for path in self.transactions.on_crash(at.node) {
@@ -481,7 +550,10 @@ impl Workload<Machine> for Clients {
             self.hit(Path::Rested);
         }
         self.count_paths(at.node, machine.counters());
-        Ok(())
+        let deadline = quorate::Machine::deadline(machine);
+        self.transaction_timeouts.after_step(at, deadline, LONGEST_WAIT)?;
+        // A command is held back, sent, queued, and sent again.
+        self.request_timeouts.after_step(at, deadline, 2 * (LONGEST_WAIT + self.request_timeout))
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
@@ -503,6 +575,9 @@ impl Workload<Machine> for Clients {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.histories.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         self.run_liveness_phase(now, machines, context)
     }
 

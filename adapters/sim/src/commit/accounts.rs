@@ -1,7 +1,7 @@
 //! The application of a node: accounts, which survive a crash, and locks, which do not.
 
-use quorate::lock_manager::{LockManager, Mode, RequestStatus};
-use quorate::space::Heap;
+use super::locks::CheckedLocks;
+use quorate::lock_manager::{Mode, RequestStatus};
 use quorate::two_phase::participant::Request;
 use quorate::{Command, TxId, TxTimestamp};
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of accounts per node that clients use. The liveness phase uses one more.
 pub(super) const CLIENT_ACCOUNTS: usize = 4;
-const ACCOUNTS: usize = CLIENT_ACCOUNTS + 1;
+pub(super) const ACCOUNTS: usize = CLIENT_ACCOUNTS + 1;
 /// The account for the liveness phase.
 pub(super) const PROBE_ACCOUNT: u8 = CLIENT_ACCOUNTS as u8;
 /// Initial balance of each account.
@@ -54,7 +54,7 @@ pub(super) struct NodeAccounts {
     applied: BTreeSet<TxId>,
     /// Transactions whose completion the machine has received since its start.
     finished: BTreeSet<TxId>,
-    locks: LockManager<u8, Heap<9, 16>, 64, MAX_TRANSACTIONS>,
+    pub(super) locks: CheckedLocks,
     /// Transactions that hold locks or wait for them.
     lock_requests: BTreeMap<TxId, AccountSteps>,
     /// Number of restarts. Deferred tasks with an earlier number are ignored.
@@ -68,7 +68,7 @@ impl Default for NodeAccounts {
             writers: Default::default(),
             applied: BTreeSet::new(),
             finished: BTreeSet::new(),
-            locks: LockManager::default(),
+            locks: CheckedLocks::default(),
             lock_requests: BTreeMap::new(),
             incarnation: 0,
         }
@@ -78,7 +78,7 @@ impl Default for NodeAccounts {
 impl NodeAccounts {
     /// Discards all volatile state.
     pub(super) fn crash(&mut self) {
-        self.locks = LockManager::default();
+        self.locks = CheckedLocks::default();
         self.lock_requests.clear();
         self.finished.clear();
         self.incarnation += 1;
@@ -127,9 +127,14 @@ impl NodeAccounts {
     /// Requests the locks of a transaction. Returns whether it holds them, or `None` if the lock table is
     /// full.
     pub(super) fn acquire_locks(&mut self, tx: TxId, age: TxTimestamp, work: &AccountSteps) -> Option<bool> {
-        let mode = |change| if change == 0 { Mode::Shared } else { Mode::Exclusive };
-        let keys = work.0.iter().map(|step| (step.account, mode(step.delta)));
-        let acquired = self.locks.acquire(tx, age, keys).ok()?;
+        // A transaction reads each account that it writes, before or after the write.
+        let reads = work.0.iter().map(|step| (step.account, Mode::Shared));
+        let writes = work.0.iter().filter(|step| step.delta != 0).map(|step| (step.account, Mode::Exclusive));
+        let mut keys: Vec<_> = reads.chain(writes).collect();
+        if tx.number.is_multiple_of(2) {
+            keys.reverse();
+        }
+        let acquired = self.locks.acquire(tx, age, &keys).ok()?;
         self.lock_requests.insert(tx, work.clone());
         Some(acquired == RequestStatus::Granted)
     }

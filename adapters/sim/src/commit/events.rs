@@ -24,6 +24,7 @@ impl Transfers {
                 ByRole::Coordinator(coordinator::Ticket::Begun(tx)),
             ) => {
                 start_transaction(&mut self.transactions, tx, participants)?;
+                self.timeouts.on_accepted(at, tx);
                 if age.is_some() {
                     self.retried.insert(tx);
                 }

@@ -8,6 +8,7 @@ use super::path::Path;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
 use crate::coverage::Coverage;
 use crate::rng::SimRng;
+use crate::timeouts::{Timeouts, check_deadline};
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
@@ -51,7 +52,10 @@ pub(super) enum DeferredTask {
 /// Clients that transfer money between accounts of several nodes, and read all accounts.
 #[derive(Debug)]
 pub struct Transfers {
-    pub(super) seed: u64,
+    vote_timeout: Duration,
+    resend_interval: Duration,
+    /// The transactions whose coordinators have reported no outcome.
+    pub(super) timeouts: Timeouts<TxId>,
     pub(super) interval_micros: u64,
     pub(super) max_delay_micros: u64,
     pub(super) has_operator: bool,
@@ -90,7 +94,9 @@ impl Transfers {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0x2FC);
         Self {
-            seed,
+            vote_timeout: Duration::from_millis(100 + rng.below(600)),
+            resend_interval: Duration::from_millis(10 + rng.below(100)),
+            timeouts: Timeouts::default(),
             interval_micros: 1_000 + rng.below(40_000),
             max_delay_micros: if rng.below(2) == 0 { 0 } else { rng.below(60_000) },
             has_operator: rng.below(8) == 0,
@@ -173,9 +179,12 @@ impl Transfers {
 
     /// The participants that have no place for another transaction, because all of theirs wait for nodes that stay down.
     fn blocked_nodes(&self, machines: &[(NodeId, &Machine)]) -> Vec<NodeId> {
-        let is_blocked = |(_, machine): &&(NodeId, &Machine)| {
+        let is_blocked = |(node, machine): &&(NodeId, &Machine)| {
             let waiting = machine.participant().transactions().filter(|tx| !self.has_healthy_nodes(*tx));
-            waiting.count() >= MAX_TRANSACTIONS
+            let accounts = &self.accounts[node_index(*node)];
+            let has_no_keys =
+                accounts.locks.is_full() && !accounts.transactions().any(|tx| self.has_healthy_nodes(tx));
+            waiting.count() >= MAX_TRANSACTIONS || has_no_keys
         };
         machines.iter().filter(is_blocked).map(|(node, _)| *node).collect()
     }
@@ -227,11 +236,11 @@ impl Transfers {
 
 impl Workload<Machine> for Transfers {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> <Machine as DurableMachine>::Settings {
-        let mut rng = SimRng::seeded(self.seed ^ 0x5E7);
-        let mut config = Config::new(node, nodes);
-        config.vote_timeout = Duration::from_millis(100 + rng.below(600));
-        config.resend_interval = Duration::from_millis(10 + rng.below(100));
-        config
+        Config {
+            vote_timeout: self.vote_timeout,
+            resend_interval: self.resend_interval,
+            ..Config::new(node, nodes)
+        }
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
@@ -342,10 +351,15 @@ impl Workload<Machine> for Transfers {
                     self.hit(Path::KeptAgain);
                 }
             }
-            Message::Decision { .. }
-            | Message::Prepare { .. }
-            | Message::DecisionRequest { .. }
-            | Message::Wound { .. } => {}
+            Message::Prepare { .. } => {
+                // The coordinator looks at the timeout when it repeats messages. Pauses add to the running time.
+                let limit = self.vote_timeout + self.resend_interval + Duration::from_millis(400);
+                let waited = self.timeouts.waited(at, &tx).unwrap_or_default();
+                ensure(waited <= limit, "the wait for votes ends in time", || {
+                    format!("{tx} after {waited:?}")
+                })?;
+            }
+            Message::Decision { .. } | Message::DecisionRequest { .. } | Message::Wound { .. } => {}
         }
         let _ = to;
         Ok(())
@@ -389,6 +403,8 @@ impl Workload<Machine> for Transfers {
                     outcome != Outcome::Committed || !by_writers || self.durable_facts.is_decided(tx);
                 ensure(is_sound, "a decision is durable before it is sent", || tx.to_string())?;
                 self.critical_node = Some(at.node);
+                let is_timeout = outcome == Outcome::Aborted(coordinator::AbortReason::TimedOut);
+                self.timeouts.on_ended(at, &tx, is_timeout.then_some(self.vote_timeout))?;
                 self.on_outcome(tx, timestamp, outcome)
             }
             ByRole::Coordinator(coordinator::Event::HeuristicMixed { tx, participant }) => {
@@ -406,6 +422,7 @@ impl Workload<Machine> for Transfers {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.durable_facts.on_crash(at.node);
+        self.timeouts.on_crash(at.node);
         self.accounts_of(at.node).crash();
         self.prepared_since.retain(|(node, _), _| *node != at.node);
         let own = self.transactions.keys().filter(|tx| tx.coordinator == at.node).copied();
@@ -417,10 +434,12 @@ impl Workload<Machine> for Transfers {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        if machine.coordinator().transactions().next().is_some() {
+            check_deadline(at, quorate::Machine::deadline(machine), self.resend_interval, "next attempt")?;
+        }
         let accounts = &mut self.accounts[node_index(at.node)];
         if accounts.applied_count() > 8 {
-            let participant = machine.participant();
-            let held: BTreeSet<TxId> = participant.transactions().collect();
+            let held: Vec<TxId> = machine.participant().transactions().collect();
             let before = accounts.applied_count();
             accounts.forget(|tx| held.contains(&tx));
             if accounts.applied_count() < before {

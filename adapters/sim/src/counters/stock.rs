@@ -5,12 +5,18 @@ use quorate::NodeId;
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, PnCounter, SpendError, Versions};
 use serde::{Deserialize, Serialize};
 
+/// Elements of the set that belong to no node.
+pub(super) const SHARED: [NodeId; 2] = [NodeId::new(100), NodeId::new(101)];
+
+/// Nine nodes can each have added their own element and the shared ones.
+pub(super) type OnlineSet = OrSet<NodeId, Space, 27>;
+
 /// A document with each type. The tables suffice for nine nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Stock {
     pub(super) count: PnCounter<Space, 18>,
     pub(super) quota: BoundedCounter<Space, 99>,
-    pub(super) online: OrSet<NodeId, Space, 9>,
+    pub(super) online: OnlineSet,
 }
 
 /// A command of a client.
@@ -26,7 +32,7 @@ pub enum Command {
     Share(Actor),
     /// Adds the node to the set, or removes it.
     SetOnline {
-        /// The node that executes the command.
+        /// The node that executes the command, or one of two elements that all nodes add and remove.
         node: NodeId,
         /// True to add it.
         is_online: bool,

@@ -9,6 +9,7 @@ use crate::node_list::{NodeList, config_of, first_voters};
 use crate::raft::{Configuration, History};
 use crate::replicated::{GroupHistories, random_settings};
 use crate::rng::SimRng;
+use crate::timeouts::{Timeouts, check_deadline};
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
@@ -123,6 +124,9 @@ pub struct BurstClients {
     histories: GroupHistories,
     up: Vec<NodeId>,
     tickets: BTreeMap<(NodeId, GroupTicket), u64>,
+    timeouts: Timeouts<GroupTicket>,
+    request_timeout: Duration,
+    liveness_timeout: Duration,
     last_id: u64,
     /// Nodes whose disks were emptied.
     lost: Vec<NodeId>,
@@ -150,6 +154,9 @@ impl BurstClients {
             histories: GroupHistories::default(),
             up: Vec::new(),
             tickets: BTreeMap::new(),
+            timeouts: Timeouts::default(),
+            request_timeout: Duration::from_millis(500 + SimRng::seeded(seed ^ 0x71E0).below(5_000)),
+            liveness_timeout: Duration::ZERO,
             last_id: NODE_REQUEST,
             lost: Vec::new(),
             node_list: None,
@@ -375,7 +382,7 @@ impl BurstClients {
     }
 
     /// Stops the nodes that know of their removal, as drivers do. Returns the others: they ask for votes, and the leader tells
-    /// them. Learners and nodes that do not know the leader are stopped as well; an operator has to do that.
+    /// them. Learners and nodes that do not know the leader as a voter are stopped as well; an operator has to do that.
     fn retire_removed(
         &self,
         machines: &[(NodeId, &Machine)],
@@ -386,7 +393,7 @@ impl BurstClients {
         let has_to_learn = |node: NodeId, machine: &Machine| {
             machine.groups().iter().any(|(id, member)| {
                 let (history, known) = (self.histories.get(id), Configuration::of_members(member.members()));
-                let knows_leader = history.leader().is_some_and(|leader| known.has_member(leader));
+                let knows_leader = history.leader().is_some_and(|leader| known.has_voter(leader));
                 known.has_voter(node) && knows_leader && history.can_elect(&up)
             })
         };
@@ -423,7 +430,10 @@ impl Workload<Machine> for BurstClients {
                 config.election_timeout *= 2;
             }
             config.append_bytes = if node.get().is_multiple_of(3) { APPEND_BYTES / 2 } else { APPEND_BYTES };
-            let settings = random_settings(config, &mut rng);
+            let settings = replicated::Settings {
+                request_timeout: self.request_timeout,
+                ..random_settings(config, &mut rng)
+            };
             if nodes.contains(&node) {
                 groups.push((group, settings));
             }
@@ -441,6 +451,7 @@ impl Workload<Machine> for BurstClients {
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
+        self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
         let layout = self.layout(nodes);
         let members_change = self.members_change();
         self.node_list = members_change.then(|| NodeList::of(nodes));
@@ -506,6 +517,7 @@ impl Workload<Machine> for BurstClients {
                     self.hit(Path::Woken);
                 }
                 self.tickets.insert((at.node, ticket), id);
+                self.timeouts.on_accepted(at, ticket);
             }
             SubmitResult::Refused(Refusal::NotHosted(_)) => {
                 self.hit(Path::NotHosted);
@@ -607,6 +619,12 @@ impl Workload<Machine> for BurstClients {
                 let id = self.tickets.remove(&(at.node, (event.group, ticket)));
                 let id =
                     id.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
+                let is_timeout = matches!(outcome, Outcome::Failed(replicated::Failure::TimedOut));
+                self.timeouts.on_ended(
+                    at,
+                    &(event.group, ticket),
+                    is_timeout.then_some(self.request_timeout),
+                )?;
                 self.on_outcome(event.group, id, &outcome)
             }
             Event::SnapshotLoaded { .. } => {
@@ -627,6 +645,7 @@ impl Workload<Machine> for BurstClients {
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.up.retain(|node| *node != at.node);
         self.histories.on_crash(at);
+        self.timeouts.on_crash(at.node);
         for seen in &mut self.groups {
             seen.quiescent.remove(&at.node);
             seen.quiesce_received.retain(|node| *node != at.node);
@@ -647,12 +666,17 @@ impl Workload<Machine> for BurstClients {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        let deadline = quorate::Machine::deadline(machine);
+        self.timeouts.after_step(at, deadline, self.request_timeout)?;
         for (group, member) in machine.groups().iter() {
             let status = member.status();
             let history = self.histories.group(group);
             history.after_step(at, &status)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
+            if status.role == Role::Follower && machine.groups().is_quiescent(group) {
+                check_deadline(at, deadline, self.liveness_timeout, "check of a quiescent leader")?;
+            }
         }
         Ok(())
     }
@@ -687,6 +711,9 @@ impl Workload<Machine> for BurstClients {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.histories.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         if self.groups.iter().all(|seen| seen.nodes.is_empty()) {
             return Ok(None);
         }

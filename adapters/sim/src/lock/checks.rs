@@ -1,13 +1,12 @@
 //! Compares the replies to clients with the guarantees of the lock service.
 
 use super::client::{ClientAction, LockState, PendingAction, max_holders};
-use super::grants::Held;
-use super::workload::{Clients, Observation, Path, Table};
+use super::workload::{Clients, Path, Table};
 use crate::rng::SimRng;
 use crate::workload::{At, BrokenInvariant, Check, WorkloadContext, ensure};
+use quorate::EntryMeta;
 use quorate::lock_service::{LockStatus, Notification, QueryReply, Reply, SessionId, Token};
 use quorate::replicated::{Failure, Outcome, Ticket};
-use quorate::{EntryMeta, Index};
 use quorate_kv::service::LockCommand as Command;
 use serde_json::json;
 
@@ -21,6 +20,7 @@ impl Clients {
         context: &mut WorkloadContext<super::Machine>,
     ) -> Check {
         let now = at.now.as_micros();
+        self.count_paths(&outcome);
         let Some(id) = self.tickets.remove(&(at.node, ticket)) else { return Ok(()) };
         let Some(request) = self.requests.get_mut(&id) else { return Ok(()) };
         let (client, number) = (request.client, request.number);
@@ -43,9 +43,6 @@ impl Clients {
                 self.on_reply(client, now, &doing, &reply, moment, &mut context.rng)?;
             }
             Outcome::Queried(answer) => {
-                if let ClientAction::Observe { lock, min_token } = doing.action {
-                    self.observations.push((at.node, Observation { client, number, lock, min_token }));
-                }
                 self.on_query_answer(client, now, &doing, &answer, &mut context.rng)?
             }
             Outcome::Closed | Outcome::MembersChanged => {}
@@ -66,6 +63,26 @@ impl Clients {
             }
         }
         Ok(())
+    }
+
+    /// Counts the rare outcomes that mostly the erratic client gets.
+    fn count_paths(&mut self, outcome: &Outcome<Table>) {
+        match outcome {
+            Outcome::Applied { reply: Reply::Cancelled, .. } => self.hit(Path::Cancelled),
+            Outcome::Applied { reply: Reply::NotHeld, .. } => self.hit(Path::NotHeld),
+            Outcome::Applied { reply: Reply::Deadlock, .. } => self.hit(Path::Deadlock),
+            Outcome::Failed(Failure::OutOfOrder) => self.hit(Path::OutOfOrder),
+            _ => {}
+        }
+        let mut locks = self.reference.model.model.locks.values();
+        let is_shared =
+            locks.clone().any(|requests| requests.get(1).is_some_and(|second| second.token.is_some()));
+        let is_delayed =
+            locks.any(|requests| requests.iter().any(|request| request.session == SessionId::NONE));
+        [(is_shared, Path::Shared), (is_delayed, Path::Delayed)]
+            .into_iter()
+            .filter(|(is_reached, _)| *is_reached)
+            .for_each(|(_, path)| self.hit(path));
     }
 
     fn on_reply(
@@ -114,13 +131,6 @@ impl Clients {
                 self.clients[client].lock_state = LockState::Waiting { lock, max_holders };
             }
             (Command::Acquire { .. } | Command::AcquireWith { .. }, Reply::Held) => self.hit(Path::Held),
-            (Command::AcquireWith { .. }, Reply::Deadlock) => {
-                self.hit(Path::Deadlock);
-                let holds = matches!(self.clients[client].lock_state, LockState::Holding { .. });
-                ensure(holds, "a session that holds nothing cannot cause a deadlock", || {
-                    format!("{command:?}")
-                })?;
-            }
             (Command::Release { session, .. } | Command::Update { session, .. }, Reply::NotHeld) => {
                 let lasts = self.leases.is_valid(*session, now);
                 ensure(!lasts, "a session holds its locks until its lease expires", || {
@@ -207,69 +217,15 @@ impl Clients {
                 // A slow node reports old grants, so the terms are not known.
                 self.on_granted(*session, lock, *token, u32::MAX, at.now.as_micros())
             }
-            Notification::Changed { name } => {
-                let lock = name.as_ref().map(|name| self.lock_index(name));
-                self.changed.insert((at.node, lock));
-                Ok(())
-            }
             Notification::Expired { session } => {
                 self.hit(Path::Expired);
                 self.leases.on_expired(*session, at.now.as_micros())
             }
-            Notification::TimedOut { .. } | Notification::Cancelled { .. } | Notification::Closed { .. } => {
-                Ok(())
-            }
+            Notification::Changed { .. }
+            | Notification::TimedOut { .. }
+            | Notification::Cancelled { .. }
+            | Notification::Closed { .. } => Ok(()),
         }
-    }
-
-    /// A replica has applied more entries, or answered an observer.
-    pub(super) fn on_state(&mut self, at: At, applied: Index, table: &Table) -> Check {
-        let state: Vec<_> = self.names.iter().map(|name| Held::all(table.holders(name))).collect();
-        for (node, observation) in self.observations.extract_if(.., |(node, _)| *node == at.node) {
-            let Observation { client, number, lock, min_token } = observation;
-            ensure(
-                min_token.is_none_or(|token| token.get() <= applied.get()),
-                "a read sees every grant that was complete before it",
-                || format!("{node} has applied {applied}, although {min_token:?} was returned before"),
-            )?;
-            if self.clients[client].number != number {
-                continue;
-            }
-            let (seen, known) = self.clients[client].observed.entry(lock).or_default();
-            match table.observe(&self.names[lock], *seen) {
-                Some(revision) => {
-                    ensure(revision > *seen, "revisions increase", || {
-                        format!("{seen:?}, then {revision:?}")
-                    })?;
-                    (*seen, *known) = (revision, state[lock].clone());
-                }
-                None => ensure(*known == state[lock], "an observer sees each change", || {
-                    format!("{known:?} at {seen:?}, now {:?}", state[lock])
-                })?,
-            }
-        }
-        if state.iter().any(|holders| holders.len() > 1) {
-            self.hit(Path::Shared);
-        }
-        if state.iter().flatten().any(|held| held.session == SessionId::NONE) {
-            self.hit(Path::Delayed);
-        }
-        let before = self.states.insert(at.node, state.clone()).unwrap_or_default();
-        for (lock, (before, now)) in before.iter().zip(&state).enumerate() {
-            let is_reported = [None, Some(lock)].iter().any(|lock| self.changed.contains(&(at.node, *lock)));
-            ensure(before == now || is_reported, "each change of the holders is reported", || {
-                format!("{} did not report {now:?} after {before:?}", at.node)
-            })?;
-        }
-        self.changed.retain(|(node, _)| *node != at.node);
-        self.grants.on_state(applied, state)
-    }
-
-    /// A replica wrote a snapshot. Snapshots at the same index must be equal.
-    pub(super) fn on_snapshot(&mut self, at: At, of: Index, hash: u64) -> Check {
-        self.hit(Path::Snapshot);
-        let known = *self.snapshot_hashes.entry(of).or_insert(hash);
-        ensure(known == hash, "snapshots of the same entries are equal", || format!("{} at {of}", at.node))
     }
 
     /// Adds an operation to the history, for external checkers.

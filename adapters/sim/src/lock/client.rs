@@ -1,12 +1,10 @@
 //! A client of the lock service. It has one request at a time, and repeats it on other nodes until it gets
 //! a reply.
 
-use super::grants::Held;
 use crate::rng::SimRng;
-use quorate::lock_service::{Name, Revision, SessionId, Terms, Token, Ttl, Value, Wait};
+use quorate::lock_service::{Name, SessionId, Terms, Token, Ttl, Value, Wait};
 use quorate::replicated;
 use quorate_kv::service::LockCommand as Command;
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -19,8 +17,8 @@ pub(super) enum ClientAction {
     Submit { sequence: u64, command: Command },
     /// Queries whether the client still waits for a lock.
     CheckWait { lock: usize },
-    /// Looks for new holders of a lock. The node must have applied the grant with `min_token`.
-    Observe { lock: usize, min_token: Option<Token> },
+    /// Queries the owner of a lock.
+    Observe { lock: usize },
 }
 
 /// A pending request.
@@ -53,8 +51,6 @@ pub(super) struct LockClient {
     pub(super) renewed_micros: u64,
     pub(super) lock_state: LockState,
     pub(super) pending: Option<PendingAction>,
-    /// The last observation of each lock.
-    pub(super) observed: BTreeMap<usize, (Revision, Vec<Held>)>,
 }
 
 impl LockClient {
@@ -68,7 +64,6 @@ impl LockClient {
             renewed_micros: 0,
             lock_state: LockState::Idle,
             pending: None,
-            observed: BTreeMap::new(),
         }
     }
 
@@ -158,12 +153,12 @@ pub(super) fn max_holders(command: &Command) -> u32 {
     if let Command::AcquireWith { terms, .. } = command { terms.max_holders.get() } else { 1 }
 }
 
-fn random_terms(rng: &mut SimRng) -> Box<Terms> {
+pub(super) fn random_terms(rng: &mut SimRng) -> Box<Terms> {
     let max_holders = [NonZeroU32::MIN, NonZeroU32::MAX, NonZeroU32::MAX, NonZeroU32::MIN.saturating_add(1)];
     Box::new(Terms {
         max_holders: max_holders[rng.below(4) as usize],
-        value: Value::new([rng.below(256) as u8]),
-        delay: Ttl::new(Duration::from_micros(rng.below(2_000_000))).filter(|_| rng.below(8) == 0),
+        value: Value::new([rng.below(256) as u8]).filter(|_| rng.below(4) > 0),
+        delay: Ttl::new(Duration::from_micros(rng.below(1_000_000))).filter(|_| rng.below(4) == 0),
         detect_deadlock: rng.below(2) == 0,
         attempt: None,
     })

@@ -56,11 +56,6 @@ impl GrantChecker {
         Self { locks: (0..locks).map(|_| LockHistory::default()).collect(), states: BTreeMap::new() }
     }
 
-    /// The greatest token granted for a lock.
-    pub(super) fn highest(&self, lock: usize) -> Option<Token> {
-        self.locks[lock].tokens.last_key_value().map(|(token, _)| *token)
-    }
-
     /// A session was granted a lock.
     pub(crate) fn on_granted(
         &mut self,

@@ -1,31 +1,38 @@
 //! The clients of the lock service, and the calls from the simulator.
 
 use super::client::{ClientAction, LockClient, LockState, PendingAction};
-use super::grants::{GrantChecker, Held};
+use super::comparison::Comparison;
+use super::erratic::ErraticClient;
+use super::grants::GrantChecker;
 use super::leases::LeaseChecker;
 use crate::coverage::Coverage;
 use crate::raft::History;
-use crate::replicated::random_settings;
+use crate::replicated::{Reference, random_elections, random_limits, random_settings};
 use crate::rng::SimRng;
 use crate::trace::hash_snapshot;
 use crate::workload::{At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext};
-use quorate::lock_service::{self, Name, Query, Reply, SessionId, Terms, Token};
+use quorate::lock_service::{self, Name, Query, Reply, SessionId, Terms};
 use quorate::raft::{Config, Record, Role};
 use quorate::replicated::{Event, Message, Request, Sequence, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
-use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng};
+use quorate::{EntryMeta, Instant, NodeId, Replicated, Rng};
 use quorate_kv::service::LockCommand as Command;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 type Space = Heap<16, 64, 64>;
+/// Limits for the sessions, the holders and the waiters.
+pub(super) const LIMITS: [usize; 3] = [9, 5, 4];
 /// A small lock table, so that runs reach its limits.
-pub type Table = lock_service::LockTable<Space, 9, 5, 4, 64, Box<Terms>>;
+pub type Table = lock_service::LockTable<Space, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Box<Terms>>;
 /// The lock service.
 pub type Machine = Replicated<Table, Space, 10, 8>;
+pub(super) type LockReference = Reference<Table, Comparison, 10, 8>;
 
 /// Names of the locks.
-const KEYS: [&str; 3] = ["anvil", "bellows", "crucible"];
+const KEYS: [&str; 6] = ["anvil", "bellows", "crucible", "die", "ember", "forge"];
+/// The timer of the erratic client. That of another client is its position.
+const ERRATIC_TIMER: u64 = 1_000;
 /// Timeout after which a client sends a request to another node.
 const RETRY_AFTER_MICROS: u64 = 400_000;
 /// Maximum number of completed requests that the workload keeps, to compare repeated replies.
@@ -66,11 +73,22 @@ crate::paths! {
         Shared = "lock: lock shared",
         /// A holder waited until the others had left.
         Upgraded = "lock: upgrade waited",
-        /// Two holders would have waited for each other to leave.
-        Deadlock = "lock: second upgrade refused",
+        /// Sessions would have waited for each other.
+        Deadlock = "lock: deadlock refused",
+        /// A request was cancelled.
+        Cancelled = "lock: request cancelled",
+        /// A command had a wrong token.
+        NotHeld = "lock: wrong token refused",
+        /// A command had a sequence number that its session does not accept.
+        OutOfOrder = "lock: command out of order refused",
         /// A lock was unavailable after the lease of its holder had expired.
         Delayed = "lock: unavailable during a delay",
     }
+}
+
+/// The names of all locks.
+pub(super) fn lock_names() -> Vec<Name> {
+    KEYS.map(|key| Name::new(key).expect("it is short")).to_vec()
 }
 
 /// A request and its first reply.
@@ -81,16 +99,6 @@ pub(super) struct IssuedRequest {
     pub(super) reply: Option<(Reply, EntryMeta)>,
 }
 
-/// An observer got an answer from a node, whose state it reads next.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Observation {
-    pub(super) client: usize,
-    pub(super) number: u64,
-    pub(super) lock: usize,
-    /// The greatest token that was known before.
-    pub(super) min_token: Option<Token>,
-}
-
 /// Clients that acquire, wait for, renew and release locks. They also crash, use expired locks, and switch
 /// nodes.
 #[derive(Debug)]
@@ -99,19 +107,15 @@ pub struct Clients {
     nodes: Vec<NodeId>,
     pub(super) names: Vec<Name>,
     history: History,
-    /// The last log entry whose state was checked, by node.
-    applied: Vec<Index>,
+    /// The clients use this many of the names.
+    name_count: usize,
+    pub(super) reference: LockReference,
+    erratic: Option<ErraticClient>,
     pub(super) grants: GrantChecker,
     pub(super) leases: LeaseChecker,
     pub(super) clients: Vec<LockClient>,
     pub(super) requests: BTreeMap<u64, IssuedRequest>,
     pub(super) tickets: BTreeMap<(NodeId, Ticket), u64>,
-    pub(super) snapshot_hashes: BTreeMap<Index, u64>,
-    pub(super) observations: Vec<(NodeId, Observation)>,
-    /// The holders of all locks in the last state of each node.
-    pub(super) states: BTreeMap<NodeId, Vec<Vec<Held>>>,
-    /// The locks that nodes have reported as changed since then; `None` for all.
-    pub(super) changed: BTreeSet<(NodeId, Option<usize>)>,
     last_number: u64,
     is_healed: bool,
     /// In the liveness phase, whether the last client has acquired a lock.
@@ -125,22 +129,21 @@ impl Clients {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0x10CC);
-        let count = 2 + rng.below(10);
+        let erratic = (rng.below(4) > 0).then(ErraticClient::default);
+        let count = if erratic.is_some() { 1 + rng.below(4) } else { 2 + rng.below(10) };
         Self {
             seed,
             nodes: Vec::new(),
-            names: KEYS.map(|key| Name::new(key).expect("it is short")).to_vec(),
+            names: lock_names(),
             history: History::default(),
-            applied: Vec::new(),
+            name_count: rng.choose(&[1, 2, 3, 3, KEYS.len()]),
+            reference: Reference::new(Comparison::new()),
+            erratic,
             grants: GrantChecker::of(KEYS.len()),
             leases: LeaseChecker::default(),
             clients: (1..=count).map(|number| LockClient::new(number, &mut rng)).collect(),
             requests: BTreeMap::new(),
             tickets: BTreeMap::new(),
-            snapshot_hashes: BTreeMap::new(),
-            observations: Vec::new(),
-            states: BTreeMap::new(),
-            changed: BTreeSet::new(),
             last_number: count,
             is_healed: false,
             final_client_is_done: false,
@@ -190,12 +193,23 @@ impl Clients {
                 let session = lease.unwrap_or(SessionId::new(0));
                 Request::Query(Query::Status { session, name: self.names[*lock].clone() })
             }
-            (ClientAction::Observe { lock, .. }, Some(_)) => {
+            (ClientAction::Observe { lock }, Some(_)) => {
                 Request::Query(Query::Owner { name: self.names[*lock].clone() })
             }
             (ClientAction::OpenClientSession, _) | (_, None) => Request::OpenSession { client_id: *number },
         };
+        self.reference.on_request(node, doing.id, &request);
         context.submit(node, doing.id, request);
+    }
+
+    fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
+        let Some(client) = self.erratic.as_mut().filter(|_| !self.is_healed) else { return };
+        let next = Duration::from_micros(context.rng.below(30_000));
+        context.set_timer(next, ERRATIC_TIMER);
+        let request = client.next_request(&self.reference, &self.names[..self.name_count], &mut context.rng);
+        let (node, id) = (context.rng.choose(&self.nodes), self.next_number());
+        self.reference.on_request(node, id, &request);
+        context.submit(node, id, request);
     }
 
     /// Lets a client take its next step.
@@ -214,10 +228,10 @@ impl Clients {
         self.use_lock(client);
         let reads = self.clients[client].session.is_some() && context.rng.below(10) == 0;
         let act = if reads {
-            let lock = context.rng.below(self.names.len() as u64) as usize;
-            Some(ClientAction::Observe { lock, min_token: self.grants.highest(lock) })
+            let lock = context.rng.below(self.name_count as u64) as usize;
+            Some(ClientAction::Observe { lock })
         } else {
-            self.clients[client].next_action(now, &self.names, &mut context.rng)
+            self.clients[client].next_action(now, &self.names[..self.name_count], &mut context.rng)
         };
         let Some(action) = act else { return };
         if let ClientAction::Submit { command: Command::Close { session }, .. } = action {
@@ -272,21 +286,27 @@ impl Clients {
 impl Workload<Machine> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
         let mut rng = Rng::new(self.seed ^ 0x5E77);
-        random_settings(Config::new(node, nodes), &mut rng)
+        let config = random_elections(Config::new(node, nodes), &mut rng);
+        random_settings(random_limits(config, &mut rng), &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
         self.history = History::of(nodes);
-        self.applied = vec![Index::default(); nodes.len()];
+        self.reference.on_start(nodes.len(), &self.settings(nodes[0], nodes));
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         (0..self.clients.len() as u64)
+            .chain([ERRATIC_TIMER])
             .for_each(|client| context.set_timer(Duration::from_millis(100), client));
     }
 
     fn on_timer(&mut self, now: Instant, client: u64, context: &mut WorkloadContext<Machine>) -> Check {
+        if client == ERRATIC_TIMER {
+            self.step_erratic_client(context);
+            return Ok(());
+        }
         let next = Duration::from_micros(1_000 + context.rng.below(60_000));
         context.set_timer(next, client);
         let index = client as usize;
@@ -310,9 +330,9 @@ impl Workload<Machine> for Clients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         // After a refusal, the client tries another node when its timeout expires.
-        if let SubmitResult::Accepted(ticket) = answer {
-            self.tickets.insert((at.node, ticket), id);
-        }
+        let ticket = answer.ticket();
+        self.tickets.extend(ticket.map(|ticket| ((at.node, ticket), id)));
+        self.reference.on_submitted(at, id, ticket);
         Ok(())
     }
 
@@ -327,7 +347,8 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<Command>>) -> Check {
-        self.history.on_record(at, record)
+        self.history.on_record(at, record)?;
+        self.reference.on_record(at, record)
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
@@ -340,18 +361,19 @@ impl Workload<Machine> for Clients {
         event: Event<'_, Table, Space, 10, 8>,
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
+        self.reference.on_event(at, &event)?;
         match event {
             Event::RequestCompleted { ticket, outcome } => self.on_outcome(at, ticket, outcome, context),
             Event::Notification(notice) => self.on_notice(at, &notice),
-            Event::WriteSnapshot { last_included: of, snapshot } => {
-                self.on_snapshot(at, of.index, hash_snapshot(&snapshot))
+            Event::WriteSnapshot { .. } => {
+                self.hit(Path::Snapshot);
+                Ok(())
             }
             Event::SnapshotRefused(refused) => {
                 Err(BrokenInvariant::new("a valid state is not refused", refused))
             }
             Event::SnapshotLoaded { .. } => {
                 self.hit(Path::Loaded);
-                self.changed.insert((at.node, None));
                 Ok(())
             }
             Event::Status(_) | Event::LoadSnapshot { .. } | Event::ReadSnapshot { .. } => Ok(()),
@@ -360,10 +382,8 @@ impl Workload<Machine> for Clients {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
-        self.applied[at.node.get() as usize - 1] = Index::default();
+        self.reference.on_crash(at);
         self.tickets.retain(|(node, _), _| *node != at.node);
-        self.states.remove(&at.node);
-        self.observations.retain(|(node, _)| *node != at.node);
         Ok(())
     }
 
@@ -372,16 +392,8 @@ impl Workload<Machine> for Clients {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        let status = machine.status();
-        self.history.after_step(at, &status)?;
-        let before = std::mem::replace(&mut self.applied[at.node.get() as usize - 1], status.applied);
-        let is_observed = self.observations.iter().any(|(node, _)| *node == at.node);
-        if status.applied == before && !is_observed || status.applied == Index::default() {
-            return Ok(());
-        }
-        let table = machine.application();
-        table.check_invariants().map_err(|rule| BrokenInvariant::new(rule, at.node))?;
-        self.on_state(at, status.applied, table)
+        self.history.after_step(at, &machine.status())?;
+        self.reference.after_step(at, machine, &self.history)
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
@@ -400,10 +412,13 @@ impl Workload<Machine> for Clients {
 
     fn check_liveness(
         &mut self,
-        _: Instant,
+        now: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.history.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         Ok(self.unfinished(machines))
     }
 

@@ -8,9 +8,10 @@ use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
 use crate::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
-use quorate::{Batch, Index, NodeId, Position, Term};
+use quorate::{Batch, Index, Instant, NodeId, Position, Term};
 use serde::Serialize;
 use std::hash::{Hash, Hasher};
+use std::time::Duration;
 
 /// The history of a term.
 #[derive(Clone, Debug, Default, Hash)]
@@ -45,6 +46,8 @@ pub struct History {
     /// The latest leader.
     leader: Option<NodeId>,
     leader_count: u64,
+    /// The first check of the liveness phase since a node was last seen to lead.
+    leaderless_since: Option<Instant>,
     /// The node that has passed a critical moment, until the simulator asks for it.
     critical_node: Option<NodeId>,
 }
@@ -94,6 +97,16 @@ impl History {
         self.critical_node.take()
     }
 
+    /// Returns true if the cluster has met a known limit of its liveness: several leaders in a row committed
+    /// nothing, their first entries have used up the reserve of a full log, and so no node can lead again.
+    /// `docs/protocols/raft.md` describes it.
+    ///
+    /// Call it in the liveness phase only. It waits four seconds for a leader before it returns true.
+    pub fn has_exhausted_log_reserve(&mut self, now: Instant) -> bool {
+        now.since(*self.leaderless_since.get_or_insert(now)) > Duration::from_secs(4)
+            && self.disks.iter().any(|disk| disk.written.ends_with_short_terms())
+    }
+
     /// Number of leaders up to now.
     #[must_use]
     pub const fn leader_count(&self) -> u64 {
@@ -106,6 +119,11 @@ impl History {
         self.committed.get(log_offset(index)?).map(|entry| entry.hash)
     }
 
+    /// Term of the committed entry at an index.
+    pub(crate) fn committed_term(&self, index: Index) -> Option<Term> {
+        self.committed.get(log_offset(index)?).map(|entry| entry.term)
+    }
+
     /// The last entry that a node has written. Voters compare it (Raft 5.4.1).
     #[must_use]
     pub fn last_log(&self, node: NodeId) -> Position {
@@ -113,7 +131,7 @@ impl History {
     }
 
     /// Index of the last entry in a node's snapshot.
-    pub(super) fn snapshot(&self, node: NodeId) -> Index {
+    pub(crate) fn snapshot(&self, node: NodeId) -> Index {
         self.disks[node_index(node)].written.snapshot()
     }
 
@@ -408,7 +426,8 @@ impl History {
     /// The reported commit index violates an invariant.
     pub fn after_step(&mut self, at: At, status: &Status) -> Check {
         let before = self.reported_commits[node_index(at.node)];
-        if status.role == Role::Leader && self.term(status.term).leader != Some(at.node) {
+        if status.role == Role::Leader {
+            self.leaderless_since = None;
             self.on_leading(at, status.term)?;
         }
         if status.commit == before {

@@ -11,6 +11,10 @@ const STABLE_FOR: Duration = Duration::from_millis(20 * 300);
 /// Ten election timeouts, and time for the effects of earlier faults, such as a stalled disk or a clock
 /// that jumped back.
 const ELECTION_LIMIT: Duration = Duration::from_millis(10 * 300 + 6_000);
+/// Time after the faults in which a late duplicate may still depose a leader.
+const LAST_DUPLICATE: Duration = Duration::from_millis(4_500);
+/// A leader that all nodes have followed for this long has passed its checks of the quorum.
+const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// Progress of the liveness phase.
 #[derive(Clone, Debug)]
@@ -18,6 +22,7 @@ pub(super) struct LivenessPhase {
     began: Instant,
     /// The leader that all nodes follow, and the time since when.
     leader: Option<(NodeId, Term, Instant)>,
+    had_leader: bool,
     /// The proposal that must be committed.
     command: Option<u64>,
     reads_are_asked: bool,
@@ -25,7 +30,7 @@ pub(super) struct LivenessPhase {
 
 impl LivenessPhase {
     pub(super) const fn new(began: Instant) -> Self {
-        Self { began, leader: None, command: None, reads_are_asked: false }
+        Self { began, leader: None, had_leader: false, command: None, reads_are_asked: false }
     }
 
     /// Requires a stable leader, one new committed proposal, one new read on each node, no pending
@@ -90,14 +95,19 @@ impl LivenessPhase {
         });
         let found = agreed.and_then(|status| Some((status.leader?, status.term)));
         ensure(
-            found.is_some() || self.leader.is_some() || now.since(self.began) < ELECTION_LIMIT,
+            found.is_some() || self.had_leader || now.since(self.began) < ELECTION_LIMIT,
             "a leader is elected",
             || format!("the nodes follow no common leader after {ELECTION_LIMIT:?}"),
         )?;
-        let Some((leader, term)) = found else { return Ok(None) };
-        if self.leader.is_none_or(|(before, of, _)| (before, of) != (leader, term)) {
-            self.leader = Some((leader, term, now));
+        if let Some((leader, term, since)) =
+            self.leader.take_if(|(leader, term, _)| found != Some((*leader, *term)))
+        {
+            let is_settled = now.since(since) > SETTLED_AFTER && now.since(self.began) > LAST_DUPLICATE;
+            ensure(!is_settled, "a healthy leader is not deposed", || format!("{leader} led in {term}"))?;
         }
+        let Some((leader, term)) = found else { return Ok(None) };
+        self.had_leader = true;
+        self.leader.get_or_insert((leader, term, now));
         Ok(Some(leader))
     }
 }

@@ -78,6 +78,7 @@ impl Proposals {
                 format!("{} serves a read from {from}, {committed} was committed before", at.node)
             })?;
         }
-        Ok(())
+        // A search merges states that differ in the rounds only, and it visits the stale read itself.
+        if self.is_explored { Ok(()) } else { self.rounds.on_readable(at, through) }
     }
 }

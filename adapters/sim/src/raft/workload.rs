@@ -4,7 +4,10 @@ use super::History;
 use super::applied_history::AppliedHistory;
 use super::explored::explored_config;
 use super::liveness::LivenessPhase;
+use super::rounds::ReadRounds;
+use super::timers::Timers;
 use crate::coverage::Coverage;
+use crate::replicated::random_elections;
 use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
@@ -83,6 +86,8 @@ pub struct Proposals {
     pub(super) has_pre_vote: bool,
     pub(super) history: History,
     pub(super) applied: AppliedHistory,
+    pub(super) rounds: ReadRounds,
+    timers: Timers,
     pub(super) nodes: Vec<NodeId>,
     pub(super) pending: Vec<PendingRequests>,
     last_payload: u64,
@@ -103,6 +108,8 @@ impl Proposals {
             has_pre_vote: false,
             history: History::default(),
             applied: AppliedHistory::default(),
+            rounds: ReadRounds::default(),
+            timers: Timers::default(),
             nodes: Vec::new(),
             pending: Vec::new(),
             last_payload: 0,
@@ -186,8 +193,7 @@ impl Workload<Machine> for Proposals {
         if rng.below(2) == 0 {
             config.commit_propagation = CommitPropagation::Piggybacked;
         }
-        config.pre_vote = rng.below(8) > 0;
-        config
+        random_elections(config, &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
@@ -195,6 +201,7 @@ impl Workload<Machine> for Proposals {
         self.history = History::of(nodes);
         // Several chunks.
         self.applied = AppliedHistory::of(nodes.len(), if self.is_explored { 64 } else { 200 });
+        (self.rounds, self.timers) = (ReadRounds::of(nodes.len()), Timers::of(nodes.len()));
         self.pending.resize_with(nodes.len(), PendingRequests::default);
     }
 
@@ -215,9 +222,14 @@ impl Workload<Machine> for Proposals {
         context.set_timer(next, CLIENT_TIMER);
         let any = self.any_node(context);
         let leader = self.history.leader().unwrap_or(any);
+        match context.rng.below(200) {
+            0 => context.call(leader, move |raft, now| _ = raft.transfer_leadership(now, any)),
+            1 => context.call(any, Machine::resign),
+            _ => {}
+        }
         match context.rng.below(8) {
-            0 | 1 => context.submit(any, 0, Request::Read),
-            2 => _ = self.propose(any, context),
+            0..3 => context.submit(any, 0, Request::Read),
+            3 => _ = self.propose(any, context),
             _ => (0..=context.rng.below(6)).for_each(|_| _ = self.propose(leader, context)),
         }
         Ok(())
@@ -235,6 +247,7 @@ impl Workload<Machine> for Proposals {
                 self.pending[node_index(at.node)].proposals.push_back((position, payload));
             }
             SubmitResult::Accepted(Ticket::Read(ticket)) => {
+                self.rounds.on_read(at, ticket);
                 let committed = self.history.committed();
                 self.pending[node_index(at.node)].reads.push_back((ticket, committed));
             }
@@ -264,10 +277,17 @@ impl Workload<Machine> for Proposals {
             }
             _ => {}
         }
+        self.rounds.on_sent(at, message);
+        self.timers.on_sent(at, message)?;
         self.history.on_sent(at, to, message)?;
         if self.history.leader_count() > leaders.max(1) {
             self.hit(Path::LeaderChanged);
         }
+        Ok(())
+    }
+
+    fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_, u64>) -> Check {
+        self.timers.on_delivered(at, from, message);
         Ok(())
     }
 
@@ -313,11 +333,13 @@ impl Workload<Machine> for Proposals {
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
         self.applied.crash(at.node);
+        self.rounds.on_crash(at.node);
         self.pending[node_index(at.node)] = PendingRequests::default();
         Ok(())
     }
 
     fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
+        self.timers.on_restored(at, machine);
         self.history.on_restored(at, &machine.status())
     }
 
@@ -333,7 +355,11 @@ impl Workload<Machine> for Proposals {
         if status.role == Role::Leader && self.history.commits_earlier_term(known, status.term) {
             self.hit(Path::InheritedCommit);
         }
-        Ok(())
+        let counters = machine.counters();
+        ensure(counters.invalid_messages == 0, "a correct peer sends no invalid message", || {
+            format!("{} has {counters:?}", at.node)
+        })?;
+        self.timers.after_step(at, machine)
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
@@ -354,6 +380,9 @@ impl Workload<Machine> for Proposals {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.history.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         let Some(mut liveness) = self.liveness.take() else { return Ok(None) };
         let missing = liveness.check_liveness(now, machines, self, context);
         self.liveness = Some(liveness);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Time for which a saga stays in the table after its end. Longer than a command can be in flight: otherwise a late
 /// start command repeats the saga.
-const KEEP: Duration = Duration::from_secs(20);
+const KEEP: Duration = Duration::from_secs(60);
 
 /// A command without a reply.
 #[derive(Clone, Debug)]

@@ -2,21 +2,20 @@
 
 use super::attempts::AttemptChecker;
 use super::clients::{Client, Job, PendingCommand, Role, random_saga};
+use super::erratic::random_request;
+use super::model::SagaModel;
 use super::services::{Effect, Services};
 use crate::coverage::Coverage;
 use crate::raft::History;
-use crate::replicated::random_settings;
+use crate::replicated::{Reference, random_elections, random_limits, random_settings};
 use crate::rng::SimRng;
-use crate::trace::hash_snapshot;
-use crate::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::workload::{At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext};
 use quorate::lock_service::Name;
 use quorate::raft::{Config, Record, Role as RaftRole};
 use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::saga::{Answer, Command, Operation, Reply, SagaStatus, SagaTable, Task};
 use quorate::space::Heap;
-use quorate::{Index, Instant, NodeId, Replicated, Rng};
+use quorate::{Instant, NodeId, Replicated, Rng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,12 +25,14 @@ pub(super) const LENGTH: usize = 3;
 pub(super) const QUEUES: u64 = 3;
 /// Timeout after which a client sends a command to another node.
 const RETRY_AFTER_MICROS: u64 = 400_000;
-/// Maximum number of states that the workload keeps, to compare replicas.
-const MAX_STATES: usize = 1_000;
+/// Maximum number of steps of all sagas.
+pub(super) const STEPS: usize = 40;
+/// The timer of the erratic client. That of another client is its position.
+const ERRATIC_TIMER: u64 = 1_000;
 
 type Space = Heap<16, 64, 64>;
 /// A small saga table, so that runs reach its limit.
-pub type Table = SagaTable<Space, Name, 40, LENGTH>;
+pub type Table = SagaTable<Space, Name, STEPS, LENGTH>;
 /// The saga service.
 pub type Machine = Replicated<Table, Space, 10, 16>;
 pub(super) type SagaCommand = Command<Name, LENGTH>;
@@ -51,6 +52,8 @@ crate::paths! {
         Done = "saga: completed",
         /// A saga was undone.
         Undone = "saga: undone",
+        /// An operation failed ten times.
+        Stuck = "saga: stuck",
         /// A customer aborted a saga.
         Aborted = "saga: aborted",
         /// A saga could not be aborted any more.
@@ -77,10 +80,8 @@ pub struct Clients {
     seed: u64,
     nodes: Vec<NodeId>,
     history: History,
-    /// The last log entry whose state was checked, by node.
-    applied: Vec<Index>,
-    /// Hash of the state after each log entry.
-    states: BTreeMap<Index, u64>,
+    reference: Reference<Table, SagaModel, 10, 16>,
+    has_erratic_client: bool,
     clients: Vec<Client>,
     tickets: BTreeMap<(NodeId, Ticket), u64>,
     /// Number of steps and pivot of each saga.
@@ -99,13 +100,14 @@ impl Clients {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0x5A6A);
-        let count = 2 * QUEUES + rng.below(2 * QUEUES + 1);
+        let has_erratic_client = rng.below(2) == 0;
+        let count = if has_erratic_client { QUEUES + 1 } else { 2 * QUEUES + rng.below(2 * QUEUES + 1) };
         Self {
             seed,
             nodes: Vec::new(),
             history: History::default(),
-            applied: Vec::new(),
-            states: BTreeMap::new(),
+            reference: Reference::new(SagaModel::default()),
+            has_erratic_client,
             clients: (0..count as usize).map(|number| Client::new(number, &mut rng)).collect(),
             tickets: BTreeMap::new(),
             sagas: BTreeMap::new(),
@@ -176,8 +178,22 @@ impl Clients {
         let node = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
         if let Some(pending) = &mut self.clients[client].pending {
             pending.last_sent_micros = now;
-            context.submit(node, pending.id, Request::Command(pending.command.clone()));
+            let request = Request::Command(pending.command.clone());
+            self.reference.on_request(node, pending.id, &request);
+            context.submit(node, pending.id, request);
         }
+    }
+
+    fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
+        if !self.has_erratic_client || self.is_healed {
+            return;
+        }
+        let next = Duration::from_micros(context.rng.below(30_000));
+        context.set_timer(next, ERRATIC_TIMER);
+        let request = random_request(&self.reference.model, &mut context.rng);
+        let (node, id) = (context.rng.choose(&self.nodes), self.next_number());
+        self.reference.on_request(node, id, &request);
+        context.submit(node, id, request);
     }
 
     /// Sends a command without a reply again. A claim is given up instead: if it took effect, its lease expires.
@@ -313,10 +329,10 @@ impl Clients {
             machines.iter().filter(|(_, machine)| machine.status().role == RaftRole::Leader).count();
         let applied = machines.iter().map(|(_, machine)| machine.applied());
         let behind = applied.clone().filter(|index| Some(*index) != applied.clone().max()).count();
-        let statuses =
-            || machines.iter().flat_map(|(_, machine)| machine.application().sagas().map(|saga| saga.status));
-        let open =
-            statuses().filter(|status| !matches!(status, SagaStatus::Done | SagaStatus::Undone)).count();
+        let sagas = machines.iter().flat_map(|(_, machine)| machine.application().sagas());
+        let open = sagas.filter(|saga| !matches!(saga.status, SagaStatus::Done | SagaStatus::Undone));
+        // Nobody completes the sagas of the erratic client.
+        let open = open.filter(|saga| self.sagas.contains_key(&saga.saga)).count();
         let is_busy = |client: &&Client| match &client.role {
             Role::Customer { .. } => client.pending.is_some(),
             Role::Worker { job, .. } => job.is_some(),
@@ -335,21 +351,27 @@ impl Clients {
 impl Workload<Machine> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
         let mut rng = Rng::new(self.seed ^ 0x5E77);
-        random_settings(Config::new(node, nodes), &mut rng)
+        let config = random_elections(Config::new(node, nodes), &mut rng);
+        random_settings(random_limits(config, &mut rng), &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
         self.history = History::of(nodes);
-        self.applied = vec![Index::default(); nodes.len()];
+        self.reference.on_start(nodes.len(), &self.settings(nodes[0], nodes));
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         (0..self.clients.len() as u64)
+            .chain([ERRATIC_TIMER])
             .for_each(|client| context.set_timer(Duration::from_millis(100), client));
     }
 
     fn on_timer(&mut self, now: Instant, client: u64, context: &mut WorkloadContext<Machine>) -> Check {
+        if client == ERRATIC_TIMER {
+            self.step_erratic_client(context);
+            return Ok(());
+        }
         let next = Duration::from_micros(1_000 + context.rng.below(60_000));
         context.set_timer(next, client);
         self.step_client(client as usize, now.as_micros(), context);
@@ -364,9 +386,9 @@ impl Workload<Machine> for Clients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         // After a refusal, the client tries another node when its timeout expires.
-        if let SubmitResult::Accepted(ticket) = answer {
-            self.tickets.insert((at.node, ticket), id);
-        }
+        let ticket = answer.ticket();
+        self.tickets.extend(ticket.map(|ticket| ((at.node, ticket), id)));
+        self.reference.on_submitted(at, id, ticket);
         Ok(())
     }
 
@@ -381,7 +403,8 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<SagaCommand>>) -> Check {
-        self.history.on_record(at, record)
+        self.history.on_record(at, record)?;
+        self.reference.on_record(at, record)
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
@@ -394,6 +417,7 @@ impl Workload<Machine> for Clients {
         event: Event<'_, Table, Space, 10, 16>,
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
+        self.reference.on_event(at, &event)?;
         match event {
             Event::RequestCompleted { ticket, outcome } => self.on_outcome(at, ticket, outcome, context)?,
             Event::WriteSnapshot { .. } => self.hit(Path::Snapshot),
@@ -411,7 +435,7 @@ impl Workload<Machine> for Clients {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
-        self.applied[at.node.get() as usize - 1] = Index::default();
+        self.reference.on_crash(at);
         self.tickets.retain(|(node, _), _| *node != at.node);
         Ok(())
     }
@@ -421,21 +445,8 @@ impl Workload<Machine> for Clients {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        let status = machine.status();
-        self.history.after_step(at, &status)?;
-        let before = std::mem::replace(&mut self.applied[at.node.get() as usize - 1], status.applied);
-        if status.applied == before || status.applied == Index::default() {
-            return Ok(());
-        }
-        machine.application().check_invariants().map_err(|rule| BrokenInvariant::new(rule, at.node))?;
-        let hash = hash_snapshot(&machine.snapshot());
-        let known = *self.states.entry(status.applied).or_insert(hash);
-        if self.states.len() > MAX_STATES {
-            self.states.pop_first();
-        }
-        ensure(known == hash, "replicas with the same applied entries are equal", || {
-            format!("{} after {}", at.node, status.applied)
-        })
+        self.history.after_step(at, &machine.status())?;
+        self.reference.after_step(at, machine, &self.history)
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
@@ -453,15 +464,23 @@ impl Workload<Machine> for Clients {
 
     fn check_liveness(
         &mut self,
-        _: Instant,
+        now: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.history.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         let unfinished = self.unfinished(machines);
         if unfinished.is_none() {
             self.services.check_outcomes(&self.sagas)?;
             for saga in machines.iter().take(1).flat_map(|(_, machine)| machine.application().sagas()) {
-                self.hit(if saga.status == SagaStatus::Done { Path::Done } else { Path::Undone });
+                match saga.status {
+                    SagaStatus::Done => self.hit(Path::Done),
+                    SagaStatus::Undone => self.hit(Path::Undone),
+                    SagaStatus::Stuck => self.hit(Path::Stuck),
+                    SagaStatus::Running | SagaStatus::Compensating => {}
+                }
             }
         }
         Ok(unfinished)

@@ -5,7 +5,7 @@ use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
 use crate::coverage::Coverage;
 use crate::lock::{GrantChecker, Held, LeaseChecker};
 use crate::raft::History;
-use crate::replicated::{GroupHistories, random_settings};
+use crate::replicated::{GroupHistories, random_limits, random_settings};
 use crate::rng::SimRng;
 use crate::workload::{At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext};
 use quorate::lock_service::{self, Name, Notification, Reply, SessionId, Terms};
@@ -317,7 +317,7 @@ impl Clients {
 impl Workload<Machine> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<replicated::Settings<Space>> {
         let mut rng = Rng::new(self.seed ^ 0x5E77);
-        let settings = random_settings(Config::new(node, nodes), &mut rng);
+        let settings = random_settings(random_limits(Config::new(node, nodes), &mut rng), &mut rng);
         Settings::new((0..self.groups).map(|group| (GroupId::new(group), settings.clone())))
     }
 
@@ -467,10 +467,13 @@ impl Workload<Machine> for Clients {
 
     fn check_liveness(
         &mut self,
-        _: Instant,
+        now: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if self.histories.has_exhausted_log_reserve(now) {
+            return Ok(None);
+        }
         Ok(self.unfinished(machines))
     }
 

@@ -1,17 +1,19 @@
 //! Model of the lock table: a lock is a list of requests, and those with a token hold it.
+//!
+//! The tests of the lock table in `core` use this file too.
 
-use core::num::NonZeroU32;
-use core::time::Duration;
 use quorate::lock_service::{
-    Command, Limit, Name, Notification, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
+    Command, Limit, Name, Notification, Reply, SessionId, Terms, TermsStorage, Token, Wait,
 };
 use quorate::{EntryMeta, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
-    client: u64,
-    ttl: Duration,
+    pub(crate) client: u64,
+    pub(crate) ttl: Duration,
     pub(crate) expires_at: Timestamp,
 }
 
@@ -22,27 +24,41 @@ pub(crate) struct Request {
     /// Fencing token of a holder.
     pub(crate) token: Option<Token>,
     pub(crate) terms: Terms,
-    is_upgrade: bool,
+    pub(crate) is_upgrade: bool,
     /// End of the wait, or of the delay.
-    until: Option<Timestamp>,
+    pub(crate) until: Option<Timestamp>,
 }
 
-#[derive(Clone, Debug, Default)]
+/// Returns true if a session that waits for a lock on these terms is in a deadlock.
+type DeadlockRule = fn(&Model, EntryMeta, SessionId, &Name, &Terms) -> bool;
+
+#[derive(Clone, Debug)]
 pub(crate) struct Model {
     pub(crate) sessions: BTreeMap<SessionId, Session>,
     /// Holders in the order of their grants, then waiters.
     pub(crate) locks: BTreeMap<Name, Vec<Request>>,
     notifications: Vec<Notification>,
+    /// Limits for the sessions, the holders and the waiters.
+    limits: [usize; 3],
+    is_deadlock: DeadlockRule,
 }
 
-pub(crate) const LIMITS: [usize; 3] = [3, 3, 3];
-
 impl Model {
+    pub(crate) fn new(limits: [usize; 3], is_deadlock: DeadlockRule) -> Self {
+        Self {
+            sessions: BTreeMap::new(),
+            locks: BTreeMap::new(),
+            notifications: Vec::new(),
+            limits,
+            is_deadlock,
+        }
+    }
+
     /// Applies an entry. Returns the reply, and the notifications in any order.
-    pub(crate) fn step(
+    pub(crate) fn step<T: TermsStorage>(
         &mut self,
         now: EntryMeta,
-        command: Option<&Command<64, Terms>>,
+        command: Option<&Command<64, T>>,
     ) -> (Option<Reply>, Vec<Notification>) {
         self.expire(now);
         let reply = command.map(|command| self.carry_out(now, command));
@@ -94,7 +110,7 @@ impl Model {
     }
 
     /// Grants each lock to its first waiters, as long as everybody tolerates the number of holders.
-    fn grant(&mut self, now: EntryMeta) {
+    pub(crate) fn grant(&mut self, now: EntryMeta) {
         self.locks.retain(|_, requests| !requests.is_empty());
         for (name, requests) in &mut self.locks {
             while let Some(next) = requests.iter().position(|request| request.token.is_none())
@@ -112,7 +128,7 @@ impl Model {
         }
     }
 
-    fn carry_out(&mut self, now: EntryMeta, command: &Command<64, Terms>) -> Reply {
+    fn carry_out<T: TermsStorage>(&mut self, now: EntryMeta, command: &Command<64, T>) -> Reply {
         match command.clone() {
             Command::Open { client, ttl } => self.open(now, client, ttl.duration()),
             Command::Renew { session } => match self.sessions.get_mut(&session) {
@@ -130,7 +146,7 @@ impl Model {
                 self.acquire(now, session, name, wait, Terms::default())
             }
             Command::AcquireWith { terms, session, name, wait } => {
-                self.acquire(now, session, name, wait, terms)
+                self.acquire(now, session, name, wait, Borrow::<Terms>::borrow(&terms).clone())
             }
             Command::Release { session, name, token } => match self.find_grant(now, session, &name, token) {
                 Some((requests, at)) => {
@@ -142,16 +158,16 @@ impl Model {
             Command::Update { terms, session, name, token } => {
                 match self.find_grant(now, session, &name, token) {
                     Some((requests, at)) => {
-                        let held = &mut requests[at].terms;
+                        let (held, terms) = (&mut requests[at].terms, Borrow::<Terms>::borrow(&terms));
                         held.max_holders = held.max_holders.max(terms.max_holders);
-                        held.value = terms.value.or(held.value.take());
+                        held.value = terms.value.clone().or(held.value.take());
                         held.delay = terms.delay.or(held.delay);
                         Reply::Updated
                     }
                     None => Reply::NotHeld,
                 }
             }
-            Command::Abandon { .. } => unreachable!("the model has no attempts: `attempts.rs` tests them"),
+            Command::Abandon { .. } => unreachable!("the model has no attempts: other tests cover them"),
             Command::Cancel { session, name } => {
                 let requests = self.locks.entry(name.clone()).or_default();
                 let waits = |request: &&mut Request| request.session == session && request.token.is_none();
@@ -186,7 +202,7 @@ impl Model {
             (row.ttl, row.expires_at) = (ttl, row.expires_at.max(deadline));
             return Reply::Opened { session };
         }
-        if self.sessions.len() == LIMITS[0] {
+        if self.sessions.len() == self.limits[0] {
             return Reply::Full(Limit::Sessions);
         }
         let session = SessionId::new(now.index.get());
@@ -227,11 +243,11 @@ impl Model {
         let all = || self.locks.values().flatten();
         // A holder, or a session that will hold the lock together with others.
         let holds = |request: &&Request| request.token.is_some() || request.terms.max_holders.get() > 1;
-        let has_no_room = all().filter(holds).count() >= LIMITS[1];
+        let has_no_room = all().filter(holds).count() >= self.limits[1];
         let waiting = all().filter(|request| request.token.is_none()).count();
         let is_first = is_upgrade || self.waiters(&name).next().is_none();
         let other_upgrades = self.waiters(&name).any(|request| request.is_upgrade);
-        let is_deadlock = terms.detect_deadlock && self.would_wait_forever(now, session, &name, &terms);
+        let is_deadlock = terms.detect_deadlock && (self.is_deadlock)(self, now, session, &name, &terms);
 
         let requests = self.locks.entry(name).or_default();
         let until = match wait {
@@ -257,7 +273,7 @@ impl Model {
         if has_no_room && terms.max_holders.get() > 1 {
             return Reply::Full(Limit::Locks);
         }
-        if waiting == LIMITS[2] {
+        if waiting == self.limits[2] {
             return Reply::Full(Limit::Waiters);
         }
         let holders = requests.iter().take_while(|request| request.token.is_some()).count();
@@ -267,67 +283,9 @@ impl Model {
     }
 }
 
-impl Model {
-    /// Returns false if the session has a wait during which it does nothing else.
-    pub(crate) fn can_request(&self, command: &Command<64, Terms>) -> bool {
-        let (session, detects) = match command {
-            Command::Open { .. } | Command::Renew { .. } | Command::Close { .. } => return true,
-            Command::AcquireWith { terms, session, .. } => (session, terms.detect_deadlock),
-            Command::Acquire { session, .. }
-            | Command::Release { session, .. }
-            | Command::Cancel { session, .. }
-            | Command::Abandon { session, .. }
-            | Command::Update { session, .. } => (session, false),
-        };
-        let mut waits = self.locks.values().flatten().filter(|request| request.token.is_none());
-        !waits.any(|wait| wait.session == *session && (wait.terms.detect_deadlock || detects))
-    }
-
-    /// Returns true if the session still waits after all others have released what they can.
-    fn would_wait_forever(&self, now: EntryMeta, session: SessionId, name: &Name, terms: &Terms) -> bool {
-        let mut future = self.clone();
-        let is_upgrade = self.holders(name).any(|held| held.session == session);
-        let requests = future.locks.entry(name.clone()).or_default();
-        let at = if is_upgrade { self.holders(name).count() } else { requests.len() };
-        requests.insert(at, Request { session, token: None, terms: terms.clone(), is_upgrade, until: None });
-        loop {
-            future.grant(now);
-            let waits = future.locks.values().flatten().filter(|request| request.token.is_none());
-            let blocked =
-                waits.filter(|request| request.terms.detect_deadlock).map(|request| request.session);
-            let blocked: BTreeSet<_> = blocked.collect();
-            let releases =
-                |request: &mut Request| request.token.is_some() && !blocked.contains(&request.session);
-            if future
-                .locks
-                .values_mut()
-                .map(|requests| requests.extract_if(.., releases).count())
-                .sum::<usize>()
-                == 0
-            {
-                return blocked.contains(&session)
-                    && future.waiters(name).any(|request| request.session == session);
-            }
-        }
-    }
-}
-
 /// Returns true if the session can hold the lock on these terms, together with the others that hold it.
 fn is_tolerated(requests: &[Request], session: SessionId, terms: &Terms) -> bool {
     let others = || requests.iter().filter(|other| other.token.is_some() && other.session != session);
     let limits = others().map(|other| other.terms.max_holders).chain([terms.max_holders]);
     limits.into_iter().all(|limit| others().count() < limit.get() as usize)
-}
-
-/// Terms of requests that detect deadlocks, or not. They share a lock without a limit, or not at all.
-pub(crate) fn detecting_terms(number: u8) -> Terms {
-    let max_holders = if number.is_multiple_of(3) { NonZeroU32::MAX } else { NonZeroU32::MIN };
-    Terms { max_holders, detect_deadlock: !number.is_multiple_of(4), ..Terms::default() }
-}
-
-/// Terms that differ in all other fields.
-pub(crate) fn random_terms(number: u8) -> Terms {
-    let max_holders = [1, 2, u32::MAX][usize::from(number % 3)].try_into().expect("not zero");
-    let delay = Ttl::new(Duration::from_secs(2)).filter(|_| number.is_multiple_of(4));
-    Terms { max_holders, value: Value::new([number]), delay, ..Terms::default() }
 }
