@@ -460,6 +460,19 @@ fn node_reopens_its_evicted_session() {
 }
 
 #[test]
+fn command_of_session_zero_does_not_fail_an_own_command() {
+    let mut cluster = Cluster::new();
+    let id = cluster.follower();
+    let (session, sequence, acknowledged) = (SessionId::new(0), Sequence::new(1), Sequence::new(0));
+    let invalid =
+        cluster.request(id, Request::Submit { session, sequence, acknowledged, command: SumCommand::Add(7) });
+    assert_eq!(cluster.add(id, 1), 1, "it waits for the node's own session meanwhile");
+    let outcome = cluster.hosts[id as usize - 1].outcomes.remove(&invalid);
+    assert!(matches!(outcome, Some(Outcome::Failed(Failure::SessionExpired))), "{outcome:?}");
+    assert_eq!(cluster.add(id, 1), 2);
+}
+
+#[test]
 fn acknowledged_command_is_not_applied_again() {
     let mut cluster = Cluster::new();
     let session = cluster.open(1, 1);

@@ -192,7 +192,16 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
             let Some(command) = self.commands.get_mut(at).filter(|command| command.is_in_flight()) else {
                 continue;
             };
-            if !self.operations.get(at).is_some_and(|slot| is_match(&slot.item)) {
+            // An own command names the default session until its session is open. A client may name that one too.
+            let awaits_session = |operation: &LogOperation<A::Command>| {
+                command.is_own_session
+                    && operation.command_id().is_some_and(|(session, _)| session == SessionId::default())
+            };
+            if !self
+                .operations
+                .get(at)
+                .is_some_and(|slot| is_match(&slot.item) && !awaits_session(&slot.item))
+            {
                 is_first = false;
                 continue;
             }
