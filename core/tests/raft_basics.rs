@@ -171,3 +171,15 @@ fn messages_from_unknown_senders_are_dropped_and_counted() {
     assert_eq!(cluster.raft(1).counters().unknown_senders, 1);
     assert_eq!(cluster.raft(1).status().term.get(), 0);
 }
+
+#[test]
+fn node_with_fixed_members_refuses_a_snapshot_of_others() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    let snapshot = cluster.compact(1, 20);
+    cluster.restart_without_outputs(1);
+    let (now, members) = (cluster.now, cluster.raft(1).members().to_vec());
+    let raft = &mut cluster.host(1).raft;
+    assert!(raft.handle_snapshot_loaded(now, snapshot, &members[..2]).is_err());
+    assert_eq!(raft.handle_snapshot_loaded(now, snapshot, &members), Ok(true));
+}

@@ -62,8 +62,6 @@ crate::paths! {
         IdUsed = "members: ID refused as used",
         /// A leader refused a node because it has no place for another peer.
         Full = "members: too many members",
-        /// A node that does not vote was elected, because its log was the newest.
-        NonVoterLed = "members: non-voter elected",
         /// A change was replaced by the entry of another leader.
         Undone = "members: change undone",
         /// A change was refused because it would have cost the quorum.
@@ -369,11 +367,7 @@ impl Workload<Machine> for Operators {
         if status.role != Role::Leader {
             return Ok(());
         }
-        if self.leader.replace(at.node) != Some(at.node)
-            && !self.history.members_of(at.node).has_voter(at.node)
-        {
-            self.hit(Path::NonVoterLed);
-        }
+        self.leader = Some(at.node);
         if self.members != machine.members() {
             self.on_new_members(machine.members());
         }

@@ -63,7 +63,6 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Applies the changes in the log up to `index` to the members at its start.
     fn replay_changes(&self, index: Index) -> Result<S::PeerList<Member>, TooManyMembers> {
         let mut members = S::PeerList::from_items(self.base_members.iter().copied());
-        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot contains.
         if members.is_empty() {
             return Ok(members);
         }

@@ -259,6 +259,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
         self.pending_load = Some(PendingLoad { snapshot, is_due: true });
+        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot contains.
         self.base_members.clear();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
     }
