@@ -41,7 +41,7 @@ fn documented_tests_and_fields_exist() {
     let mut named = 0;
     for (path, text) in documents() {
         let names = text.split('`').filter(|name| {
-            name.matches('_').count() >= 2
+            name.trim_start_matches('_').matches('_').count() >= 2
                 // Metrics, which a test of the server checks.
                 && !name.starts_with("quorate_")
                 && name.chars().all(|c| c == '_' || c.is_ascii_lowercase() || c.is_ascii_digit())

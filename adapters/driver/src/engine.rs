@@ -155,7 +155,7 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
                         continue;
                     }
                     if let Some(problem) = M::problem(&event) {
-                        error!(node = %peers.identity.id, "{problem}");
+                        error!(code = "Q207", node = %peers.identity.id, "{problem}");
                     }
                     match M::outcome(event) {
                         Ok((ticket, outcome)) => {

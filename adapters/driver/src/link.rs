@@ -165,12 +165,12 @@ impl<D: Flush> Link<D> {
                     let (peer, count, limit) = (header.to, outgoing.oversize_count, limits.frame_bytes);
                     match sealed {
                         Ok(()) => error!(
-                            %peer, count,
+                            code = "Q306", %peer, count,
                             "dropped a message of {len} bytes, since a frame has at most {limit}: raise \
                              `Limits::frame_bytes` on all nodes, or lower `append_bytes` and `Space::CHUNK`"
                         ),
                         Err(BufferFull) => {
-                            error!(%peer, count, "dropped a message, since its `Serialize` failed");
+                            error!(code = "Q306", %peer, count, "dropped a message, since its `Serialize` failed");
                         }
                     }
                 }
