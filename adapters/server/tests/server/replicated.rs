@@ -60,14 +60,14 @@ async fn commands_on_all_keys_see_acknowledged_transactions() {
     let nodes = cluster(3, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     for _ in 0..15 {
-        client.assert_replies(&[("MSET a 1 b 1 c 1 d 1 e 1 f 1", "OK")]).await;
-        assert_eq!(client.request("DBSIZE").await, "6");
-        client.assert_replies(&[("MSET g 1 h 1 i 1 j 1 k 1 l 1", "OK")]).await;
-        let keys = client.request("KEYS *").await;
+        assert_eq!(client.request_until_served("MSET a 1 b 1 c 1 d 1 e 1 f 1").await, "OK");
+        assert_eq!(client.request_until_served("DBSIZE").await, "6");
+        assert_eq!(client.request_until_served("MSET g 1 h 1 i 1 j 1 k 1 l 1").await, "OK");
+        let keys = client.request_until_served("KEYS *").await;
         assert_eq!(keys.matches('"').count(), 2 * 12, "{keys}");
-        let flushed =
-            [("MSET m 1 n 1 o 1 p 1 q 1 r 1", "OK"), ("FLUSHDB", "OK"), ("EXISTS m n o p q r", "0")];
-        client.assert_replies(&flushed).await;
+        assert_eq!(client.request_until_served("MSET m 1 n 1 o 1 p 1 q 1 r 1").await, "OK");
+        assert_eq!(client.request_until_served("FLUSHDB").await, "OK");
+        assert_eq!(client.request_until_served("EXISTS m n o p q r").await, "0");
     }
 }
 

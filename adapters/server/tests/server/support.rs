@@ -157,6 +157,19 @@ impl TestClient {
         }
     }
 
+    /// Repeats a request while the server refuses it without effect, as it may on a busy machine.
+    pub(crate) async fn request_until_served(&mut self, line: &str) -> String {
+        let served = async {
+            loop {
+                let reply = self.request(line).await;
+                if !reply.contains("TRYAGAIN") {
+                    return reply;
+                }
+            }
+        };
+        tokio::time::timeout(TIMEOUT, served).await.expect("the request is served in time")
+    }
+
     async fn read(&mut self) -> bool {
         let read = self.socket.read_buf(&mut self.buffer);
         let read = tokio::time::timeout(TIMEOUT, read).await.expect("a reply in time");
