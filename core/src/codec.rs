@@ -42,6 +42,12 @@ pub trait Sink {
     /// # Errors
     /// There is not enough space. Earlier bytes remain.
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull>;
+
+    /// The place where [`encode`] reports a skipped field, if this sink checks a state instead of storing it.
+    #[doc(hidden)]
+    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
+        None
+    }
 }
 
 /// The encoded item does not fit the sink.
@@ -168,6 +174,9 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 /// # Errors
 /// The sink is full, or the `Serialize` implementation of the item failed.
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+    if let Some(error @ None) = sink.first_error() {
+        *error = probe::count_unnamed_fields(item).err();
+    }
     postcard::serialize_with_flavor(item, SinkFlavor(sink)).map_err(|_| BufferFull)
 }
 

@@ -302,7 +302,7 @@ fn few_large_commands_cause_a_snapshot() {
 fn state_that_does_not_decode_never_replaces_the_log() {
     let mut cluster = single_node();
     let refusal = (0..32).find_map(|_| cluster.request(0, Request::Command(order(0))).err());
-    let refused = RefusedSnapshot::State(EncodingError::Undecodable);
+    let refused = RefusedSnapshot::State(EncodingError::SkippedField("last_note"));
     assert_eq!(refusal.map(|refusal| refusal.reason), Some(replicated::Reason::Snapshot(refused)));
     assert_eq!(cluster.snapshot_count, 0);
     assert!(cluster.problems[0].contains("skip_serializing_if"), "{:?}", cluster.problems);
@@ -319,6 +319,25 @@ fn snapshot_follows_once_the_state_decodes_again() {
         cluster.request(0, Request::Command(order(note_bytes))).expect("the log has room");
     }
     assert_eq!((cluster.problems.is_empty(), cluster.snapshot_count), (false, 1));
+}
+
+#[test]
+fn requested_snapshot_follows_as_soon_as_the_state_decodes() {
+    let mut cluster = single_node();
+    cluster.request(0, Request::Command(order(0))).expect("the log has room");
+    cluster.nodes[0].free_storage(Instant::default());
+    for note_bytes in [0, 1] {
+        cluster.request(0, Request::Command(order(note_bytes))).expect("the log has room");
+    }
+    assert_eq!(cluster.snapshot_count, 1);
+}
+
+#[test]
+fn skipped_field_of_a_tuple_is_noticed_although_it_decodes() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Set(#[serde(skip_serializing_if = "Option::is_none")] Option<u8>, u8, Vec<u8>);
+    // It would decode as `Set(Some(2), 7, [])`.
+    assert_eq!(round_trip(&Set(None, 1, vec![7, 0])), Err(EncodingError::Altered));
 }
 
 #[test]

@@ -1,20 +1,22 @@
 //! A serializer that writes nothing, and finds a field that `#[serde(skip_serializing_if)]` leaves out.
 //!
-//! Decoding does not always reveal such a field: the bytes of the later fields may take its place. For a type
-//! without the attribute, the compiler removes the whole search.
+//! Decoding does not always reveal such a field: the bytes of the later fields may take its place. Serde reports a
+//! skipped field that has a name. One without a name shows as a tuple with fewer fields than its decoded copy has.
 
 use super::EncodingError;
 use core::fmt::Display;
 use serde::ser::{self, Serialize};
 
-type Probed = Result<(), EncodingError>;
+type Probed = Result<usize, EncodingError>;
 
-/// Fails with the first field that `item` leaves out.
-pub(super) fn find_skipped_field<T: Serialize + ?Sized>(item: &T) -> Probed {
-    item.serialize(Probe)
+/// Counts the fields of all tuple structs and tuple variants in `item`, or fails with the first named field that it
+/// leaves out.
+pub(super) fn count_unnamed_fields<T: Serialize + ?Sized>(item: &T) -> Probed {
+    item.serialize(Probe(0))
 }
 
-struct Probe;
+/// The unnamed fields so far.
+struct Probe(usize);
 
 impl ser::Error for EncodingError {
     fn custom<T: Display>(_: T) -> Self {
@@ -27,7 +29,7 @@ macro_rules! leaves {
     ($($method:ident($($argument:ty),*))*) => {$(
         #[inline]
         fn $method(self, $(_: $argument),*) -> Probed {
-            Ok(())
+            Ok(0)
         }
     )*};
 }
@@ -36,7 +38,7 @@ macro_rules! leaves {
 macro_rules! wrappers {
     ($($method:ident($($argument:ty),*))*) => {$(
         fn $method<T: Serialize + ?Sized>(self, $(_: $argument,)* inner: &T) -> Probed {
-            find_skipped_field(inner)
+            count_unnamed_fields(inner)
         }
     )*};
 }
@@ -52,7 +54,7 @@ macro_rules! compounds {
 }
 
 impl ser::Serializer for Probe {
-    type Ok = ();
+    type Ok = usize;
     type Error = EncodingError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
@@ -78,13 +80,28 @@ impl ser::Serializer for Probe {
 
     compounds! {
         serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
-        serialize_tuple_struct(&'static str, usize) serialize_struct(&'static str, usize)
-        serialize_tuple_variant(&'static str, u32, &'static str, usize)
+        serialize_struct(&'static str, usize)
         serialize_struct_variant(&'static str, u32, &'static str, usize)
     }
 
+    #[inline]
+    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Self, EncodingError> {
+        Ok(Self(len))
+    }
+
+    #[inline]
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        len: usize,
+    ) -> Result<Self, EncodingError> {
+        Ok(Self(len))
+    }
+
     fn collect_str<T: Display + ?Sized>(self, _: &T) -> Probed {
-        Ok(())
+        Ok(0)
     }
 
     /// As for postcard, so that a type takes the same form.
@@ -94,24 +111,25 @@ impl ser::Serializer for Probe {
     }
 }
 
-/// The traits for the parts of a value. Only parts with a name can be left out.
+/// The traits for the parts of a value.
 macro_rules! parts {
     ($($kind:ident: $($method:ident($($name:ty)?))+ $(, $skip:ident)?;)*) => {$(
         impl ser::$kind for Probe {
-            type Ok = ();
+            type Ok = usize;
             type Error = EncodingError;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? part: &T) -> Probed {
-                find_skipped_field(part)
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? part: &T) -> Result<(), EncodingError> {
+                self.0 += count_unnamed_fields(part)?;
+                Ok(())
             })+
 
-            $(fn $skip(&mut self, name: &'static str) -> Probed {
+            $(fn $skip(&mut self, name: &'static str) -> Result<(), EncodingError> {
                 Err(EncodingError::SkippedField(name))
             })?
 
             #[inline]
             fn end(self) -> Probed {
-                Ok(())
+                Ok(self.0)
             }
         }
     )*};

@@ -46,8 +46,8 @@ impl fmt::Display for EncodingError {
                  `#[serde(tag)]`, or a field that is only written or only read"
             }
             Self::Altered => {
-                "it decodes to another value: look for `#[serde(serialize_with)]`, `#[serde(from)]`, or a \
-                 `Deserialize` that does not mirror its `Serialize`"
+                "it decodes to another value: look for `#[serde(skip_serializing_if)]`, `#[serde(serialize_with)]`, \
+                 `#[serde(from)]`, or a `Deserialize` that does not mirror its `Serialize`"
             }
             Self::SizeUnderstated => {
                 "its encoding is longer than `Command::size_bytes` returns: correct that method or remove it"
@@ -92,7 +92,7 @@ pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
 /// ```
 pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
     // Rule encoding.skipped: A value that lacks a field is refused, even if the later fields fill its place.
-    probe::find_skipped_field(item)?;
+    let unnamed_fields = probe::count_unnamed_fields(item)?;
     let mut copy = None;
     with_buffer(encoded_bytes(item), &mut |buffer| {
         let original = encode_exact(item, buffer).ok_or(EncodingError::Unencodable)?;
@@ -101,6 +101,10 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, Encodi
             Err(postcard::Error::WontImplement) => return Err(EncodingError::NeedsSelfDescription),
             Ok(_) | Err(_) => return Err(EncodingError::Undecodable),
         };
+        // Rule encoding.unnamed: The same holds for a field without a name.
+        if probe::count_unnamed_fields::<T>(&decoded) != Ok(unnamed_fields) {
+            return Err(EncodingError::Altered);
+        }
         // Rule encoding.altered: A value that decodes to another one is refused.
         if encode_exact::<T>(copy.insert(decoded), buffer) != Some(original) {
             return Err(EncodingError::Altered);
@@ -115,9 +119,13 @@ pub(crate) fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), EncodingError> {
-    let mut counter = ByteCounter::default();
+    let mut counter = ProbingCounter::default();
     write(&mut counter).map_err(|BufferFull| EncodingError::Unencodable)?;
-    with_buffer(counter.0, &mut |buffer| {
+    // Rule encoding.state: A state that lacks a field is refused, even if it can be loaded.
+    if let Some(error) = counter.error {
+        return Err(error);
+    }
+    with_buffer(counter.bytes.0, &mut |buffer| {
         write(&mut Unfilled(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
     })
@@ -134,6 +142,23 @@ fn encode_exact<T: Serialize>(item: &T, buffer: &mut [u8]) -> Option<u32> {
         encode(item, &mut unfilled).is_ok() && unfilled.0.is_empty()
     };
     is_filled.then(|| buffer.iter().fold(0_u32, |sum, &byte| sum.wrapping_add(byte.into())))
+}
+
+/// Counts the bytes of a state, and lets [`encode`] search its parts for skipped fields.
+#[derive(Default)]
+struct ProbingCounter {
+    bytes: ByteCounter,
+    error: Option<EncodingError>,
+}
+
+impl Sink for ProbingCounter {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
+        self.bytes.put(bytes)
+    }
+
+    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
+        Some(&mut self.error)
+    }
 }
 
 /// The rest of a buffer.

@@ -4,6 +4,7 @@
 //! encoded with postcard, and tags follow the order of the variants. `docs/wire.md` and `docs/storage.md`
 //! define the formats.
 
+use super::membership::MEMBERS_MISSING;
 use super::message::{Campaign, Round};
 use super::{Config, Event, Message, Raft, Record, Ticket};
 use crate::codec::{
@@ -90,6 +91,8 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         match result {
+            // This driver could not load the snapshot, so it does not replace the log.
+            SnapshotResult::Written(_) if S::MEMBERSHIP_CHANGES => return Err(MEMBERS_MISSING),
             SnapshotResult::Written(snapshot) => {
                 // A refused compaction means that a later snapshot exists.
                 let _ = crate::Machine::request(self, now, super::Request::Compact(snapshot));

@@ -32,6 +32,12 @@ use super::{
 use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, RestoreError, Space};
 
+/// Raft alone cannot find its members in the bytes of an application.
+pub(super) const MEMBERS_MISSING: RestoreError = RestoreError::InvalidSettings(
+    "a snapshot lacks its members: use `Replicated`, store `Raft::members_at` in it and pass them to \
+     `Raft::handle_snapshot_loaded`, or fix the members with `false` as the last parameter of `Heap`",
+);
+
 impl<C: Command, S: Space> Raft<C, S> {
     /// The nodes that this node knows, in a fixed order. Those that are not members have the role `Former` or
     /// `Stranger`.
@@ -84,10 +90,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         // Rule raft.members.missing: A snapshot without members is refused, since the first voters may have left.
         if members.is_empty() {
-            return Err(RestoreError::InvalidSettings(
-                "the snapshot was loaded without its members: store `Raft::members_at` in it and pass them to \
-                 `Raft::handle_snapshot_loaded`, or use `Replicated`, which does both",
-            ));
+            return Err(MEMBERS_MISSING);
         }
         if members.len() > S::PEERS {
             return Err(TooManyMembers.into());

@@ -168,7 +168,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         follower.snapshot_reply_due = true;
         let end = offset.checked_add(bytes.len() as u64);
-        let fits = (!bytes.is_empty() || snapshot.size_bytes == 0)
+        let fits = (!bytes.is_empty() || snapshot.matches(&[]))
             && bytes.len() <= S::CHUNK
             && end.is_some_and(|end| end <= snapshot.size_bytes);
         if !fits || snapshot.last_included.term > self.term {

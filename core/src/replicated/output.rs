@@ -402,7 +402,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let (len, size_bytes) = self.raft.window_usage();
         let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
-        if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed() {
+        if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed(is_awaited) {
             return false;
         }
         let (base, last_size) = self

@@ -51,11 +51,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if the last check failed, and the state has changed too little for another.
-    pub(super) fn is_snapshot_postponed(&self) -> bool {
+    pub(super) fn is_snapshot_postponed(&self, is_awaited: bool) -> bool {
         self.last_refused_snapshot().is_some_and(|(checked_at, _)| {
-            // A full log lets the state change no further.
+            // A full log lets the state change no further, and an idle cluster would keep a new node waiting.
             let has_room = self.raft.accepts_command(self.raft.config().append_bytes);
-            let pause = if has_room { self.limits.snapshot_entries / RETRIES_PER_THRESHOLD } else { 0 };
+            let pause = if has_room && !is_awaited {
+                self.limits.snapshot_entries / RETRIES_PER_THRESHOLD
+            } else {
+                0
+            };
             self.applied.index.since(checked_at) <= pause as u64
         })
     }

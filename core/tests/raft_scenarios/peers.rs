@@ -4,7 +4,7 @@ use crate::membership::{SECOND, add_learner, append, cut, leader, three_nodes, v
 use crate::support::{Cluster, Envelope, Node, node};
 use quorate::raft::MembershipChange::{AddLearner, AddVoter, RemoveLearner, RemoveVoter};
 use quorate::raft::{Campaign, ChangeRefusal, MemberRole, Message, Reason, Role};
-use quorate::{DurableMachine, Position, RestoreError, SnapshotResult, Term};
+use quorate::{DurableMachine, Position, RestoreError, SnapshotId, SnapshotResult, Term};
 
 /// Lets node 1 replace a voter with a new node, and returns its ID.
 fn replace(cluster: &mut Cluster, old: u64) -> u64 {
@@ -35,6 +35,9 @@ fn restart_applies_changes_to_the_members_of_the_snapshot() {
 fn snapshot_without_its_members_is_refused() {
     let mut cluster = three_nodes();
     replace(&mut cluster, 2);
+    let (now, written) =
+        (cluster.now, SnapshotResult::Written(SnapshotId::new(cluster.raft(1).applied(), 20)));
+    assert!(cluster.host(1).raft.handle_snapshot_result(now, written).is_err(), "before it replaces the log");
     let snapshot = cluster.compact(1, 20);
     cluster.restart_without_outputs(1);
     let (now, result) = (cluster.now, SnapshotResult::Loaded { snapshot, bytes: &[] });

@@ -272,3 +272,14 @@ fn invalid_chunks_are_counted_and_dropped() {
     assert_eq!(cluster.raft(2).counters().invalid_messages, 4);
     assert!(cluster.host(2).disk.snapshots.is_empty());
 }
+
+#[test]
+fn empty_snapshot_with_a_digest_is_invalid() {
+    let mut cluster = Cluster::new(3);
+    let snapshot = SnapshotId { digest: 1, ..SnapshotId::new(position(1, 9), 0) };
+    let chunk =
+        Message::InstallSnapshot { term: term(1), round: Round::default(), snapshot, offset: 0, bytes: &[] };
+    deliver_as(&mut cluster, 1, 2, chunk);
+    cluster.sync(2);
+    assert_eq!((cluster.raft(2).snapshot(), cluster.raft(2).counters().invalid_messages), (None, 1));
+}
