@@ -182,8 +182,13 @@ def scripts(claims, one, two):
             equal(two.evalsha(one.register_script(body).sha, 1, "scripted", "mine", 1, "0"), 0)
     with claim("scripts of 16 clients count together, on keys of two groups"):
         count = one.register_script(COUNT)
+
+        def hit(client):
+            with contextlib.suppress(redis.exceptions.TryAgainError):  # nothing was changed
+                return count(["hits", "all"], [1], client=client)
+
         with concurrent.futures.ThreadPoolExecutor(16) as clients:
-            hits = list(clients.map(lambda at: count(["hits", "all"], [1], client=(one, two)[at % 2]), range(200)))
+            hits = list(clients.map(lambda at: until("a hit", lambda: hit((one, two)[at % 2]), TIMEOUT), range(200)))
         equal(sorted(hits), list(range(1, 201)))
         equal((two.get("hits"), one.get("all")), (b"200", b"200"))
 
