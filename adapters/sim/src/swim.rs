@@ -188,9 +188,9 @@ impl Workload<Machine> for Observer {
         Ok(())
     }
 
-    fn on_restored(&mut self, at: At, _: &Machine) -> Check {
+    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
         self.announced(at.node).is_running = true;
-        *self.view(at) = View::default();
+        *self.view(at) = View::of(machine);
         Ok(())
     }
 

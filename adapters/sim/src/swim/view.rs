@@ -43,6 +43,14 @@ pub(super) struct View {
 }
 
 impl View {
+    /// A node that starts, and knows its contacts before its first step.
+    pub(super) fn of(machine: &super::Machine) -> Self {
+        let contacts = machine.members().iter().skip(1).map(|contact| {
+            (contact.id, Known { claim: Some((contact.incarnation, contact.status)), ..Known::default() })
+        });
+        Self { members: contacts.collect(), ..Self::default() }
+    }
+
     pub(super) fn on_delivered(&mut self, at: At, message: &Message<'_>) {
         message.updates.for_each(|update| {
             let known = self.members.entry(update.member).or_default();
