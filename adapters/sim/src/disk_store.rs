@@ -414,8 +414,10 @@ impl SnapshotJob {
                     return Ok(None);
                 };
                 buffer = bytes.to_vec();
-                if let Some(first) = buffer.first_mut().filter(|_| is_read_damaged(at.now)) {
-                    *first ^= 1;
+                // Another bit each time: two flips of the same one would hide each other from a digest.
+                let bit = quorate::Rng::new(at.now.as_micros()).below(8 * len.max(1) as u64) as usize;
+                if let Some(byte) = buffer.get_mut(bit / 8).filter(|_| is_read_damaged(at.now)) {
+                    *byte ^= 1 << (bit % 8);
                 }
                 SnapshotResult::Read { to, snapshot: of, offset, bytes: &buffer }
             }
