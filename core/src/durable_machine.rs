@@ -279,6 +279,14 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::De
     /// The bytes do not encode a message.
     fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed>;
 
+    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries. It is small.
+    ///
+    /// A driver may let urgent messages overtake the others, for example on a connection of their own. It should keep
+    /// the order within each of the two classes.
+    fn is_urgent(_message: &Self::Message<'_>) -> bool {
+        false
+    }
+
     /// Encodes a record for the log. Snapshot chunks are stored as they are, so they have no encoding here.
     ///
     /// # Errors

@@ -69,6 +69,7 @@ use crate::{
     Term, command,
 };
 use core::fmt;
+use core::time::Duration;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
 use read::Reads;
@@ -296,6 +297,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The configuration.
     pub const fn config(&self) -> &Config<S> {
         &self.config
+    }
+
+    /// The current election timeout. A follower waits between one and two of them for its leader.
+    pub const fn election_timeout(&self) -> Duration {
+        self.config.election_timeout
     }
 
     /// The snapshot that precedes the log.

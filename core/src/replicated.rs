@@ -47,6 +47,7 @@ use crate::raft::{self, Member, Raft, ReadTicket, Status};
 use crate::space::Window;
 use crate::{Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term};
 use clock::ClusterClock;
+use core::time::Duration;
 use durable_machine::Limits;
 use pending::{PendingChange, PendingCommand, PendingCommands, PendingQuery, PendingState};
 use session::Sessions;
@@ -185,6 +186,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The role of this node and the progress of its log.
     pub fn status(&self) -> Status {
         Status { applied: self.applied.index, ..self.raft.status() }
+    }
+
+    /// The current election timeout: see [`Raft::election_timeout`].
+    pub const fn election_timeout(&self) -> Duration {
+        self.raft.election_timeout()
     }
 
     /// The last entry of the log of this node, whether it is committed or not.

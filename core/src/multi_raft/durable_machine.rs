@@ -258,6 +258,13 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
+    fn is_urgent(message: &Self::Message<'_>) -> bool {
+        match message {
+            Message::Group { message, .. } => M::is_urgent(message),
+            Message::Heartbeat { .. } | Message::Quiesce { .. } => true,
+        }
+    }
+
     fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         sink.put(&[VERSION])?;
         encode_numbers(&[record.group.get()], sink)?;

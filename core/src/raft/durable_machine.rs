@@ -52,6 +52,10 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         decode_message(bytes)
     }
 
+    fn is_urgent(message: &Message<'_, C>) -> bool {
+        !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
+    }
+
     fn encode_record(record: &Record<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         encode_record(record, sink)
     }

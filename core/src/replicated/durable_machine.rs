@@ -178,6 +178,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         }
     }
 
+    fn is_urgent(message: &Self::Message<'_>) -> bool {
+        match message {
+            Message::Raft(message) => Raft::<StampedOperation<A::Command>, S>::is_urgent(message),
+            Message::Forward(_) => false,
+        }
+    }
+
     fn encode_record(
         record: &Record<'_, StampedOperation<A::Command>>,
         sink: &mut impl Sink,

@@ -107,6 +107,10 @@ where
         Groups::<A, S, SESSIONS, REPLIES>::decode_message(bytes)
     }
 
+    fn is_urgent(message: &Self::Message<'_>) -> bool {
+        Groups::<A, S, SESSIONS, REPLIES>::is_urgent(message)
+    }
+
     fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         Groups::<A, S, SESSIONS, REPLIES>::encode_record(record, sink)
     }
