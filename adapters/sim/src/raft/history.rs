@@ -43,7 +43,7 @@ pub struct History {
     /// The commit index that each node has reported since its start.
     pub(super) reported_commits: Vec<Index>,
     hasher: EntryHasher,
-    /// The latest leader.
+    /// The leader of the latest term that has one.
     leader: Option<NodeId>,
     leader_count: u64,
     /// The first check of the liveness phase since a node was last seen to lead.
@@ -230,7 +230,10 @@ impl History {
             });
         }
         term_history.leader = Some(at.node);
-        self.leader = Some(at.node);
+        // The outputs of a slow node may show its leadership only after a later term has a leader.
+        if self.terms.iter().skip(term.get() as usize + 1).all(|later| later.leader.is_none()) {
+            self.leader = Some(at.node);
+        }
         self.leader_count += 1;
         self.critical_node = Some(at.node);
         self.check_leader_votes(at)?;
@@ -460,4 +463,20 @@ pub(super) const fn node_index(node: NodeId) -> usize {
 
 pub(super) fn log_offset(index: Index) -> Option<usize> {
     index.get().checked_sub(1).map(|place| place as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_of_an_earlier_term_that_shows_late_is_not_the_latest() {
+        let nodes = [1, 2, 3].map(NodeId::new);
+        let mut history = History::of(&nodes);
+        for (node, term) in [(nodes[1], 5), (nodes[0], 2)] {
+            let at = At { now: quorate::Instant::default(), node, clock: None };
+            assert_eq!(history.on_leading(at, Term::new(term)), Ok(()));
+        }
+        assert_eq!(history.leader(), Some(nodes[1]));
+    }
 }

@@ -39,6 +39,8 @@ pub(super) struct View {
     /// Members whose probes have failed since the last step.
     failed: BTreeSet<NodeId>,
     last_step: Option<Instant>,
+    /// The node's deadline after its last step.
+    deadline: Option<Instant>,
     running_time: RunningTime,
 }
 
@@ -59,7 +61,10 @@ impl View {
                 known.received = known.received.max(Some((update.incarnation, update.status)));
             }
         });
+        // A slow node may have given up the probe at its deadline, although no output shows that yet.
+        let is_in_time = self.deadline.zip(at.clock).is_some_and(|(deadline, clock)| clock < deadline);
         if let (MessageKind::Ack(probe), Some((target, number))) = (message.kind, self.probe)
+            && is_in_time
             && (probe.prober, probe.number) == (at.node, number)
         {
             self.members.entry(target).or_default().is_unanswered = false;
@@ -130,7 +135,7 @@ impl View {
             ensure(is_reported, "each change of a member is reported", describe)?;
         }
         self.failed.clear();
-        self.last_step = at.clock;
+        (self.last_step, self.deadline) = (at.clock, machine.deadline());
         // The worst health stretches an interval eight times, and a pause adds as much again.
         machine
             .deadline()
