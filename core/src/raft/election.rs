@@ -209,6 +209,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             previously_active: NodeSet::EMPTY,
             quorum_check_at: self.now.after_micros(self.config.election_timeout_micros()),
             transfer: Transfer::Inactive,
+            transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
         });
         self.status_due = true;
@@ -280,6 +281,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                     self.retry_chunk_reads();
                 }
                 self.check_quorum();
+                self.expire_transfer();
                 self.complete_change();
             }
             RoleState::Follower(_) | RoleState::Candidate(_) if is_election_due => {
@@ -319,14 +321,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         leader.quorum_check_at = self.now.after_micros(self.config.election_timeout_micros());
         leader.refusals = NodeSet::EMPTY;
-        // Rule raft.transfer.timeout: A leader resumes if a transfer takes longer than an election timeout.
-        let transfer = core::mem::replace(&mut leader.transfer, Transfer::Inactive);
         // Rule raft.leader.quorum: A leader that does not hear from a quorum steps down (thesis 6.2).
         if self.config.check_quorum && !self.quorum.is_met(active) {
             self.become_follower(self.term, None);
-        } else if transfer != Transfer::Inactive {
-            // Rule raft.transfer.void: A late `TimeoutNow` has no effect, because the log has grown since.
-            self.append_entry(Content::Noop);
         }
         self.release_former_members();
     }

@@ -120,6 +120,8 @@ pub(super) struct Leader<S: Space> {
     pub(super) previously_active: NodeSet,
     pub(super) quorum_check_at: Instant,
     pub(super) transfer: Transfer,
+    /// The time at which the leader gives up its transfer.
+    pub(super) transfer_expires_at: Instant,
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
 }

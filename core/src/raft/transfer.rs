@@ -44,7 +44,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let can_start = to != self.me && is_replicating && is_voter && leader.transfer == Transfer::Inactive;
         if can_start {
             leader.transfer = Transfer::CatchingUp { to };
-            leader.quorum_check_at = expires_at;
+            leader.transfer_expires_at = expires_at;
             self.peers_due.insert(to);
         }
         self.assert_invariants();
@@ -92,6 +92,17 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn is_transferring(&self) -> bool {
         matches!(&self.state, RoleState::Leader(leader) if leader.transfer != Transfer::Inactive)
+    }
+
+    /// Resumes if the target of a transfer has not taken over in time.
+    pub(super) fn expire_transfer(&mut self) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        // Rule raft.transfer.timeout: A leader resumes if a transfer takes longer than an election timeout.
+        if leader.transfer != Transfer::Inactive && self.now >= leader.transfer_expires_at {
+            leader.transfer = Transfer::Inactive;
+            // Rule raft.transfer.void: A late `TimeoutNow` has no effect, because the log has grown since.
+            self.append_entry(Content::Noop);
+        }
     }
 
     /// The leader asks this follower to take over.

@@ -241,3 +241,19 @@ fn leader_resigns_in_favour_of_a_node_that_answers() {
         assert_eq!(leader(&cluster), Some(5 - dead), "all have the same log");
     }
 }
+
+/// Found by simulation: each transfer postponed the check of the quorum.
+#[test]
+fn refused_transfers_do_not_keep_a_leader_without_a_quorum() {
+    let mut cluster = Cluster::new(5);
+    cluster.elect(1);
+    (3..=5).for_each(|id| cluster.host(id).is_up = false);
+    for _ in 0..10 {
+        let now = cluster.now;
+        cluster.host(2).raft.resign(now);
+        cluster.host(1).raft.transfer_leadership(now, node(2));
+        cluster.drain(1);
+        cluster.advance(Duration::from_millis(100));
+    }
+    assert_ne!(cluster.raft(1).status().role, Role::Leader);
+}
