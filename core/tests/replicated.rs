@@ -40,6 +40,8 @@ struct Cluster {
     drop_acknowledgements: bool,
     /// A node that receives no appends.
     lagging: Option<NodeId>,
+    /// Chunks of snapshots are lost.
+    drop_chunks: bool,
     now: Instant,
     incarnations: u64,
 }
@@ -67,6 +69,7 @@ impl Cluster {
             partitioned: Vec::new(),
             drop_acknowledgements: false,
             lagging: None,
+            drop_chunks: false,
             now: Instant::from_micros(1),
             incarnations: 10,
         };
@@ -230,7 +233,11 @@ impl Cluster {
             let append = matches!(&message, Message::Raft(quorate::raft::Message::AppendEntries { .. }));
             let accepted =
                 matches!(&message, Message::Raft(quorate::raft::Message::AppendEntriesReply { .. }));
-            if append && self.lagging == Some(to) || accepted && self.drop_acknowledgements {
+            let chunk = matches!(&message, Message::Raft(quorate::raft::Message::InstallSnapshot { .. }));
+            if append && self.lagging == Some(to)
+                || accepted && self.drop_acknowledgements
+                || chunk && self.drop_chunks
+            {
                 continue;
             }
             self.hosts[to.get() as usize - 1].node.handle(self.now, Input::Message { from, message });
@@ -412,6 +419,30 @@ fn loading_a_snapshot_is_reported_to_the_application() {
         cluster.hosts.iter().filter(|host| host.loaded_snapshots.is_empty()).count() == 2,
         "the other nodes were not restarted"
     );
+}
+
+/// Found by simulation: each compaction began the transfer anew, and the follower never caught up.
+#[test]
+fn leader_keeps_its_log_for_a_follower_that_catches_up() {
+    let mut cluster = Cluster::new();
+    let (leader, behind) = (cluster.leader(), cluster.follower());
+    // The number of commands up to the leader's next snapshot.
+    let fill_log = |cluster: &mut Cluster| {
+        let before = cluster.hosts[leader as usize - 1].snapshot_writes;
+        (1..=32).find(|_| {
+            cluster.add(leader, 1);
+            cluster.hosts[leader as usize - 1].snapshot_writes > before
+        })
+    };
+    cluster.partitioned.push(NodeId::new(behind));
+    cluster.advance(Duration::from_secs(1));
+    fill_log(&mut cluster);
+    let usual = fill_log(&mut cluster).expect("the log is compacted");
+    assert!(usual <= 16, "a silent follower does not count");
+    (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), true);
+    cluster.advance(Duration::from_secs(1));
+    let kept = fill_log(&mut cluster).expect("the log is compacted when it is nearly full");
+    assert!(kept > 24, "proposals may fill 28 entries, and the log was compacted after {kept}");
 }
 
 /// Found by simulation: the first entry of a new leader did not fit into the full logs of its followers, and

@@ -17,7 +17,7 @@ use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
 use crate::durable_machine::RestoreError;
 use crate::space::List;
-use crate::{Command, Instant, NodeId, Position, SnapshotId, Space, Term};
+use crate::{Command, Index, Instant, NodeId, Position, SnapshotId, Space, Term};
 
 /// A snapshot that is being received.
 #[derive(Debug)]
@@ -150,10 +150,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.ledger.is_durable(self.checkpoint_epoch)
     }
 
-    /// Returns true if a follower is receiving a snapshot from this node.
-    pub fn is_sending_snapshot(&self) -> bool {
+    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers. If
+    /// the log is compacted up to there, that follower has to receive a whole snapshot, maybe once more.
+    pub fn is_log_needed(&self, index: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        leader.progress.iter().any(|progress| matches!(progress.state, ProgressState::Snapshot { .. }))
+        let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
+        followers.any(|at| leader.progress.get(at).is_some_and(|progress| progress.next <= index))
     }
 
     pub(super) fn on_install_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {

@@ -28,9 +28,10 @@ pub struct Settings<S: Space> {
     /// cluster time continues from the last entry.
     pub tick_interval: Duration,
     /// Number of log entries that triggers a snapshot. A log that is smaller than the last snapshot may become half
-    /// longer, so that a large state is written less often.
+    /// longer, so that a large state is written less often. A leader keeps its log for a follower that catches up,
+    /// until it is nearly full.
     pub snapshot_entries: usize,
-    /// Total size of log entries that triggers a snapshot, with the same exception.
+    /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
 }
 

@@ -409,11 +409,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             .raft
             .snapshot()
             .map_or((Index::default(), 0), |last| (last.last_included.index, last.size_bytes));
-        // While there is space, keep the entries that a follower needs after the snapshot it receives, and a log that
-        // is smaller than a snapshot, because each snapshot writes the whole state again.
-        let keeps_log = (self.raft.is_sending_snapshot() || size_bytes < last_size)
-            && len < entries + entries / 2
-            && size_bytes < bytes + bytes / 2;
+        // Each snapshot writes the whole state again, so a log that is smaller may grow by half.
+        let is_cheaper =
+            size_bytes < last_size && len < entries + entries / 2 && size_bytes < bytes + bytes / 2;
+        // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there is space.
+        let keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
         let (freed_entries, freed_bytes) = self.raft.window_usage_to(self.applied.index);

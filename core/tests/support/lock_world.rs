@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0xc71429334bd3c15b), (2, 0x7819e349e5cfca38), (3, 0x121b21849a067ab1)];
+    [(1, 0x429ce4adf7345038), (2, 0x1c48a8e5b34aa3fa), (3, 0x11e7fca282bb9343)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {
