@@ -39,6 +39,7 @@ mod member;
 mod membership;
 mod message;
 pub(crate) mod output;
+mod placeholder;
 mod progress;
 #[cfg(feature = "alloc")]
 mod quiescence;

@@ -51,6 +51,14 @@ fn entries() -> [Entry<u32>; 2] {
 }
 
 #[test]
+fn entries_without_contents_are_stable() {
+    let entries =
+        [Content::LeaveJoint, Content::Placeholder].map(|content| Entry { term: Term::new(2), content });
+    let record = Record::Append { after: Index::new(5), entries: Batch::from_slice(&entries) };
+    assert_record_bytes::<RaftNode>(&record, &[1, 1, 5, 2, 2, 3, 2, 4]);
+}
+
+#[test]
 fn vote_message_bytes_are_stable() {
     assert_message_bytes::<RaftNode>(
         &Message::RequestVote { term: TERM, last_log: LAST_LOG, campaign: Campaign::PreVote },

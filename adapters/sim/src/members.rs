@@ -388,13 +388,10 @@ impl Workload<Machine> for Operators {
 
     fn check_liveness(
         &mut self,
-        now: Instant,
+        _: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.history.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         let ids: Vec<_> = machines.iter().map(|(id, _)| *id).collect();
         if !self.history.can_elect(&ids) {
             return Ok(None);

@@ -11,7 +11,7 @@ use crate::workload::{At, BrokenInvariant, Check};
 use quorate::multi_raft::WithGroup;
 use quorate::raft::{CommitPropagation, Config, Message, Record, Status};
 use quorate::replicated::Settings;
-use quorate::{GroupId, Instant, NodeId, Rng, Space};
+use quorate::{GroupId, NodeId, Rng, Space};
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -87,11 +87,6 @@ impl GroupHistories {
     /// The latest leader of the group that had the last critical moment.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.groups.get(self.target).and_then(History::leader)
-    }
-
-    /// Returns true if any group [has exhausted the reserve of its log](History::has_exhausted_log_reserve).
-    pub(crate) fn has_exhausted_log_reserve(&mut self, now: Instant) -> bool {
-        self.groups.iter_mut().any(|history| history.has_exhausted_log_reserve(now))
     }
 
     /// Returns a node that has passed a critical moment in any group.

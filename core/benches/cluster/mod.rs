@@ -148,7 +148,10 @@ impl<C: Command + AsRef<[u8]> + for<'a> TryFrom<&'a [u8]>, S: Space> Cluster<C, 
                             Content::Command(command) => {
                                 self.applied[at] += (command.as_ref().len() == PAYLOAD) as u64
                             }
-                            Content::Noop | Content::Membership(_) | Content::LeaveJoint => {}
+                            Content::Noop
+                            | Content::Placeholder
+                            | Content::Membership(_)
+                            | Content::LeaveJoint => {}
                         })
                     }
                     Output::Event(_) => {}

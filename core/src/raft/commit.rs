@@ -35,7 +35,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(agreed) = agreed.filter(|&agreed| self.log.term_at(agreed) == Some(self.term)) else {
             return;
         };
-        self.commit_index = agreed;
+        self.commit_index = self.committed_by(agreed);
         if self.config.commit_propagation == CommitPropagation::Immediate {
             self.peers_due = self.other_peers();
         }

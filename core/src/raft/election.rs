@@ -1,6 +1,6 @@
 //! Elections (Raft 5.2, 5.4.1), pre-vote (thesis 9.6), and the terms of messages (Raft 5.1).
 
-use super::message::{Campaign, Content, Message};
+use super::message::{Campaign, Message};
 use super::output::MessagePlan;
 use super::progress::Progress;
 use super::role::{Candidate, Follower, Leader, RoleState, Transfer};
@@ -129,12 +129,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.tally_votes();
     }
 
-    /// Starts an election, unless this node may not lead, or its log has no space for the first entry of a leader. Another
-    /// node has to lead then.
+    /// Starts an election, unless this node may not lead. Another node has to lead then.
     pub(super) fn start_election(&mut self, campaign: Campaign) {
         // The maximum term has no successor. Only an invalid message leads there.
         let has_next_term = self.term < self.term.next();
-        let can_stand = has_next_term && self.has_room_for_noop() && self.may_lead();
+        let can_stand = has_next_term && self.has_room_to_lead() && self.may_lead();
         self.blocks_candidate = false;
         if can_stand {
             return self.become_candidate(campaign);
@@ -191,6 +190,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn become_leader(&mut self) {
+        let first_entry = self.make_room_to_lead();
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
@@ -216,7 +216,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         self.clear_replies();
         // Raft 8: the entries of earlier leaders are known to be committed once an entry of this term is.
-        self.append_entry(Content::Noop);
+        self.append_entry(first_entry);
     }
 
     /// Becomes a follower of `leader`, or of a leader that is still unknown.

@@ -112,6 +112,11 @@ impl<C: Command, S: Space> Log<C, S> {
         self.slot(index).map(|slot| &slot.item)
     }
 
+    /// Returns true if the last entry is a placeholder.
+    pub(super) fn ends_with_placeholder(&self) -> bool {
+        self.entry(self.last.index).is_some_and(|entry| matches!(entry.content, Content::Placeholder))
+    }
+
     /// Appends an entry that belongs to `epoch`. Returns its position, or `None` if the window is full.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn push(&mut self, entry: Entry<C>, epoch: Epoch) -> Option<Position> {
@@ -217,11 +222,13 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 }
 
+/// Size of an entry without contents.
+pub(super) const FRAMING_BYTES: u64 = 8;
+
 /// Size of an entry: its command and an allowance for the encoding.
 pub(super) fn entry_size_bytes<C: Command>(entry: &Entry<C>) -> u64 {
-    const FRAMING_BYTES: u64 = 8;
     match &entry.content {
-        Content::Noop | Content::LeaveJoint => FRAMING_BYTES,
+        Content::Noop | Content::Placeholder | Content::LeaveJoint => FRAMING_BYTES,
         Content::Membership(_) => FRAMING_BYTES + 8,
         Content::Command(command) => FRAMING_BYTES + command.size_bytes() as u64,
     }

@@ -175,7 +175,7 @@ impl<C> Content<C> {
     /// Applies a change to a list of members.
     pub(super) fn apply_to(&self, members: &mut impl List<Member>) -> Result<(), TooManyMembers> {
         match *self {
-            Self::Noop | Self::Command(_) => {}
+            Self::Noop | Self::Placeholder | Self::Command(_) => {}
             Self::Membership(change) => {
                 let change = change.get();
                 let id = change.node();

@@ -24,6 +24,9 @@ pub enum Content<C> {
     Membership(LoggedChange),
     /// Ends the joint configuration of a membership change (Raft 6).
     LeaveJoint,
+    /// The first entry of a new leader whose log is full. It commits the entries before it, but only a later
+    /// entry commits the placeholder itself. So the next leader may replace it while it is the last one.
+    Placeholder,
 }
 
 /// The number of a heartbeat round. A reply with this number proves that the sender still followed this

@@ -59,7 +59,7 @@ impl<C: Command> Event<'_, C> {
         if let Self::Committed { entries, .. } = self {
             entries.for_each(|entry| match &entry.content {
                 Content::Command(command) => visit(command),
-                Content::Noop | Content::Membership(_) | Content::LeaveJoint => {}
+                Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => {}
             });
         }
     }

@@ -60,7 +60,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let (len, bytes) = (self.log.len(), self.config.window_bytes);
         let used_bytes = self.log.size_bytes() + log::entry_size_bytes(entry);
         match entry.content {
-            Content::Noop | Content::LeaveJoint => len < S::WINDOW && used_bytes <= bytes,
+            Content::Placeholder => len < S::WINDOW,
+            // Rule raft.placeholder.room: Only a placeholder takes the last place in the log.
+            Content::Noop | Content::LeaveJoint => {
+                len + 1 < S::WINDOW && used_bytes + log::FRAMING_BYTES <= bytes
+            }
             Content::Command(_) | Content::Membership(_) => {
                 let reserved = S::WINDOW.div_ceil(2 * RESERVE_DIVISOR);
                 len == 0

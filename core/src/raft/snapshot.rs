@@ -123,6 +123,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
         }
         self.retry_chunk_reads();
+        self.follow_placeholder();
         self.stage_checkpoint();
         Ok(())
     }

@@ -16,7 +16,7 @@
 //! entry.
 
 use super::election::PendingReply;
-use super::message::{Campaign, Content, Entry};
+use super::message::{Campaign, Content};
 use super::progress::{Progress, ProgressState};
 use super::role::{RoleState, Transfer};
 use super::{MemberRole, Raft};
@@ -130,10 +130,5 @@ impl<C: Command, S: Space> Raft<C, S> {
             leader.refusals.insert(from);
             self.append_entry(Content::Noop);
         }
-    }
-
-    /// Returns true if the log has space for the empty entry with which a leader begins, or resumes.
-    pub(super) fn has_room_for_noop(&self) -> bool {
-        self.has_room_for_entry(&Entry { term: self.term, content: Content::Noop })
     }
 }

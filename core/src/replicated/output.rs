@@ -453,7 +453,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let index = self.applied.index.next();
         let entry = self.raft.entry(index)?;
         let content = match &entry.content {
-            Content::Noop | Content::Membership(_) | Content::LeaveJoint => None,
+            Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => None,
             Content::Command(stamped) => Some(stamped.clone()),
         };
         Some((Position { term: entry.term, index }, content))

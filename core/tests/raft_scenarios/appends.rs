@@ -509,6 +509,51 @@ fn full_logs_leave_room_for_new_leaders() {
     assert!(cluster.raft(leads).status().commit.get() > 50, "all entries in the window are committed");
 }
 
+/// Fills all logs with uncommitted entries, and lets twenty leaders in a row replicate their first entry and fail.
+fn cluster_after_failed_leaders() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    let now = cluster.now;
+    while cluster.host(1).raft.request(now, Request::Propose(1)).is_ok() {}
+    cluster.wake(1);
+    let is_reply = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntriesReply { .. });
+    cluster.run_dropping(is_reply);
+    for id in [2, 3, 1].into_iter().cycle().take(20) {
+        (1..=3).for_each(|id| cluster.restart(id));
+        cluster.start_election(id);
+        cluster.run_dropping(is_reply);
+        assert_eq!(leader(&cluster), Some(id));
+    }
+    (1..=3).for_each(|id| cluster.restart(id));
+    assert_eq!(cluster.raft(1).window_usage().0, 64);
+    cluster
+}
+
+#[test]
+fn any_number_of_leaders_may_fail_with_a_full_log() {
+    let mut cluster = cluster_after_failed_leaders();
+    cluster.host(3).is_up = false;
+    cluster.elect(1);
+    (1..=2).for_each(|id| _ = cluster.compact(id, 20));
+    cluster.advance(Duration::from_secs(1));
+    assert_eq!(cluster.raft(2).status().applied, Index::new(65), "the placeholder and an empty entry");
+    cluster.propose(1, 2);
+    cluster.run();
+    assert_eq!(cluster.values(2), [[1; 55].as_slice(), &[2]].concat());
+}
+
+#[test]
+fn placeholder_is_committed_only_by_a_later_entry() {
+    let mut cluster = cluster_after_failed_leaders();
+    cluster.elect(1);
+    assert_eq!(cluster.raft(1).status().commit, Index::new(63));
+    // The next leader does not know of this commit, and replaces entry 64.
+    (2..=3).for_each(|id| cluster.restart(id));
+    cluster.elect(2);
+    assert_eq!(cluster.raft(1).status().leader, Some(node(2)));
+    assert_eq!(cluster.raft(1).counters().invalid_messages, 0);
+}
+
 #[test]
 fn a_stopped_follower_costs_only_heartbeats() {
     let mut cluster = Cluster::new(3);

@@ -173,6 +173,7 @@ impl Cluster {
                         let value = match entry.content {
                             quorate::raft::Content::Command(value) => value,
                             quorate::raft::Content::Noop
+                            | quorate::raft::Content::Placeholder
                             | quorate::raft::Content::Membership(_)
                             | quorate::raft::Content::LeaveJoint => 0,
                         };

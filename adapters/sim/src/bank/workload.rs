@@ -575,9 +575,6 @@ impl Workload<Machine> for Clients {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.histories.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         self.run_liveness_phase(now, machines, context)
     }
 

@@ -711,9 +711,6 @@ impl Workload<Machine> for BurstClients {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.histories.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         if self.groups.iter().all(|seen| seen.nodes.is_empty()) {
             return Ok(None);
         }

@@ -49,7 +49,7 @@ impl AppliedHistory {
         })?;
         *reported = index;
         let command = match entry.content {
-            Content::Noop | Content::Membership(_) | Content::LeaveJoint => None,
+            Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => None,
             Content::Command(command) => Some(command),
         };
         let Some(known) = self.entry(index) else {

@@ -92,7 +92,7 @@ impl Configuration {
     fn after<C>(self, content: &Content<C>) -> Option<Self> {
         let Self { mut voters, old_voters, mut learners } = self;
         let change = match content {
-            Content::Noop | Content::Command(_) => return None,
+            Content::Noop | Content::Placeholder | Content::Command(_) => return None,
             Content::LeaveJoint => return Some(Self { old_voters: 0, ..self }),
             Content::Membership(change) => change.get(),
         };

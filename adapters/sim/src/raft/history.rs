@@ -8,10 +8,9 @@ use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
 use crate::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
-use quorate::{Batch, Index, Instant, NodeId, Position, Term};
+use quorate::{Batch, Index, NodeId, Position, Term};
 use serde::Serialize;
 use std::hash::{Hash, Hasher};
-use std::time::Duration;
 
 /// The history of a term.
 #[derive(Clone, Debug, Default, Hash)]
@@ -21,6 +20,8 @@ pub(super) struct TermHistory {
     votes: Vec<Option<NodeId>>,
     /// The entry before the first one of this term.
     pub(super) previous: Position,
+    /// The first entry of this term is a placeholder.
+    has_placeholder: bool,
     /// Hash of each entry of this term.
     hashes: Vec<u64>,
     /// The membership changes of this term, if the members can change.
@@ -46,8 +47,6 @@ pub struct History {
     /// The leader of the latest term that has one.
     leader: Option<NodeId>,
     leader_count: u64,
-    /// The first check of the liveness phase since a node was last seen to lead.
-    leaderless_since: Option<Instant>,
     /// The node that has passed a critical moment, until the simulator asks for it.
     critical_node: Option<NodeId>,
 }
@@ -95,16 +94,6 @@ impl History {
     /// has received a whole one.
     pub const fn take_critical_node(&mut self) -> Option<NodeId> {
         self.critical_node.take()
-    }
-
-    /// Returns true if the cluster has met a known limit of its liveness: several leaders in a row committed
-    /// nothing, their first entries have used up the reserve of a full log, and so no node can lead again.
-    /// `docs/protocols/raft.md` describes it.
-    ///
-    /// Call it in the liveness phase only. It waits four seconds for a leader before it returns true.
-    pub fn has_exhausted_log_reserve(&mut self, now: Instant) -> bool {
-        now.since(*self.leaderless_since.get_or_insert(now)) > Duration::from_secs(4)
-            && self.disks.iter().any(|disk| disk.written.ends_with_short_terms())
     }
 
     /// Number of leaders up to now.
@@ -279,7 +268,8 @@ impl History {
             Record::Append { after, entries } => {
                 let log = &self.disks[node_index(at.node)].written;
                 let (term, last) = (log.term, log.last());
-                let leads = self.term(term).leader == Some(at.node);
+                // The first entry of a leader may replace a placeholder.
+                let leads = self.term(term).leader == Some(at.node) && last.term == term;
                 ensure(
                     !leads || after >= last.index,
                     "a leader never changes its log except at the end",
@@ -331,9 +321,10 @@ impl History {
         entries.try_for_each(|entry| {
             let seen = self.hasher.hash_entry(entry);
             let position = Position { term: seen.term, index: prev.index.next() };
+            self.term(seen.term).has_placeholder |= matches!(entry.content, Content::Placeholder);
             if self.check_entry(at, prev, seen)? && self.first_members.is_some() {
                 self.on_new_entry(at, prev, position, &entry.content)?;
-                if !matches!(entry.content, Content::Noop | Content::Command(_)) {
+                if !matches!(entry.content, Content::Noop | Content::Placeholder | Content::Command(_)) {
                     self.critical_node = Some(at.node);
                 }
             }
@@ -430,7 +421,6 @@ impl History {
     pub fn after_step(&mut self, at: At, status: &Status) -> Check {
         let before = self.reported_commits[node_index(at.node)];
         if status.role == Role::Leader {
-            self.leaderless_since = None;
             self.on_leading(at, status.term)?;
         }
         if status.commit == before {
@@ -449,11 +439,16 @@ impl History {
         if counts && known <= self.term(status.term).previous.index {
             self.critical_node = Some(at.node);
         }
-        ensure(
-            !counts || of == status.term,
-            "a leader commits by counting only entries of its own term",
-            || format!("{} leads in {} and commits {} of {of}", at.node, status.term, status.commit),
-        )
+        // A placeholder commits the entries before it, and only a later entry commits it.
+        let TermHistory { has_placeholder, previous, .. } = *self.term(status.term);
+        let is_counted = if has_placeholder && status.commit <= previous.index.next() {
+            status.commit == previous.index
+        } else {
+            of == status.term
+        };
+        ensure(!counts || is_counted, "a leader commits by counting only entries of its own term", || {
+            format!("{} leads in {} and commits {} of {of}", at.node, status.term, status.commit)
+        })
     }
 }
 

@@ -60,12 +60,6 @@ impl ReplayedLog {
         Position { term: self.entries.back().map_or(self.base.term, |entry| entry.term), index }
     }
 
-    /// Returns true if the last eight entries, the reserve of a simulated log, are of three terms or more.
-    pub(super) fn ends_with_short_terms(&self) -> bool {
-        let terms = self.entries.iter().rev().take(8).map(|entry| entry.term);
-        terms.clone().zip(terms.skip(1)).filter(|(term, before)| term != before).count() >= 2
-    }
-
     /// Index of the last entry in a snapshot: the one at the start of the log, or a complete received one.
     pub(super) fn snapshot(&self) -> Index {
         self.base.index.max(self.complete_snapshot().unwrap_or_default())

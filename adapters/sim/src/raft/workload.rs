@@ -380,9 +380,6 @@ impl Workload<Machine> for Proposals {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.history.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         let Some(mut liveness) = self.liveness.take() else { return Ok(None) };
         let missing = liveness.check_liveness(now, machines, self, context);
         self.liveness = Some(liveness);

@@ -464,13 +464,10 @@ impl Workload<Machine> for Clients {
 
     fn check_liveness(
         &mut self,
-        now: Instant,
+        _: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.history.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         let unfinished = self.unfinished(machines);
         if unfinished.is_none() {
             self.services.check_outcomes(&self.sagas)?;

@@ -467,13 +467,10 @@ impl Workload<Machine> for Clients {
 
     fn check_liveness(
         &mut self,
-        now: Instant,
+        _: Instant,
         machines: &[(NodeId, &Machine)],
         _: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.histories.has_exhausted_log_reserve(now) {
-            return Ok(None);
-        }
         Ok(self.unfinished(machines))
     }
 
