@@ -32,6 +32,7 @@
 
 mod commit;
 mod config;
+mod divergence;
 mod durable_machine;
 mod election;
 mod log;
@@ -139,6 +140,8 @@ pub struct Raft<C: Command, S: Space> {
     election_timer: ElectionTimer,
     /// Since its last leader or election timeout, this node has refused a candidate whose log is older.
     blocks_candidate: bool,
+    /// A leader has contradicted a committed entry.
+    has_diverged: bool,
     /// Until then, this node refuses to take over from another leader.
     resigned_until: Instant,
     heartbeat_at: Instant,

@@ -219,6 +219,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.outdated_followers()
     }
 
+    /// Returns true if this node has met another history than its own: see [`Raft::has_diverged`].
+    pub const fn has_diverged(&self) -> bool {
+        self.raft.has_diverged()
+    }
+
     /// The followers of this node, if it is the leader.
     pub fn followers(&self) -> impl Iterator<Item = raft::FollowerStatus> {
         self.raft.followers()

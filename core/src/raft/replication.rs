@@ -161,6 +161,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             {
                 // Rule raft.commit.kept: A committed entry is never removed.
                 if position.index <= self.commit_index {
+                    (self.has_diverged, self.status_due) = (true, true);
                     return Err(Stop::Invalid);
                 }
                 // Rule raft.append.truncate: A conflicting entry is removed with all entries after it (Raft 5.3).

@@ -79,6 +79,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             state: RoleState::Follower(Follower::new(None)),
             election_timer: ElectionTimer { started_at: now, timeout_micros: 0 },
             blocks_candidate: false,
+            has_diverged: false,
             resigned_until: Instant::default(),
             heartbeat_at: now,
             reads: Reads::new(0),
