@@ -59,6 +59,14 @@ fn entries_without_contents_are_stable() {
 }
 
 #[test]
+fn demotion_bytes_are_stable() {
+    use quorate::raft::{LoggedChange, MemberRole, MembershipChange};
+    let change: LoggedChange = quorate::codec::decode_exact(&[4, 7]).expect("a change");
+    assert_eq!(change.get(), MembershipChange::DemoteVoter(NodeId::new(7)));
+    assert_eq!(quorate::codec::decode_exact(&[6]), Ok(MemberRole::Demoting));
+}
+
+#[test]
 fn vote_message_bytes_are_stable() {
     assert_message_bytes::<RaftNode>(
         &Message::RequestVote { term: TERM, last_log: LAST_LOG, campaign: Campaign::PreVote },

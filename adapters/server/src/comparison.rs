@@ -100,7 +100,10 @@ impl Comparison {
     fn is_outvoted(&self, group: GroupId, members: &[Member]) -> bool {
         let Some(round) = self.0.get(&group) else { return false };
         let votes = |member: &&Member| {
-            matches!(member.role, MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing)
+            matches!(
+                member.role,
+                MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting
+            )
         };
         let voters = members.iter().filter(votes);
         let mut counts = BTreeMap::<_, usize>::new();

@@ -52,6 +52,8 @@ crate::paths! {
         Promoted = "members: voter added",
         /// A voter was removed.
         Removed = "members: voter removed",
+        /// A voter became a learner.
+        Demoted = "members: voter demoted",
         /// A leader that was removed or elected by the old voters had to leave.
         Replaced = "members: all first voters removed",
         /// A joint configuration adds or removes several voters.
@@ -172,6 +174,7 @@ impl Operators {
             6 | 7 => MembershipChange::AddVoter(any),
             8 => MembershipChange::RemoveVoter(any),
             9 => return context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, any)),
+            10 => MembershipChange::DemoteVoter(any),
             _ => {
                 let wanted = self.random_roles(rng);
                 return context.call(leader, move |machine, now| _ = machine.change_towards(now, &wanted));
@@ -184,10 +187,12 @@ impl Operators {
     fn random_roles(&self, rng: &mut SimRng) -> Vec<WantedMember> {
         let voters = self.members.iter().filter(|member| member.role == MemberRole::Voter).count();
         let wanted = self.members.iter().filter_map(|&Member { id, role }| {
+            let retired = if rng.below(3) == 0 { WantedRole::Learner } else { WantedRole::Removed };
             let (role, one_in) = match role {
-                MemberRole::Learner | MemberRole::Outgoing => (WantedRole::Voter, 2),
-                MemberRole::Incoming => (WantedRole::Removed, 2),
-                MemberRole::Voter => (WantedRole::Removed, if voters > 3 { 5 } else { 30 }),
+                MemberRole::Outgoing | MemberRole::Demoting if rng.below(4) == 0 => (retired, 1),
+                MemberRole::Learner | MemberRole::Outgoing | MemberRole::Demoting => (WantedRole::Voter, 2),
+                MemberRole::Incoming => (retired, 2),
+                MemberRole::Voter => (retired, if voters > 3 { 5 } else { 30 }),
                 MemberRole::Former | MemberRole::Stranger => return None,
             };
             (rng.below(one_in) == 0).then_some(WantedMember { id, role })
@@ -197,8 +202,9 @@ impl Operators {
 
     /// Counts the rare paths on which a leader has come to these members.
     fn on_new_members(&mut self, members: &[Member]) {
-        let is_changing =
-            |member: &&Member| matches!(member.role, MemberRole::Incoming | MemberRole::Outgoing);
+        let is_changing = |member: &&Member| {
+            matches!(member.role, MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting)
+        };
         if members.iter().filter(is_changing).count() > 1 {
             self.hit(Path::SeveralVoters);
         }
@@ -343,6 +349,7 @@ impl Workload<Machine> for Operators {
                 MembershipChange::AddLearner(_) => Path::Joined,
                 MembershipChange::AddVoter(_) => Path::Promoted,
                 MembershipChange::RemoveVoter(_) | MembershipChange::RemoveLearner(_) => Path::Removed,
+                MembershipChange::DemoteVoter(_) => Path::Demoted,
             }),
             (Some(Pending::Change(_)), _) => self.hit(Path::Undone),
             (None, _) => return Err(BrokenInvariant::new("a request has one outcome", at.node)),

@@ -62,9 +62,20 @@ impl NodeList {
         self.versions[self.versions.len() - 1 - age].clone()
     }
 
-    /// Lets a new node join, replaces a member, or removes one. Returns the member that was removed.
+    /// Lets a new node join, replaces a member, removes, demotes or promotes one. Returns the member that was removed.
     pub(crate) fn change(&mut self, rng: &mut SimRng) -> Option<NodeId> {
         let members = self.members();
+        if rng.below(4) == 0 {
+            let mut list = self.latest();
+            let at = rng.below(list.len() as u64) as usize;
+            list[at].role = match list[at].role {
+                WantedRole::Voter if members.len() > self.min_members.max(1) => WantedRole::Learner,
+                WantedRole::Voter | WantedRole::Learner => WantedRole::Voter,
+                WantedRole::Removed => WantedRole::Removed,
+            };
+            self.versions.push(list);
+            return None;
+        }
         let (adds, removes) = match rng.below(4) {
             0 => (true, false),
             1 => (false, true),
@@ -79,10 +90,14 @@ impl NodeList {
         removed
     }
 
-    /// Removes the members that will not come back, unless no other is left. Returns the remaining ones.
+    /// Removes the members that will not come back, unless no other is left, and promotes the learners. Returns the voters.
     pub(crate) fn keep(&mut self, healthy: &[NodeId]) -> Vec<NodeId> {
         if self.members().iter().any(|id| healthy.contains(id)) {
             self.add_version(None, |id| healthy.contains(&id));
+            let latest = self.versions.last_mut().into_iter().flatten();
+            latest
+                .filter(|wanted| wanted.role == WantedRole::Learner)
+                .for_each(|wanted| wanted.role = WantedRole::Voter);
             self.members()
         } else {
             Vec::new()

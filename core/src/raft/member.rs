@@ -31,6 +31,8 @@ pub enum MemberRole {
     Former,
     /// Not a member, but it has sent messages to this node.
     Stranger,
+    /// Becomes a learner: votes among the old voters.
+    Demoting,
 }
 
 /// One step of a membership change.
@@ -44,6 +46,8 @@ pub enum MembershipChange {
     AddVoter(NodeId),
     /// Removes a voter.
     RemoveVoter(NodeId),
+    /// Makes a voter a learner.
+    DemoteVoter(NodeId),
 }
 
 /// A [`MembershipChange`] in the log. Small, so that it does not enlarge the entries of a machine with small commands.
@@ -59,6 +63,7 @@ enum ChangeKind {
     RemoveLearner,
     AddVoter,
     RemoveVoter,
+    DemoteVoter,
 }
 
 impl LoggedChange {
@@ -69,6 +74,7 @@ impl LoggedChange {
             MembershipChange::RemoveLearner(_) => ChangeKind::RemoveLearner,
             MembershipChange::AddVoter(_) => ChangeKind::AddVoter,
             MembershipChange::RemoveVoter(_) => ChangeKind::RemoveVoter,
+            MembershipChange::DemoteVoter(_) => ChangeKind::DemoteVoter,
         };
         Some(Self { kind, node: u32::try_from(change.node().get()).ok()? })
     }
@@ -81,6 +87,7 @@ impl LoggedChange {
             ChangeKind::RemoveLearner => MembershipChange::RemoveLearner(node),
             ChangeKind::AddVoter => MembershipChange::AddVoter(node),
             ChangeKind::RemoveVoter => MembershipChange::RemoveVoter(node),
+            ChangeKind::DemoteVoter => MembershipChange::DemoteVoter(node),
         }
     }
 }
@@ -99,7 +106,7 @@ pub struct WantedMember {
 pub enum WantedRole {
     /// Votes.
     Voter,
-    /// Receives the log and does not vote: a spare, which can replace a voter at once. Voters stay voters.
+    /// Receives the log and does not vote: a spare, which can replace a voter at once. A voter is demoted.
     Learner,
     /// Not a member.
     Removed,
@@ -124,7 +131,7 @@ pub enum ChangeRefusal {
     /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps a place for a
     /// leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.
     TooManyMembers,
-    /// The leader does not remove itself. Transfer the leadership first.
+    /// The leader does not remove or demote itself. Transfer the leadership first.
     IsLeader,
     /// The learner has not caught up with the log. Retry when it has.
     LearnerBehind {
@@ -145,24 +152,28 @@ impl MemberRole {
     pub(super) const fn after(self, change: MembershipChange) -> Self {
         match (change, self) {
             (MembershipChange::AddLearner(_), Self::Former | Self::Stranger)
-            | (MembershipChange::RemoveVoter(_), Self::Incoming) => Self::Learner,
+            | (MembershipChange::RemoveVoter(_) | MembershipChange::DemoteVoter(_), Self::Incoming) => {
+                Self::Learner
+            }
             (MembershipChange::RemoveLearner(_), Self::Learner) => Self::Former,
             (MembershipChange::AddVoter(_), Self::Learner) => Self::Incoming,
-            (MembershipChange::AddVoter(_), Self::Outgoing) => Self::Voter,
-            (MembershipChange::RemoveVoter(_), Self::Voter) => Self::Outgoing,
+            (MembershipChange::AddVoter(_), Self::Outgoing | Self::Demoting) => Self::Voter,
+            (MembershipChange::RemoveVoter(_), Self::Voter | Self::Demoting) => Self::Outgoing,
+            (MembershipChange::DemoteVoter(_), Self::Voter | Self::Outgoing) => Self::Demoting,
             (_, unchanged) => unchanged,
         }
     }
 }
 
 impl MembershipChange {
-    /// The node that is added or removed.
+    /// The node that changes its role.
     pub const fn node(self) -> NodeId {
         match self {
             Self::AddLearner(node)
             | Self::RemoveLearner(node)
             | Self::AddVoter(node)
-            | Self::RemoveVoter(node) => node,
+            | Self::RemoveVoter(node)
+            | Self::DemoteVoter(node) => node,
         }
     }
 }
@@ -189,6 +200,7 @@ impl<C> Content<C> {
                 member.role = match member.role {
                     MemberRole::Incoming => MemberRole::Voter,
                     MemberRole::Outgoing => MemberRole::Former,
+                    MemberRole::Demoting => MemberRole::Learner,
                     role @ (MemberRole::Learner
                     | MemberRole::Voter
                     | MemberRole::Former
@@ -232,14 +244,17 @@ pub(super) fn select(members: &[Member], selects: impl Fn(MemberRole) -> bool) -
 }
 
 pub(super) fn quorum_of(members: &[Member]) -> Quorum {
-    let is_changing = |role| matches!(role, MemberRole::Incoming | MemberRole::Outgoing);
+    let is_changing =
+        |role| matches!(role, MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting);
     let voters = select(members, |role| matches!(role, MemberRole::Voter | MemberRole::Incoming));
     if select(members, is_changing).is_empty() {
         Quorum::new(voters)
     } else {
         Quorum::joint(
             voters,
-            select(members, |role| matches!(role, MemberRole::Voter | MemberRole::Outgoing)),
+            select(members, |role| {
+                matches!(role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting)
+            }),
         )
     }
 }

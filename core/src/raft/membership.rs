@@ -14,7 +14,9 @@
 //!                               LeaveJoint
 //! ```
 //!
-//! While any node is incoming or outgoing, the configuration is *joint*: all decisions need a majority of the
+//! `DemoteVoter` is like `RemoveVoter`, but the node is *demoting* instead of outgoing, and `LeaveJoint` makes it a learner.
+//!
+//! While any node is incoming, outgoing or demoting, the configuration is *joint*: all decisions need a majority of the
 //! old voters and one of the new ones. The leader appends `LeaveJoint` once the change is committed. A joint
 //! configuration can be amended, as its old voters stay the same. So a node is replaced in one step, without a
 //! moment in which fewer nodes may fail. A leader appends no change, not even `LeaveJoint`, before it has
@@ -134,7 +136,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Takes the next steps towards the wanted members, if this node is the leader: adds new voters as learners, makes
-    /// them voters once they have the log, and only then removes others that answer. So a node is replaced without a
+    /// them voters once they have the log, and only then removes or demotes others that answer. So a node is replaced without a
     /// moment in which fewer nodes may fail. Nodes that `wanted` does not list keep their role.
     ///
     /// Returns whether steps are left. Call this again after a while.
@@ -143,8 +145,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return false;
         }
         self.advance_clock(now);
-        let is_removed =
-            |id| wanted.iter().any(|wanted| wanted.id == id && wanted.role == WantedRole::Removed);
+        let stops_voting =
+            |id| wanted.iter().any(|wanted| wanted.id == id && wanted.role != WantedRole::Voter);
         let (mut steps_left, mut is_adding) = (self.is_changing_members(), false);
         for wanted in wanted.iter().filter(|wanted| wanted.role != WantedRole::Removed) {
             let is_voter = wanted.role == WantedRole::Voter;
@@ -152,11 +154,12 @@ impl<C: Command, S: Space> Raft<C, S> {
                 MemberRole::Stranger if wanted.id > self.greatest_id() => {
                     MembershipChange::AddLearner(wanted.id)
                 }
-                MemberRole::Learner | MemberRole::Outgoing if is_voter => {
+                MemberRole::Learner | MemberRole::Outgoing | MemberRole::Demoting if is_voter => {
                     MembershipChange::AddVoter(wanted.id)
                 }
                 MemberRole::Learner
                 | MemberRole::Outgoing
+                | MemberRole::Demoting
                 | MemberRole::Voter
                 | MemberRole::Incoming
                 | MemberRole::Former
@@ -166,11 +169,23 @@ impl<C: Command, S: Space> Raft<C, S> {
                 && matches!(change, MembershipChange::AddVoter(_));
             (steps_left, is_adding) = (true, is_adding || is_voter && !votes);
         }
-        for wanted in wanted.iter().filter(|wanted| wanted.role == WantedRole::Removed) {
+        for wanted in wanted.iter().filter(|wanted| wanted.role != WantedRole::Voter) {
+            let is_removed = wanted.role == WantedRole::Removed;
             let change = match self.role_of(wanted.id) {
-                MemberRole::Voter | MemberRole::Incoming => MembershipChange::RemoveVoter(wanted.id),
-                MemberRole::Learner => MembershipChange::RemoveLearner(wanted.id),
-                MemberRole::Outgoing | MemberRole::Former | MemberRole::Stranger => continue,
+                MemberRole::Voter | MemberRole::Incoming | MemberRole::Demoting if is_removed => {
+                    MembershipChange::RemoveVoter(wanted.id)
+                }
+                MemberRole::Learner if is_removed => MembershipChange::RemoveLearner(wanted.id),
+                MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing if !is_removed => {
+                    MembershipChange::DemoteVoter(wanted.id)
+                }
+                MemberRole::Voter
+                | MemberRole::Incoming
+                | MemberRole::Outgoing
+                | MemberRole::Demoting
+                | MemberRole::Learner
+                | MemberRole::Former
+                | MemberRole::Stranger => continue,
             };
             steps_left = true;
             // Without a dead node, as many others may fail as with it.
@@ -178,8 +193,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 continue;
             }
             if self.change_membership(now, change) == Err(Reason::Membership(ChangeRefusal::IsLeader)) {
-                // A leader that is removed as well would return the leadership.
-                self.transfer_to_any(now, |id| !is_removed(id));
+                // A leader that stops voting as well would return the leadership.
+                self.transfer_to_any(now, |id| !stops_voting(id));
             }
         }
         steps_left && matches!(self.state, RoleState::Leader(_))
@@ -209,8 +224,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Err(Reason::NotLeader(self.leader().and_then(|at| self.peer_id(at))));
         };
         let refuse = |refusal| Err(Reason::Membership(refusal));
-        let changes_voters =
-            matches!(change, MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_));
+        let changes_voters = matches!(
+            change,
+            MembershipChange::AddVoter(_)
+                | MembershipChange::RemoveVoter(_)
+                | MembershipChange::DemoteVoter(_)
+        );
         // Rule raft.members.one: A change waits until the previous one is committed, unless the old voters stay
         // the same (Raft 6).
         let may_follow =
@@ -240,10 +259,10 @@ impl<C: Command, S: Space> Raft<C, S> {
                 return Ok(());
             }
             MembershipChange::RemoveLearner(_) => return Ok(()),
-            MembershipChange::RemoveVoter(_) if at == Some(self.me) => {
+            MembershipChange::RemoveVoter(_) | MembershipChange::DemoteVoter(_) if at == Some(self.me) => {
                 return refuse(ChangeRefusal::IsLeader);
             }
-            MembershipChange::RemoveVoter(_) => {}
+            MembershipChange::RemoveVoter(_) | MembershipChange::DemoteVoter(_) => {}
             MembershipChange::AddVoter(_) => {
                 let Some((at, progress)) = at.and_then(|at| Some((at, leader.progress.get(at)?))) else {
                     return refuse(ChangeRefusal::WrongRole(role));

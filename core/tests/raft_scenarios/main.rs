@@ -2,6 +2,7 @@
 #![cfg(feature = "alloc")]
 
 mod appends;
+mod demotion;
 mod etcd_vectors;
 mod membership;
 mod peers;

@@ -11,7 +11,9 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// The voters of the configuration that a node uses.
 pub(crate) fn voters(cluster: &Cluster, id: u64) -> Vec<u64> {
-    let is_voter = |role| matches!(role, MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing);
+    let is_voter = |role| {
+        matches!(role, MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting)
+    };
     let members = cluster.raft(id).members().iter().filter(|member| is_voter(member.role));
     let mut voters: Vec<_> = members.map(|member| member.id.get()).collect();
     voters.sort_unstable();

@@ -13,6 +13,7 @@ pub(crate) struct Configuration {
     voters: u64,
     /// The voters before the change that is in progress, or 0.
     old_voters: u64,
+    /// The learners once that change is complete.
     learners: u64,
 }
 
@@ -43,11 +44,15 @@ impl Configuration {
         let in_roles = |roles: &[MemberRole]| {
             bits(members.iter().filter(|member| roles.contains(&member.role)).map(|member| member.id))
         };
-        let is_joint = in_roles(&[MemberRole::Incoming, MemberRole::Outgoing]) != 0;
+        let is_joint = in_roles(&[MemberRole::Incoming, MemberRole::Outgoing, MemberRole::Demoting]) != 0;
         Self {
             voters: in_roles(&[MemberRole::Voter, MemberRole::Incoming]),
-            old_voters: if is_joint { in_roles(&[MemberRole::Voter, MemberRole::Outgoing]) } else { 0 },
-            learners: in_roles(&[MemberRole::Learner]),
+            old_voters: if is_joint {
+                in_roles(&[MemberRole::Voter, MemberRole::Outgoing, MemberRole::Demoting])
+            } else {
+                0
+            },
+            learners: in_roles(&[MemberRole::Learner, MemberRole::Demoting]),
         }
     }
 
@@ -104,8 +109,9 @@ impl Configuration {
             MembershipChange::AddVoter(_) => (voters, learners) = (voters | node, learners & !node),
             MembershipChange::RemoveVoter(_) => {
                 // A node that has not become a voter yet is a learner again.
-                (voters, learners) = (voters & !node, learners | (node & !before));
+                (voters, learners) = (voters & !node, learners & !node | (node & !before));
             }
+            MembershipChange::DemoteVoter(_) => (voters, learners) = (voters & !node, learners | node),
         }
         Some(Self { voters, old_voters: if before == voters { 0 } else { before }, learners })
     }
