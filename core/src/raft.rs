@@ -25,8 +25,8 @@
 //! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
-//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), and `restore` for restarts. Every
-//! majority decision goes through [`Quorum`].
+//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `divergence`, and `restore` for restarts.
+//! Every majority decision goes through [`Quorum`].
 //!
 //! **Not included**: leader leases.
 
@@ -72,6 +72,7 @@ use crate::{
 };
 use core::fmt;
 use core::time::Duration;
+use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
 use read::Reads;
@@ -132,6 +133,7 @@ pub struct Raft<C: Command, S: Space> {
     checkpoint_epoch: Epoch,
     unsaved: UnsavedRecords,
     snapshot: Option<SnapshotId>,
+    stored_commit: StoredCommit,
 
     // Volatile state.
     commit_index: Index,
@@ -174,6 +176,7 @@ pub struct Raft<C: Command, S: Space> {
 struct UnsavedRecords {
     hard_state: bool,
     checkpoint: bool,
+    commit: bool,
 }
 
 /// Counters of ignored input.
@@ -421,6 +424,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn on_message(&mut self, from: usize, message: Message<'_, C>) {
+        // Rule raft.diverged.apart: A node that has met another history takes nothing from it, and gives it no vote.
+        if self.has_diverged {
+            return;
+        }
         if self.reject_by_term(from, &message) {
             return;
         }

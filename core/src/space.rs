@@ -23,6 +23,8 @@ pub trait Space: Copy + Debug + 'static {
     const REQUESTS: usize;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
+    /// True if the collections are on the heap. It affects only default settings.
+    const IS_ON_HEAP: bool = false;
 
     /// One item per voter.
     type PeerList<T: Debug>: List<T>;
@@ -331,6 +333,7 @@ mod heap {
         const CHUNK: usize = CHUNK;
         const REQUESTS: usize = CALLS;
         const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
+        const IS_ON_HEAP: bool = true;
         type PeerList<T: Debug> = BoundedVec<T, PEERS>;
         type Window<T: Debug> = BoundedDeque<T, WINDOW>;
         type Requests<T: Debug> = BoundedDeque<T, CALLS>;

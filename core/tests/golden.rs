@@ -54,8 +54,9 @@ fn entries() -> [Entry<u32>; 2] {
 fn entries_without_contents_are_stable() {
     let entries =
         [Content::LeaveJoint, Content::Placeholder].map(|content| Entry { term: Term::new(2), content });
-    let record = Record::Append { after: Index::new(5), entries: Batch::from_slice(&entries) };
-    assert_record_bytes::<RaftNode>(&record, &[1, 1, 5, 2, 2, 3, 2, 4]);
+    let record =
+        Record::Append { after: Index::new(5), commit: Index::new(4), entries: Batch::from_slice(&entries) };
+    assert_record_bytes::<RaftNode>(&record, &[1, 1, 5, 4, 2, 2, 3, 2, 4]);
 }
 
 #[test]
@@ -166,8 +167,8 @@ fn record_bytes_are_stable() {
         &[1, 0, 0xAC, 2, 1, 3],
     );
     assert_record_bytes::<RaftNode>(
-        &Record::Append { after: Index::new(5), entries },
-        &[1, 1, 5, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+        &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
+        &[1, 1, 5, 4, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
     );
     assert_record_bytes::<RaftNode>(
         &Record::Checkpoint { term: TERM, vote: Some(NodeId::new(3)), snapshot: Some(SNAPSHOT), entries },
@@ -188,7 +189,7 @@ fn record_bytes_are_stable() {
 #[test]
 fn node_restores_from_golden_records() {
     let records: [&[u8]; 3] =
-        [&[1, 2, 1, 1, 1, 0, 1, 1, 0], &[1, 0, 0xAC, 2, 1, 1], &[1, 1, 1, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1]];
+        [&[1, 2, 1, 1, 1, 0, 1, 1, 0], &[1, 0, 0xAC, 2, 1, 1], &[1, 1, 1, 0, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1]];
     let restore = |records: &[&'static [u8]]| {
         let id = NodeId::new(1);
         let stored = StoredState { records: records.iter().copied(), snapshots: &[] };
@@ -277,8 +278,8 @@ fn wrapped_raft_message_bytes_are_stable() {
         &[0, 2, 0xAC, 2, 2, 5, 4, 9, 0, 1, 2, 1, 0xE8, 7, 1, 7],
     );
     assert_record_bytes::<ReplicatedNode>(
-        &Record::Append { after: Index::new(5), entries },
-        &[1, 1, 5, 1, 2, 1, 0xE8, 7, 1, 7],
+        &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
+        &[1, 1, 5, 4, 1, 2, 1, 0xE8, 7, 1, 7],
     );
 }
 

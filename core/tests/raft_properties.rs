@@ -199,7 +199,7 @@ quickcheck! {
             let (term, vote, after) = (Term::new(rng.below(6)), Some(node(rng.below(4))), Index::new(rng.below(9)));
             let record = match rng.below(3) {
                 0 => Record::HardState { term, vote },
-                1 => Record::Append { after, entries: Batch::from_slice(&entries) },
+                1 => Record::Append { after, commit: Index::new(term.get()), entries: Batch::from_slice(&entries) },
                 _ => Record::Checkpoint { term, vote, snapshot, entries: Batch::from_slice(&entries) },
             };
             let mut bytes = Vec::new();

@@ -41,7 +41,7 @@ fn hard_state(term: u64) -> Record<'static, u64> {
 }
 
 fn append(after: u64, entries: &[Entry<u64>]) -> Record<'_, u64> {
-    Record::Append { after: Index::new(after), entries: Batch::from_slice(entries) }
+    Record::Append { after: Index::new(after), commit: Index::default(), entries: Batch::from_slice(entries) }
 }
 
 fn snapshot(term: u64, index: u64, size: u64) -> SnapshotId {

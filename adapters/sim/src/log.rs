@@ -125,7 +125,7 @@ impl ReplicatedLog for Raft<u64, Space> {
     fn store(record: &raft::Record<'_, u64>, stored: &mut Position) {
         match record {
             raft::Record::HardState { term, .. } => stored.term = *term,
-            raft::Record::Append { after, entries } => {
+            raft::Record::Append { after, entries, .. } => {
                 stored.index = Index::new(after.get() + entries.len() as u64);
             }
             // Nothing asks for snapshots here, so a checkpoint has the whole log.

@@ -369,6 +369,7 @@ impl Workload<Machine> for Operators {
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let status = machine.status();
+        History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
         self.history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
         if status.role != Role::Leader {
@@ -446,7 +447,7 @@ impl Hash for Operators {
 
 impl ExploredWorkload<Machine> for Operators {
     const IGNORED_FIELDS: &'static [&'static str] =
-        &["timeout_micros", "next_peer", "rng", "round_trip_micros"];
+        &["timeout_micros", "next_peer", "rng", "round_trip_micros", "stored_commit"];
 
     fn explored() -> Self {
         Self { seed: None, ..Self::new(0) }

@@ -57,6 +57,10 @@ pub struct Config<S: Space> {
     /// A leader steps down after an election timeout without contact to a quorum (thesis 6.2). Followers with
     /// a live leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
+    /// A node saves its commit index when the log has become idle, with one more record. It then
+    /// [notices another history](crate::Raft::has_diverged) also in its last entries. The default is true on the
+    /// heap, and false on `Fixed`, where it would wear flash.
+    pub saves_idle_commit: bool,
 }
 
 impl<S: Space> Config<S> {
@@ -77,6 +81,7 @@ impl<S: Space> Config<S> {
             commit_propagation: CommitPropagation::Immediate,
             pre_vote: true,
             check_quorum: true,
+            saves_idle_commit: S::IS_ON_HEAP,
         }
     }
 

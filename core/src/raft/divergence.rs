@@ -1,12 +1,76 @@
-//! Two histories: a leader whose log contradicts entries that this node knows to be committed.
+//! Two histories: a leader whose log contradicts an entry that this node knows to be committed.
+//!
+//! Every leader has all entries that were committed before its term (Raft 5.4), unless nodes have lost data. A node
+//! that finds such a contradiction keeps its log and takes no further part, so that an operator can choose a history.
+//! For this it also stores how far its log is committed: in each record with entries, and once more when the log is
+//! idle. `docs/protocols/raft.md` lists what a node can notice, and what it cannot.
 
 use super::Raft;
-use crate::{Command, Space};
+use crate::{Command, Index, Instant, Position, Space};
+
+/// The commit index in the records of this node. It serves only to notice another history.
+#[derive(Debug, Default)]
+pub(super) struct StoredCommit {
+    /// The commit index in the records that this node has replayed.
+    pub(super) restored: Index,
+    /// The commit index in its last record.
+    pub(super) saved: Index,
+    /// The time of its last record with entries.
+    pub(super) saved_at: Instant,
+}
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if a leader has contradicted an entry that this node knows to be committed. That happens only
     /// if nodes have lost data.
+    ///
+    /// From then on the node keeps its log, ignores all messages, and knows no leader, so it confirms no read and no
+    /// command. An [`Event::Status`](super::Event::Status) follows the change. After a restart, the node compares the
+    /// histories anew.
     pub const fn has_diverged(&self) -> bool {
         self.has_diverged
+    }
+
+    /// The last index that this node knows to be committed, in this run or an earlier one.
+    pub(super) fn known_commit(&self) -> Index {
+        // Rule raft.diverged.restored: A node remembers across restarts how far its log is committed.
+        let known = self.commit_index.max(self.stored_commit.restored);
+        known.min(self.log.last().index)
+    }
+
+    /// Returns true if no log can contain both `entry` and the entries that this node knows to be committed.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
+    pub(super) fn contradicts_commit(&self, entry: Position) -> bool {
+        let known = self.known_commit();
+        if entry.index > known {
+            // Terms never decrease along a log.
+            return self.log.term_at(known).is_some_and(|term| entry.term < term);
+        }
+        self.log.term_at(entry.index).map_or(entry.term > self.log.base().term, |term| term != entry.term)
+    }
+
+    /// Leaves the leader whose log contradicts a committed entry.
+    #[cold]
+    pub(super) fn diverge(&mut self) {
+        self.has_diverged = true;
+        self.counters.invalid_messages += 1;
+        self.become_follower(self.term, None);
+        self.stage_commit();
+    }
+
+    /// On a heartbeat: saves the commit index if no entries have carried it for a heartbeat interval.
+    pub(super) fn save_commit_if_idle(&mut self) {
+        let idle_at = self.stored_commit.saved_at.after_micros(self.config.heartbeat_interval_micros());
+        // Rule raft.diverged.idle: An idle node saves the commit index of its last entries.
+        if self.config.saves_idle_commit && self.now >= idle_at && self.commit_index == self.log.last().index
+        {
+            self.stage_commit();
+        }
+    }
+
+    fn stage_commit(&mut self) {
+        if self.known_commit() > self.stored_commit.saved.max(self.log.base().index) {
+            self.unsaved.commit = true;
+            self.ledger.stage();
+        }
     }
 }

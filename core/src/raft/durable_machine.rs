@@ -223,8 +223,8 @@ fn encode_record<C: Serialize>(record: &Record<'_, C>, sink: &mut dyn Sink) -> R
     sink.put(&[VERSION])?;
     match record {
         Record::HardState { term, vote } => encode(&(0_u8, term, vote), sink),
-        Record::Append { after, entries } => {
-            encode_numbers(&[1, after.get()], sink)?;
+        Record::Append { after, commit, entries } => {
+            encode_numbers(&[1, after.get(), commit.get()], sink)?;
             encode_batch(entries, sink)
         }
         Record::Checkpoint { term, vote, snapshot, entries } => {
@@ -253,7 +253,7 @@ fn decode_record<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, C>,
             let (term, vote) = decode(input)?;
             Record::HardState { term, vote }
         }
-        1 => Record::Append { after: decode(input)?, entries: decode_batch(input)? },
+        1 => Record::Append { after: decode(input)?, commit: decode(input)?, entries: decode_batch(input)? },
         2 => {
             let (term, vote, has_snapshot): (_, _, bool) = decode(input)?;
             let snapshot = has_snapshot.then(|| decode_snapshot_id(input)).transpose()?;

@@ -133,7 +133,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn start_election(&mut self, campaign: Campaign) {
         // The maximum term has no successor. Only an invalid message leads there.
         let has_next_term = self.term < self.term.next();
-        let can_stand = has_next_term && self.has_room_to_lead() && self.may_lead();
+        let can_stand = has_next_term && !self.has_diverged && self.has_room_to_lead() && self.may_lead();
         self.blocks_candidate = false;
         if can_stand {
             return self.become_candidate(campaign);
@@ -279,6 +279,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                     leader.progress.iter_mut().for_each(|progress| progress.heartbeat_due = true);
                     self.peers_due = self.other_peers();
                     self.retry_chunk_reads();
+                    self.save_commit_if_idle();
                 }
                 self.check_quorum();
                 self.expire_transfer();

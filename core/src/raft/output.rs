@@ -140,13 +140,17 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.unsaved.checkpoint = false;
             self.unsaved.hard_state = false;
             self.log.set_saved(last);
+            // A checkpoint has no commit index.
+            self.stored_commit.saved = Index::default();
             RecordPlan::Checkpoint { to: last }
         } else if self.unsaved.hard_state {
             self.unsaved.hard_state = false;
             RecordPlan::HardState
-        } else if saved < last {
+        } else if saved < last || self.unsaved.commit {
             let to = self.log.batch_end(saved, self.config.record_bytes as u64);
             self.log.set_saved(to);
+            self.unsaved.commit = false;
+            (self.stored_commit.saved, self.stored_commit.saved_at) = (self.known_commit().min(to), self.now);
             RecordPlan::Append { after: saved, to }
         } else {
             if let Some(incoming) = &mut self.incoming {
@@ -154,8 +158,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             RecordPlan::SnapshotChunk
         };
-        let closes_epoch =
-            self.log.saved() == last && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
+        let closes_epoch = self.log.saved() == last
+            && !self.unsaved.commit
+            && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
         self.ledger.write(record, closes_epoch)
     }
 
@@ -203,9 +208,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let (term, vote, snapshot) = (self.term, self.vote, self.snapshot);
         match record {
             RecordPlan::HardState => Record::HardState { term, vote },
-            RecordPlan::Append { after, to } => {
-                Record::Append { after, entries: self.log.entries(after, to) }
-            }
+            RecordPlan::Append { after, to } => Record::Append {
+                after,
+                commit: self.stored_commit.saved,
+                entries: self.log.entries(after, to),
+            },
             RecordPlan::Checkpoint { to } => Record::Checkpoint {
                 term,
                 vote,

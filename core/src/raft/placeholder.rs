@@ -25,7 +25,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// placeholder, and it lacks the entry that committed it. Or it was written with a larger window.
     pub(super) fn has_room_to_lead(&self) -> bool {
         if self.log.ends_with_placeholder() {
-            self.commit_index < self.log.last().index
+            self.known_commit() < self.log.last().index
         } else {
             self.log.len() < S::WINDOW
         }

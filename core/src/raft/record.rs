@@ -14,10 +14,12 @@ pub enum Record<'a, C> {
         /// The candidate that received this node's vote in this term.
         vote: Option<NodeId>,
     },
-    /// Replaces all entries after `after` with these.
+    /// Replaces all entries after `after` with these. Without entries, it only saves the commit index.
     Append {
         /// Index of the entry before the first one.
         after: Index,
+        /// The log is committed up to here, which is not beyond these entries.
+        commit: Index,
         /// The new entries.
         entries: Batch<'a, Entry<C>>,
     },

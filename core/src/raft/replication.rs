@@ -13,6 +13,8 @@ use crate::{Batch, Command, Index, Position, Space};
 enum Stop {
     /// No correct leader sends this entry.
     Invalid,
+    /// The entry contradicts a committed one.
+    Diverged,
     /// The leader sends it again later.
     LogFull,
 }
@@ -119,15 +121,20 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.append.previous: A follower appends entries only if its log holds the entry before them
         // (Raft 5.3). Entries in a snapshot are committed, so they match.
         let agrees = prev_log.index < base.index || self.log.contains(prev_log);
+        // Rule raft.diverged.previous: A node notices a leader whose log contradicts a committed entry.
+        if (!agrees || prev_log.index < base.index) && self.contradicts_commit(prev_log) {
+            return self.diverge();
+        }
         if !agrees {
             return self.reject_append(from, prev_log);
         }
         let last_before = self.log.last();
         let matched =
-            if entries.is_empty() { Some(prev_log.index) } else { self.append_entries(prev_log, entries) };
-        let Some(verified) = matched else {
-            self.counters.invalid_messages += 1;
-            return;
+            if entries.is_empty() { Ok(prev_log.index) } else { self.append_entries(prev_log, entries) };
+        let verified = match matched {
+            Ok(verified) => verified,
+            Err(Stop::Diverged) => return self.diverge(),
+            Err(Stop::Invalid | Stop::LogFull) => return self.counters.invalid_messages += 1,
         };
         let verified = verified.max(base.index);
         // Rule raft.commit.verified: A follower commits only entries that agree with the leader's log (Raft figure 2).
@@ -141,11 +148,14 @@ impl<C: Command, S: Space> Raft<C, S> {
                 self.peers_due.insert(from);
             }
         }
+        if reply_now {
+            self.save_commit_if_idle();
+        }
     }
 
     /// Appends the entries after `prev_log`, up to the capacity of the log. Returns the last index that
-    /// matches, or `None` if no correct leader sends these entries.
-    fn append_entries(&mut self, prev_log: Position, entries: Batch<'_, Entry<C>>) -> Option<Index> {
+    /// matches, or the reason why no correct leader sends these entries.
+    fn append_entries(&mut self, prev_log: Position, entries: Batch<'_, Entry<C>>) -> Result<Index, Stop> {
         let mut last_matched = prev_log;
         let taken = entries.try_for_each_owned(|entry| {
             let position = Position { term: entry.term, index: last_matched.index.next() };
@@ -160,9 +170,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 && !self.log.contains(position)
             {
                 // Rule raft.commit.kept: A committed entry is never removed.
-                if position.index <= self.commit_index {
-                    (self.has_diverged, self.status_due) = (true, true);
-                    return Err(Stop::Invalid);
+                if position.index <= self.known_commit() {
+                    return Err(Stop::Diverged);
                 }
                 // Rule raft.append.truncate: A conflicting entry is removed with all entries after it (Raft 5.3).
                 self.log.truncate(last_matched.index);
@@ -189,8 +198,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             Ok(())
         });
         match taken {
-            Err(Stop::Invalid) => None,
-            Ok(()) | Err(Stop::LogFull) => Some(last_matched.index),
+            Err(stop @ (Stop::Invalid | Stop::Diverged)) => Err(stop),
+            Ok(()) | Err(Stop::LogFull) => Ok(last_matched.index),
         }
     }
 

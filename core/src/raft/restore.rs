@@ -1,5 +1,6 @@
 //! Creation and restart of a node. Any sequence of records gives a valid node or an error, never a panic.
 
+use super::divergence::StoredCommit;
 use super::election::ElectionTimer;
 use super::log::Log;
 use super::read::Reads;
@@ -73,6 +74,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             unsaved: UnsavedRecords::default(),
             log,
             snapshot: None,
+            stored_commit: StoredCommit::default(),
             incoming: None,
             commit_index: Index::default(),
             last_applied: Index::default(),
@@ -104,11 +106,16 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(crate) fn replay(&mut self, record: Record<'_, C>) -> Result<(), RestoreError> {
         match record {
             Record::HardState { term, vote } => self.replay_hard_state(term, vote),
-            Record::Append { after, entries } => self.replay_entries(after, entries),
+            Record::Append { after, commit, entries } => {
+                self.stored_commit.restored = self.stored_commit.restored.max(commit);
+                self.stored_commit.saved = commit;
+                self.replay_entries(after, entries)
+            }
             Record::Checkpoint { term, vote, snapshot, entries } => {
                 self.replay_hard_state(term, vote)?;
                 self.log.reset(snapshot.map_or(Position::ORIGIN, |snapshot| snapshot.last_included));
                 self.snapshot = snapshot;
+                self.stored_commit.saved = Index::default();
                 self.replay_entries(self.log.base().index, entries)
             }
             // Snapshots are stored beside the log.
@@ -171,6 +178,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.term < log_term {
             (self.term, self.vote) = (log_term, None);
         }
+        self.stored_commit.restored = self.known_commit();
         (self.commit_index, self.last_applied) = (self.log.base().index, self.log.base().index);
         self.reset_election_timer();
         self.restore_snapshots(snapshots)?;

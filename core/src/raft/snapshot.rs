@@ -160,6 +160,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     pub(super) fn on_install_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
+        // Rule raft.diverged.snapshot: A node notices a snapshot that contradicts a committed entry.
+        if self.contradicts_commit(snapshot.last_included) {
+            return self.diverge();
+        }
         let RoleState::Follower(follower) = &mut self.state else { return };
         // Rule raft.snapshot.stale: A snapshot that ends at or before the commit index is ignored.
         if snapshot.last_included.index <= self.commit_index || self.log.contains(snapshot.last_included) {

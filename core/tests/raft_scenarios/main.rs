@@ -3,6 +3,7 @@
 
 mod appends;
 mod demotion;
+mod divergence;
 mod etcd_vectors;
 mod membership;
 mod peers;

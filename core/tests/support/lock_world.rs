@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x429ce4adf7345038), (2, 0x1c48a8e5b34aa3fa), (3, 0x11e7fca282bb9343)];
+    [(1, 0x224916480b009259), (2, 0x0632909c08b53eaf), (3, 0x3a222ecc8021ffd7)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {
@@ -23,6 +23,7 @@ pub fn settings<S: Space>(id: NodeId) -> Settings<S> {
         inflight_bytes: 384,
         record_bytes: 1024,
         window_bytes: 2048,
+        saves_idle_commit: false,
         ..Config::new(id, &[1, 2, 3].map(NodeId::new))
     };
     Settings::with_raft(raft)

@@ -289,6 +289,7 @@ impl Clients {
     fn observe_group(&mut self, at: At, group: GroupId, machine: &Machine) -> Check {
         let Some(member) = machine.groups().get(group) else { return Ok(()) };
         let status = member.status();
+        crate::raft::History::check_one_history(at, member.has_diverged())?;
         self.histories.group(group).after_step(at, &status)?;
         let before = self.applied[node_index(at.node)][group.get() as usize].replace(status.applied);
         if before == Some(status.applied) {

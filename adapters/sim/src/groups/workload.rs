@@ -671,6 +671,7 @@ impl Workload<Machine> for BurstClients {
         for (group, member) in machine.groups().iter() {
             let status = member.status();
             let history = self.histories.group(group);
+            crate::raft::History::check_one_history(at, member.has_diverged())?;
             history.after_step(at, &status)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;

@@ -392,6 +392,7 @@ impl Workload<Machine> for Clients {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &machine.status())?;
         self.reference.after_step(at, machine, &self.history)
     }

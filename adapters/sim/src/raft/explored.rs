@@ -19,6 +19,7 @@ pub(crate) fn explored_config<S: Space>(config: Config<S>, pre_vote: bool) -> Co
         check_quorum: pre_vote,
         // No messages that only report a commit index.
         commit_propagation: CommitPropagation::Piggybacked,
+        saves_idle_commit: false,
         ..config
     }
 }
@@ -56,8 +57,15 @@ impl Hash for Proposals {
 
 impl ExploredWorkload<Machine> for Proposals {
     const HAS_SYMMETRIC_NODES: bool = true;
-    const IGNORED_FIELDS: &'static [&'static str] =
-        &["timeout_micros", "next_peer", "rng", "round_trip_micros", "sent_commit", "matched_round"];
+    const IGNORED_FIELDS: &'static [&'static str] = &[
+        "timeout_micros",
+        "next_peer",
+        "rng",
+        "round_trip_micros",
+        "stored_commit",
+        "sent_commit",
+        "matched_round",
+    ];
 
     fn explored() -> Self {
         let mut explored = Self::scripted();

@@ -265,7 +265,7 @@ impl History {
     /// The record violates an invariant.
     pub fn on_record<C: Serialize>(&mut self, at: At, record: &Record<'_, C>) -> Check {
         let (prev, entries) = match *record {
-            Record::Append { after, entries } => {
+            Record::Append { after, entries, .. } => {
                 let log = &self.disks[node_index(at.node)].written;
                 let (term, last) = (log.term, log.last());
                 // The first entry of a leader may replace a placeholder.
@@ -412,6 +412,14 @@ impl History {
             "a restored log equals the log on disk",
             || format!("{} comes up with a log that ends at {}, its disk holds {last}", at.node, status.last),
         )
+    }
+
+    /// No node of the simulator loses durable data and keeps its ID, so none meets another history.
+    ///
+    /// # Errors
+    /// The node has raised a false alarm.
+    pub fn check_one_history(at: At, has_diverged: bool) -> Check {
+        ensure(!has_diverged, "no node diverges unless data are lost", || format!("{} has diverged", at.node))
     }
 
     /// A machine has no more outputs.

@@ -141,7 +141,7 @@ impl ReplayedDisk {
         let before = self.unsynced_entries.len();
         let effect = match *record {
             Record::HardState { term, vote } => LogChange::State { term, vote },
-            Record::Append { after, entries } => {
+            Record::Append { after, entries, .. } => {
                 entries.for_each(|entry| self.unsynced_entries.push_back(printer.hash_entry(entry)));
                 LogChange::Append { after, count: entries.len() }
             }

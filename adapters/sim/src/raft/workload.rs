@@ -351,6 +351,7 @@ impl Workload<Machine> for Proposals {
         })?;
         self.pending[node_index(at.node)].is_full = entries > 48 || bytes > limit / 4 * 3;
         let (status, known) = (machine.status(), self.history.committed());
+        History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
         if status.role == Role::Leader && self.history.commits_earlier_term(known, status.term) {
             self.hit(Path::InheritedCommit);

@@ -173,7 +173,7 @@ where
 
     pub(crate) fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<A::Command>>) -> Check {
         let (mut index, entries) = match *record {
-            Record::Append { after, entries } => (after, entries),
+            Record::Append { after, entries, .. } => (after, entries),
             Record::Checkpoint { snapshot, entries, .. } => {
                 (snapshot.map_or(Index::default(), |snapshot| snapshot.last_included.index), entries)
             }

@@ -437,6 +437,7 @@ impl Workload<Machine> for Clients {
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         for (group, member) in machine.iter() {
             let status = member.status();
+            crate::raft::History::check_one_history(at, member.has_diverged())?;
             self.histories.group(group).after_step(at, &status)?;
             let before = self.applied.insert((at.node, group), status.applied).unwrap_or_default();
             if status.applied == before {
