@@ -390,6 +390,11 @@ impl<M: GroupMachine> MultiRaft<M> {
         };
         if let Some(group) = self.groups.get_mut(at) {
             group.awaiting_reply &= !group.voter_bit(from);
+            // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it. On a long link, some
+            // are always on their way.
+            if matches!(group.quiescence, Quiescence::Quiescent { .. }) && !group.machine.wakes(&message) {
+                return;
+            }
         }
         let now = self.now;
         if let Some(machine) = self.wake_and_queue(at) {

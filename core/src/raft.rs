@@ -25,8 +25,8 @@
 //! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
-//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `divergence`, and `restore` for restarts.
-//! Every majority decision goes through [`Quorum`].
+//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `restore` for restarts,
+//! `divergence`, `heartbeat`, and `timing` for timeouts. Every majority decision goes through [`Quorum`].
 //!
 //! **Not included**: leader leases.
 
@@ -35,6 +35,7 @@ mod config;
 mod divergence;
 mod durable_machine;
 mod election;
+mod heartbeat;
 mod log;
 mod member;
 mod membership;
@@ -50,6 +51,7 @@ mod replication;
 mod restore;
 mod role;
 mod snapshot;
+mod timing;
 mod transfer;
 
 pub use config::{CommitPropagation, Config};
@@ -71,13 +73,13 @@ use crate::{
     Term, command,
 };
 use core::fmt;
-use core::time::Duration;
 use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
 use read::Reads;
 use role::{Candidate, Follower, RoleState};
 use snapshot::{IncomingSnapshot, OutgoingChunk, PendingLoad};
+use timing::Timing;
 
 /// One node of a Raft cluster.
 ///
@@ -140,6 +142,9 @@ pub struct Raft<C: Command, S: Space> {
     last_applied: Index,
     state: RoleState<S>,
     election_timer: ElectionTimer,
+    timing: Timing,
+    /// Since its last leader, this node has postponed its own election for a pre-candidate.
+    has_yielded: bool,
     /// Since its last leader or election timeout, this node has refused a candidate whose log is older.
     blocks_candidate: bool,
     /// A leader has contradicted a committed entry.
@@ -306,11 +311,6 @@ impl<C: Command, S: Space> Raft<C, S> {
         &self.config
     }
 
-    /// The current election timeout. A follower waits between one and two of them for its leader.
-    pub const fn election_timeout(&self) -> Duration {
-        self.config.election_timeout
-    }
-
     /// The snapshot that precedes the log.
     pub const fn snapshot(&self) -> Option<SnapshotId> {
         self.snapshot
@@ -440,7 +440,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             Message::AppendEntries { prev_log, entries, leader_commit, round, reply_now, .. } => {
                 if self.accept_leader(from, round) {
-                    self.on_append_entries(from, prev_log, entries, leader_commit, reply_now);
+                    self.on_append_entries(from, prev_log, entries, leader_commit, round, reply_now);
                 }
             }
             Message::AppendEntriesReply { matched, round, .. } => {
@@ -448,6 +448,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             Message::AppendEntriesConflict { prev_index, hint, round, .. } => {
                 self.on_append_entries_conflict(from, prev_index, hint, round)
+            }
+            Message::Heartbeat { matched, leader_commit, round, sent_at, round_trip_micros, .. } => {
+                self.on_heartbeat(from, matched, leader_commit, round, sent_at, round_trip_micros)
+            }
+            Message::HeartbeatReply { round, sent_at, sync_micros, .. } => {
+                self.on_heartbeat_reply(from, round, sent_at, sync_micros)
             }
             Message::HigherTerm { .. } => {}
             Message::InstallSnapshot { round, snapshot, offset, bytes, .. } => {
@@ -466,6 +472,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn on_saved(&mut self) {
+        self.timing.on_receipt(&self.ledger, self.now);
         self.peers_due = self.peers_due.union(self.peers_gated);
         self.peers_gated = NodeSet::EMPTY;
         let advanced = self.log.advance_durable(&self.ledger);

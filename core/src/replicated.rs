@@ -10,7 +10,7 @@
 //! ```text
 //!  request ---> pending ---> leader's log ---> committed ---> applied on each node ---> outcome
 //!                  ^              |
-//!                  +- sent again -+  after a timeout or a change of leader
+//!                  +- sent again -+  after a loss or a change of leader
 //! ```
 //!
 //! **How it works.** Every node accepts requests. A command belongs to a session (Raft 8, thesis 6.3): the
@@ -24,6 +24,7 @@ mod apply;
 mod clock;
 mod detached;
 mod durable_machine;
+mod forward;
 mod operation;
 pub(crate) mod output;
 mod pending;
@@ -49,6 +50,7 @@ use crate::{Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space
 use clock::ClusterClock;
 use core::time::Duration;
 use durable_machine::Limits;
+use forward::Delivery;
 use pending::{PendingChange, PendingCommand, PendingCommands, PendingQuery, PendingState};
 use session::Sessions;
 
@@ -154,8 +156,9 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     leader_route: (Option<NodeId>, Term),
     /// A command reached the log before its predecessor in the session, and must be sent again.
     is_out_of_order: bool,
-    /// Time at which pending commands were last sent again, or the oldest one completed.
-    last_progress_at: Instant,
+    delivery: Delivery,
+    /// The follower that waits for the answer to a `Flush`, and the ID of that.
+    pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
@@ -234,9 +237,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.has_successor()
     }
 
+    /// Returns true if this node hands its leadership over: see [`Raft::is_transferring`].
+    pub fn is_transferring(&self) -> bool {
+        self.raft.is_transferring()
+    }
+
     /// An estimate of the current cluster time.
     pub fn time(&self) -> Timestamp {
         self.clock.estimate(self.now)
+    }
+
+    /// The time by which the election timeout exceeds its minimum.
+    #[cfg(feature = "alloc")]
+    pub(crate) const fn election_timeout_growth(&self) -> Duration {
+        self.election_timeout().saturating_sub(self.raft.config().election_timeout)
     }
 
     /// Maximum size of a command.
@@ -265,7 +279,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn enqueue(&mut self, is_own: bool, operation: LogOperation<A::Command>) -> Ticket {
         let ticket = self.next_ticket();
         if self.pending_commands.len() == 0 {
-            self.last_progress_at = self.now;
+            self.note_progress();
         }
         self.pending_commands.push(
             PendingCommand {
@@ -359,23 +373,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         {
             self.expired = self.pending_queries.pop_front().map(|query| query.ticket);
         }
-    }
-
-    /// Sends pending commands again if none has completed for a while: the command or its result may be lost.
-    fn resend_if_due(&mut self) {
-        if self.resend_at().is_some_and(|at| at <= self.now) {
-            self.pending_commands.sent_count = 0;
-            self.last_progress_at = self.now;
-            self.is_out_of_order = false;
-        }
-    }
-
-    /// The time at which to send pending commands again. A leader repeats only commands that arrived out of
-    /// order, since its own log loses none.
-    fn resend_at(&self) -> Option<Instant> {
-        let may_be_lost = self.raft.leader_first_index().is_none() || self.is_out_of_order;
-        (self.pending_commands.sent_count > 0 && may_be_lost)
-            .then(|| self.last_progress_at.after(self.raft.config().election_timeout))
     }
 
     /// Cluster time of the next tick in the log: at the application's deadline, and before that once per
@@ -477,8 +474,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             Input::Message { from, message: Message::Forward(operations) } => {
                 self.on_forward(from, operations)
             }
+            Input::Message { from, message: Message::Flush { id } } => self.on_flush(from, id),
+            Input::Message { from, message: Message::FlushReply { id, last } } => {
+                self.on_flush_reply(from, id, last)
+            }
             Input::Saved(receipt) => self.raft.handle(now, Input::Saved(receipt)),
-            Input::Wake => self.raft.handle(now, Input::Wake),
+            Input::Wake => {
+                // A leader whose full log waits for a snapshot notices if its disk hangs.
+                if self.is_writing_snapshot
+                    && self.raft.leader_first_index().is_some()
+                    && self.is_log_nearly_full()
+                {
+                    self.raft.probe_disk();
+                }
+                self.raft.handle(now, Input::Wake);
+            }
         }
         self.assert_invariants();
     }
@@ -500,7 +510,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             self.pending_queries.get(0).map(|query| query.requested_at.after(self.limits.request_timeout));
         let change_timeout =
             self.pending_change.map(|change| change.requested_at.after(self.limits.request_timeout));
-        [raft, tick, command_timeout, query_timeout, change_timeout, self.resend_at()]
+        [raft, tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()]
             .into_iter()
             .flatten()
             .min()

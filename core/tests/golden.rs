@@ -115,6 +115,22 @@ fn append_message_bytes_are_stable() {
 }
 
 #[test]
+fn heartbeat_and_flush_bytes_are_stable() {
+    let (term, round, sent_at, leader_commit) = (TERM, round(9), 200, Index::new(4));
+    assert_message_bytes::<RaftNode>(
+        &Message::Heartbeat { term, matched: LAST_LOG, leader_commit, round, sent_at, round_trip_micros: 7 },
+        &[11, 0xAC, 2, 2, 5, 4, 9, 0xC8, 1, 7],
+    );
+    assert_message_bytes::<RaftNode>(
+        &Message::HeartbeatReply { term, round, sent_at, sync_micros: 6 },
+        &[12, 0xAC, 2, 9, 0xC8, 1, 6],
+    );
+    assert_message_bytes::<ReplicatedNode>(&replicated::Message::Flush { id: 3 }, &[2, 3]);
+    let reply = replicated::Message::FlushReply { id: 3, last: Index::new(5) };
+    assert_message_bytes::<ReplicatedNode>(&reply, &[3, 3, 5]);
+}
+
+#[test]
 fn snapshot_message_bytes_are_stable() {
     assert_message_bytes::<RaftNode>(
         &Message::InstallSnapshot {

@@ -350,6 +350,7 @@ impl Environment {
         let cluster = if fate == Fate::OtherCluster { ClusterId::new(CLUSTER.get() + 1) } else { CLUSTER };
         let header = FrameHeader { cluster, from: node_id(from), to: node_id(to) };
         let index = self.network.allocate_frame(from, to);
+        self.network.frame(index).is_urgent = M::is_urgent(message);
         let bytes = &mut self.network.frame(index).bytes;
         codec::encode_frame(bytes, header, |frame| M::encode_message(message, frame))
             .expect("a vector is never full");

@@ -48,6 +48,11 @@ pub struct NetworkFaults {
     pub other_cluster: PartsPerMillion,
     /// Maximum number of frames in flight. The link drops further frames.
     pub max_in_flight: u32,
+    /// Bandwidth of the link, if it is limited. A frame waits until earlier ones have left.
+    pub bytes_per_second: Option<u64>,
+    /// [Urgent](quorate::DurableMachine::is_urgent) messages have a connection of their own. They wait for no others,
+    /// and overtake them.
+    pub has_urgent_connection: bool,
 }
 
 impl NetworkFaults {
@@ -62,6 +67,8 @@ impl NetworkFaults {
         misdeliver: 0,
         other_cluster: 0,
         max_in_flight: 10_000,
+        bytes_per_second: None,
+        has_urgent_connection: false,
     };
 }
 
@@ -117,6 +124,8 @@ pub enum ProcessFault {
     Slow,
     /// A disk completes no sync for a while.
     DiskStall,
+    /// Each sync of a disk takes up to a second longer, until the same fault hits that disk again.
+    DiskCrawl,
     /// The nodes are split into two groups.
     Partition,
     /// A node cannot send, or cannot receive.
@@ -212,6 +221,8 @@ pub struct Faults {
     pub early_wakes: PartsPerMillion,
     /// A minority of the nodes stays down in the liveness phase.
     pub minority_stays_down: bool,
+    /// The latency and the duration of a sync in the liveness phase, if they differ from those before.
+    pub usual_delays: Option<(MicrosRange, MicrosRange)>,
 }
 
 impl Faults {
@@ -232,6 +243,7 @@ impl Faults {
             max_wake_delay_micros: 0,
             early_wakes: 0,
             minority_stays_down: false,
+            usual_delays: None,
         }
     }
 
@@ -259,7 +271,38 @@ impl Faults {
             max_wake_delay_micros: if is_enabled(rng) { rng.below(30_000) } else { 0 },
             early_wakes: if is_enabled(rng) { 200_000 } else { 0 },
             minority_stays_down: is_enabled(rng),
+            usual_delays: None,
         }
+    }
+
+    /// Ends the delays that [`add_slowness`](Self::add_slowness) has added.
+    pub(crate) fn end_slowness(&mut self) {
+        if let Some(usual) = self.usual_delays {
+            (self.network.latency, self.disk.sync_time) = usual;
+        }
+    }
+
+    /// Adds what a machine must stand if its timeouts follow the network and the disks: urgent messages that overtake
+    /// others, narrow links, disks that crawl, round trips of up to a second, and syncs of up to 400 ms. The
+    /// delays end with the other faults.
+    pub(crate) fn add_slowness(&mut self, rng: &mut SimRng) {
+        self.network.has_urgent_connection = rng.below(2) == 0;
+        if self.network.has_urgent_connection && rng.below(3) == 0 {
+            self.network.bytes_per_second = Some(50_000 + rng.below(200_000));
+        }
+        if rng.below(4) == 0 {
+            self.processes.push(ProcessFault::DiskCrawl);
+        }
+        self.usual_delays = Some((self.network.latency, self.disk.sync_time));
+        let (range, most_micros) = match rng.below(10) {
+            0 => (&mut self.network.latency, 450_000),
+            1 => (&mut self.disk.sync_time, 360_000),
+            _ => return,
+        };
+        let micros = rng.below(most_micros);
+        *range = MicrosRange::new(range.min + micros, range.max + micros);
+        self.duration *= 3;
+        self.interval = MicrosRange::new(3 * self.interval.min, 3 * self.interval.max);
     }
 
     fn network(rng: &mut SimRng, is_enabled: &mut impl FnMut(&mut SimRng) -> bool) -> NetworkFaults {
@@ -284,6 +327,7 @@ impl Faults {
             misdeliver,
             other_cluster,
             max_in_flight,
+            ..NetworkFaults::NONE
         }
     }
 

@@ -68,17 +68,23 @@ use quorate::election::{Bully, Ring};
 /// The protocols of this repository. `quorate-sim`, the fuzz targets `<name>_world`, the tests and the checks
 /// run each of them. A new protocol needs its module above and one line here.
 pub const MACHINES: &[SimulatedMachine] = &[
-    machine("raft", "Raft alone: proposals, reads, snapshots", |run| run.workload(raft::Proposals::new))
-        .explored(explore::search::<raft::Machine, raft::Proposals>),
+    machine("raft", "Raft alone: proposals, reads, snapshots", |run| {
+        run.with_slowness().workload(raft::Proposals::new)
+    })
+    .explored(explore::search::<raft::Machine, raft::Proposals>),
     machine("members", "Raft with members that join and leave", |run| {
-        run.with_more_nodes(members::SPARE_NODES).workload(members::Operators::new)
+        run.with_more_nodes(members::SPARE_NODES).with_slowness().workload(members::Operators::new)
     })
     .explored(explore::search::<members::Machine, members::Operators>),
-    machine("lock", "Lock service: clients with sessions", |run| run.workload(lock::Clients::new)),
+    machine("lock", "Lock service: clients with sessions", |run| {
+        run.with_slowness().workload(lock::Clients::new)
+    }),
     machine("sessions", "Lock sessions that span groups", |run| run.workload(sessions::Clients::new)),
     machine("saga", "Sagas: customers, workers and services", |run| run.workload(saga::Clients::new)),
     machine("bank", "Transactions between Raft groups", |run| run.workload(bank::Clients::new)),
-    machine("groups", "Many Raft groups on each node", |run| run.workload(groups::BurstClients::new)),
+    machine("groups", "Many Raft groups on each node", |run| {
+        run.with_slowness().workload(groups::BurstClients::new)
+    }),
     machine("commit", "Two-phase commit between nodes", |run| run.workload(commit::Transfers::new))
         .explored(explore::search::<commit::Machine, commit::Transactions>),
     machine("register", "Registers without a leader", |run| run.workload(register::Clients::new))

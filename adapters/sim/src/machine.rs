@@ -124,6 +124,14 @@ impl Simulation {
         Self { nodes: (self.nodes + more).min(9), ..self }
     }
 
+    /// The same run, maybe on a slow network or slow disks. A run without process faults stays as it is.
+    pub(crate) fn with_slowness(mut self) -> Self {
+        if !self.faults.processes.is_empty() {
+            self.faults.add_slowness(&mut self.rng);
+        }
+        self
+    }
+
     /// Runs a world with the workload that `new` makes from the seed.
     pub fn workload<M, W>(self, new: impl FnOnce(u64) -> W) -> Outcome
     where

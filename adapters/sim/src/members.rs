@@ -495,7 +495,7 @@ impl ExploredWorkload<Machine> for Operators {
     fn is_obsolete(machine: &Machine, message: &Message<'_, CounterCommand>) -> bool {
         match message {
             Message::Raft(message) => is_obsolete(&machine.status(), message),
-            Message::Forward(_) => false,
+            Message::Forward(_) | Message::Flush { .. } | Message::FlushReply { .. } => false,
         }
     }
 }

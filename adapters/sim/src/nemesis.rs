@@ -121,6 +121,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 *until = (now + span).max(*until);
                 Ok(())
             }
+            ProcessFault::DiskCrawl => {
+                let crawl_micros = &mut self.nodes[victim].sync_state.crawl_micros;
+                *crawl_micros = if *crawl_micros == 0 { span.min(1_000_000) } else { 0 };
+                Ok(())
+            }
             ProcessFault::ClockJump => {
                 self.environment.hit(Fault::ClockJumped);
                 let back = self.environment.rng.below(500_000);
@@ -271,7 +276,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.context.rng.end_tape();
         let faults = &mut self.environment.faults;
         (faults.partial_polls, faults.checkpoints, faults.disk.snapshot_failure) = (0, 0, 0);
-        self.environment.network.heal(&mut self.environment.queue);
+        faults.end_slowness();
+        self.environment.network.heal(faults.network.latency, &mut self.environment.queue);
         self.environment.trace.log(self.environment.queue.now_micros(), || "the faults stop".into());
         let count = self.nodes.len();
         let down = if self.environment.faults.minority_stays_down { (count - 1) / 2 } else { 0 };
@@ -285,6 +291,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 continue;
             }
             self.nodes[node].crash_points.trigger = None;
+            self.nodes[node].sync_state.crawl_micros = 0;
             if self.nodes[node].is_up() {
                 self.resume(node)?;
             } else {

@@ -2,7 +2,7 @@
 
 use crate::coverage::{Coverage, Fault};
 use crate::event_queue::{EventQueue, SimEvent};
-use crate::faults::{NetworkFaults, PartsPerMillion};
+use crate::faults::{MicrosRange, NetworkFaults, PartsPerMillion};
 use crate::rng::SimRng;
 use quorate::codec::FRAME_OVERHEAD;
 
@@ -19,6 +19,7 @@ pub(crate) struct NetworkFrame {
     pub(crate) bytes: Vec<u8>,
     /// True if the network changed the bytes.
     pub(crate) damaged: bool,
+    pub(crate) is_urgent: bool,
 }
 
 #[derive(Debug)]
@@ -28,7 +29,10 @@ struct NetworkLink {
     /// Frames held until the link is released. `None` if the link is not clogged.
     held: Option<Vec<u32>>,
     in_flight: u32,
-    last_arrival_micros: u64,
+    /// The last arrival on the ordinary connection, and on the one for urgent messages.
+    last_arrival_micros: [u64; 2],
+    /// The time at which the link has transmitted all frames so far.
+    idle_at_micros: u64,
 }
 
 /// The fate of a sent frame.
@@ -71,7 +75,8 @@ impl Network {
             is_cut: false,
             held: None,
             in_flight: 0,
-            last_arrival_micros: 0,
+            last_arrival_micros: [0; 2],
+            idle_at_micros: 0,
         });
         Self {
             nodes,
@@ -183,22 +188,29 @@ impl Network {
         rng: &mut SimRng,
         coverage: &mut Coverage,
     ) {
-        let link = &mut self.links[usize::from(self.frames[index as usize].link)];
+        let frame = &self.frames[index as usize];
+        let link = &mut self.links[usize::from(frame.link)];
         link.in_flight += 1;
         if let Some(held) = &mut link.held {
             held.push(index);
             return;
         }
-        let mut at = queue.now_micros() + link.faults.latency.draw(rng) + delay_micros;
+        let overtakes = frame.is_urgent && link.faults.has_urgent_connection;
+        let busy_micros =
+            link.faults.bytes_per_second.map_or(0, |rate| frame.bytes.len() as u64 * 1_000_000 / rate);
+        link.idle_at_micros = link.idle_at_micros.max(queue.now_micros()) + busy_micros;
+        let sent_at = if overtakes { queue.now_micros() + busy_micros } else { link.idle_at_micros };
+        let mut at = sent_at + link.faults.latency.draw(rng) + delay_micros;
         if delay_micros == 0 {
-            if at < link.last_arrival_micros {
+            let last_arrival_micros = &mut link.last_arrival_micros[usize::from(overtakes)];
+            if at < *last_arrival_micros {
                 if link.faults.reorder {
                     coverage.hit(Fault::Reordered as usize);
                 } else {
-                    at = link.last_arrival_micros;
+                    at = *last_arrival_micros;
                 }
             }
-            link.last_arrival_micros = link.last_arrival_micros.max(at);
+            *last_arrival_micros = at.max(*last_arrival_micros);
         }
         queue.schedule_at(at, SimEvent::Arrival { frame: index });
     }
@@ -210,6 +222,7 @@ impl Network {
         let mut bytes = std::mem::take(&mut self.frames[copy as usize].bytes);
         bytes.extend_from_slice(&self.frames[index as usize].bytes);
         self.frames[copy as usize].bytes = bytes;
+        self.frames[copy as usize].is_urgent = self.frames[index as usize].is_urgent;
         copy
     }
 
@@ -278,13 +291,14 @@ impl Network {
     }
 
     /// Ends all faults and releases all frames.
-    pub(crate) fn heal(&mut self, queue: &mut EventQueue) {
+    pub(crate) fn heal(&mut self, latency: MicrosRange, queue: &mut EventQueue) {
         self.selective_loss = SelectiveLoss::default();
         for link in 0..self.links.len() {
             self.unclog(link as u16, queue);
             let link = &mut self.links[link];
             link.is_cut = false;
-            link.faults = NetworkFaults { latency: link.faults.latency, ..NetworkFaults::NONE };
+            let has_urgent_connection = link.faults.has_urgent_connection;
+            link.faults = NetworkFaults { latency, has_urgent_connection, ..NetworkFaults::NONE };
         }
     }
 }

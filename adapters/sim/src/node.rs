@@ -72,6 +72,8 @@ pub(crate) struct SyncState {
     pub(crate) running: u32,
     /// No sync completes before this time.
     pub(crate) stalled_until_micros: u64,
+    /// Each sync takes this much longer than on other disks.
+    pub(crate) crawl_micros: u64,
     /// A script holds back all syncs.
     pub(crate) is_paused: bool,
 }

@@ -344,6 +344,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.world.nodes[node_index(node)].sync_state.is_paused = true;
     }
 
+    /// Makes each further sync on the disk of a node take this much longer.
+    pub fn slow_down_syncs(&mut self, node: NodeId, by: Duration) {
+        self.world.nodes[node_index(node)].sync_state.crawl_micros = by.as_micros() as u64;
+    }
+
     /// Ends [`hold_syncs`](Self::hold_syncs).
     pub fn release_syncs(&mut self, node: NodeId) {
         self.world.nodes[node_index(node)].sync_state.is_paused = false;

@@ -26,6 +26,12 @@ pub trait GroupMachine: SplitPoll {
         None
     }
 
+    /// Returns false for a message that a quiescent group can do without. The node drops it.
+    fn wakes(&self, message: &Self::Message<'_>) -> bool {
+        let _ = message;
+        true
+    }
+
     /// Restarts the timers of a group that was quiescent.
     ///
     /// `leader_heard_at` is the last time at which the leader's node was known to be alive.

@@ -109,6 +109,11 @@ impl<M: GroupMachine> MultiRaft<M> {
             (Some(state), Quiescence::Active | Quiescence::Idle { .. }) if state.leader == id => {
                 group.quiescence = Quiescence::Idle { state, since: now };
             }
+            // The leader sends no more heartbeats, although this follower still has work. Resuming wakes the leader.
+            (_, Quiescence::Requested { state }) if group.machine.leader() == Some(state.leader) => {
+                group.machine.resume(now, now);
+                self.enqueue(at);
+            }
             (Some(_) | None, _) => {}
         }
     }

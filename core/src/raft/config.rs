@@ -37,9 +37,11 @@ pub struct Config<S: Space> {
     pub voters: S::NodeIds,
     /// This node joins a running cluster, and `voters` is empty. It waits until a leader adds it.
     pub joins: bool,
-    /// Minimum time without a leader before a follower starts an election. Each timeout is random, up to
-    /// twice this value. Choose many times the round-trip time.
+    /// The shortest election timeout. A follower starts an election after a random time without a leader, between
+    /// one and two [election timeouts](super::Raft::election_timeout). They grow with round trips and syncs.
     pub election_timeout: Duration,
+    /// The longest election timeout. If it does not exceed `election_timeout`, that is the fixed timeout.
+    pub max_election_timeout: Duration,
     /// Interval of the leader's heartbeats. At most a fifth of `election_timeout` tolerates lost messages.
     pub heartbeat_interval: Duration,
     /// Maximum size of the entries in a message, and of a single command.
@@ -64,7 +66,7 @@ pub struct Config<S: Space> {
 }
 
 impl<S: Space> Config<S> {
-    /// Default settings for a local network and disks.
+    /// Default settings, for round trips and syncs of up to about a second.
     pub fn new(id: NodeId, voters: &[NodeId]) -> Self {
         Self {
             id,
@@ -73,6 +75,7 @@ impl<S: Space> Config<S> {
             voters: S::NodeIds::from_items(voters.iter().copied().filter(|_| voters.len() <= S::PEERS)),
             joins: false,
             election_timeout: Duration::from_millis(300),
+            max_election_timeout: Duration::from_secs(5),
             heartbeat_interval: Duration::from_millis(60),
             append_bytes: 64 << 10,
             inflight_bytes: 1 << 20,
@@ -135,9 +138,5 @@ impl<S: Space> Config<S> {
 
     pub(super) const fn heartbeat_interval_micros(&self) -> u64 {
         time::duration_to_micros(self.heartbeat_interval)
-    }
-
-    pub(super) const fn election_timeout_micros(&self) -> u64 {
-        time::duration_to_micros(self.election_timeout)
     }
 }

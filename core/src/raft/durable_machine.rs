@@ -53,6 +53,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 
     fn is_urgent(message: &Message<'_, C>) -> bool {
+        // Rule raft.urgent: Entries, chunks and the empty appends behind them keep their order. Nothing else waits for them.
         !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
     }
 
@@ -150,19 +151,27 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
         Message::ReadIndex { id, .. } => encode_numbers(&[8, term, id], sink),
         Message::ReadIndexReply { id, index, .. } => encode_numbers(&[9, term, id, index.get()], sink),
         Message::TimeoutNow { last, .. } => encode_numbers(&[10, term, last.get()], sink),
+        Message::Heartbeat { matched, leader_commit, round, sent_at, round_trip_micros, .. } => {
+            encode_numbers(&[11, term, matched.term.get(), matched.index.get(), leader_commit.get()], sink)?;
+            encode_numbers(&[round.0, sent_at.into(), round_trip_micros.into()], sink)
+        }
+        Message::HeartbeatReply { round, sent_at, sync_micros, .. } => {
+            encode_numbers(&[12, term, round.0, sent_at.into(), sync_micros.into()], sink)
+        }
     }
 }
 
 /// The number of numeric fields at the front of each message, by tag.
-const NUMERIC_FIELDS: [usize; 11] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2];
+const NUMERIC_FIELDS: [usize; 13] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 4];
 
 fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
     let tag = decode::<u8>(input)?;
-    let mut fields = [0; 6];
+    let mut fields = [0; 7];
     let count = NUMERIC_FIELDS.get(usize::from(tag)).ok_or(Malformed::Content)?;
     decode_into(fields.get_mut(..*count).unwrap_or_default(), input)?;
-    let [term, a, b, c, d, e] = fields;
+    let [term, a, b, c, d, e, f] = fields;
+    let micros = |number| u32::try_from(number).map_err(|_| Malformed::Content);
     let term = Term::new(term);
     let message = match tag {
         0 => {
@@ -200,6 +209,15 @@ fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C
         8 => Message::ReadIndex { term, id: a },
         9 => Message::ReadIndexReply { term, id: a, index: Index::new(b) },
         10 => Message::TimeoutNow { term, last: Index::new(a) },
+        11 => Message::Heartbeat {
+            term,
+            matched: position(a, b),
+            leader_commit: Index::new(c),
+            round: Round(d),
+            sent_at: micros(e)?,
+            round_trip_micros: micros(f)?,
+        },
+        12 => Message::HeartbeatReply { term, round: Round(a), sent_at: micros(b)?, sync_micros: micros(c)? },
         _ => return Err(Malformed::Content),
     };
     if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }

@@ -3,7 +3,7 @@
 use super::message::{Campaign, Message};
 use super::output::MessagePlan;
 use super::progress::Progress;
-use super::role::{Candidate, Follower, Leader, RoleState, Transfer};
+use super::role::{Candidate, Follower, Leader, Role, RoleState, Transfer};
 use super::{Raft, Round};
 use crate::quorum::NodeSet;
 use crate::space::List;
@@ -13,6 +13,8 @@ use crate::{Command, Instant, Position, Space, Term};
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
     pub(super) started_at: Instant,
+    /// The timeout runs from this time if it is later. Unlike `started_at`, it is no sign of a leader.
+    pub(super) postponed_at: Instant,
     pub(super) timeout_micros: u64,
 }
 
@@ -56,6 +58,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             Message::RequestVote { .. }
             | Message::AppendEntries { .. }
+            | Message::Heartbeat { .. }
             | Message::InstallSnapshot { .. }
             | Message::ReadIndex { .. } => {
                 let is_stale = term < self.term;
@@ -67,6 +70,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             Message::RequestVoteReply { .. }
             | Message::AppendEntriesReply { .. }
             | Message::AppendEntriesConflict { .. }
+            | Message::HeartbeatReply { .. }
             | Message::HigherTerm { .. }
             | Message::InstallSnapshotReply { .. }
             | Message::ReadIndexReply { .. }
@@ -101,6 +105,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.become_follower(self.term, None);
             self.reset_election_timer();
         }
+        if granted && pre_vote {
+            self.yield_to(from, last_log);
+        }
         if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
             // Rule raft.members.blocks: Candidates ask only nodes that vote in their configuration. One with a newer log
             // may be the only node that can win, even if it does not vote in its own.
@@ -112,6 +119,23 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let term = if granted { term } else { self.term };
         self.queue_reply(from, PendingReply::RequestVoteReply { term, granted, pre_vote });
+    }
+
+    /// Postpones the election of this node for a pre-candidate. Of two pre-candidates with equal logs, the one with the
+    /// lower ID goes on. Random timeouts alone would often split the vote if they last only a few round trips.
+    fn yield_to(&mut self, from: usize, last_log: Position) {
+        let yields = match self.role() {
+            Role::Follower => true,
+            Role::PreCandidate => last_log > self.log.last() || self.peer_id(from) < Some(self.config.id),
+            Role::Candidate | Role::Leader => false,
+        };
+        // A node yields once, since the other one may never receive the answers.
+        if yields && !core::mem::replace(&mut self.has_yielded, true) {
+            if self.role() == Role::PreCandidate {
+                self.become_follower(self.term, None);
+            }
+            self.election_timer.postponed_at = self.now;
+        }
     }
 
     pub(super) fn on_request_vote_reply(&mut self, from: usize, term: Term, granted: bool, pre_vote: bool) {
@@ -174,6 +198,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.vote.own: A candidate counts its own vote only after it is durable.
         if self.ledger.open(&candidate.gate).is_some() && !candidate.votes.contains(self.me) {
             candidate.votes.insert(self.me);
+            // The requests for votes leave only now.
+            self.election_timer.started_at = self.now;
             self.tally_votes();
         }
     }
@@ -191,6 +217,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     fn become_leader(&mut self) {
         let first_entry = self.make_room_to_lead();
+        self.timing.on_elected(self.election_timer.started_at, self.now);
+        self.update_timeout();
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
@@ -202,12 +230,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress,
             first_index: last.next(),
             round: Round(1),
-            round_started_at: self.now,
             round_due: self.reads.has_unconfirmed(),
             chunk_reads_due: NodeSet::EMPTY,
             recently_active: NodeSet::EMPTY,
             previously_active: NodeSet::EMPTY,
-            quorum_check_at: self.now.after_micros(self.config.election_timeout_micros()),
+            quorum_check_at: self.now.after_micros(self.timing.timeout_micros),
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
@@ -236,22 +263,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         // alone did, a candidate that cannot win would keep delaying those who can.
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
             self.reset_election_timer();
-            self.blocks_candidate = false;
+            (self.blocks_candidate, self.has_yielded) = (false, false);
         }
         self.state = RoleState::Follower(Follower::new(leader));
         self.reads.abort_batch();
     }
 
-    /// Returns true if this node leads, or has heard from a leader within the minimum election timeout.
+    /// Returns true if this node leads, or has heard from a leader within the shortest election timeout of any
+    /// node: one without syncs.
     fn has_live_leader(&self) -> bool {
         if !self.config.check_quorum {
             return false;
         }
         match &self.state {
             RoleState::Follower(follower) => {
-                follower.leader.is_some()
-                    && self.now
-                        < self.election_timer.started_at.after_micros(self.config.election_timeout_micros())
+                let micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
+                follower.leader.is_some() && self.now < self.election_timer.started_at.after_micros(micros)
             }
             RoleState::Candidate(_) => false,
             RoleState::Leader(_) => true,
@@ -259,9 +286,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     pub(super) fn reset_election_timer(&mut self) {
-        let min_timeout_micros = self.config.election_timeout_micros();
+        self.update_timeout();
+        let min_timeout_micros = self.timing.timeout_micros;
         self.election_timer = ElectionTimer {
             started_at: self.now,
+            postponed_at: self.now,
             timeout_micros: min_timeout_micros.saturating_add(self.rng.below(min_timeout_micros)),
         };
     }
@@ -274,24 +303,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let is_election_due = self.now >= self.election_deadline();
         match &mut self.state {
-            RoleState::Leader(leader) => {
+            RoleState::Leader(_) => {
                 if is_heartbeat_due {
-                    leader.progress.iter_mut().for_each(|progress| progress.heartbeat_due = true);
-                    self.peers_due = self.other_peers();
-                    self.retry_chunk_reads();
+                    self.on_heartbeat_due();
                     self.save_commit_if_idle();
                 }
                 self.check_quorum();
                 self.expire_transfer();
                 self.complete_change();
             }
-            RoleState::Follower(_) | RoleState::Candidate(_) if is_election_due => {
-                self.start_election(if self.config.pre_vote {
-                    Campaign::PreVote
-                } else {
-                    Campaign::Election
-                });
-            }
+            RoleState::Follower(_) | RoleState::Candidate(_) if is_election_due => self.on_election_timeout(),
             RoleState::Candidate(candidate) if is_heartbeat_due => {
                 candidate.vote_requests_due = self.quorum.all_voters();
                 candidate.votes.iter().for_each(|voter| candidate.vote_requests_due.remove(voter));
@@ -304,6 +325,19 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
         }
+    }
+
+    fn on_election_timeout(&mut self) {
+        // An election does not time out while the vote of this node is being written.
+        if self.leader().is_none() && !self.ledger.is_durable(self.hard_state_epoch) {
+            return self.reset_election_timer();
+        }
+        // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a node that
+        // was cut off keeps its timeout.
+        if self.role() == Role::Candidate {
+            self.timing.back_off();
+        }
+        self.start_election(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election });
     }
 
     /// A leader that cannot reach a quorum steps down, so clients do not wait for it.
@@ -320,7 +354,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         {
             progress.on_silence();
         }
-        leader.quorum_check_at = self.now.after_micros(self.config.election_timeout_micros());
+        leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;
         // Rule raft.leader.quorum: A leader that does not hear from a quorum steps down (thesis 6.2).
         if self.config.check_quorum && !self.quorum.is_met(active) {
@@ -330,7 +364,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn election_deadline(&self) -> Instant {
-        self.election_timer.started_at.after_micros(self.election_timer.timeout_micros)
+        let ElectionTimer { started_at, postponed_at, timeout_micros } = self.election_timer;
+        started_at.max(postponed_at).after_micros(timeout_micros)
     }
 
     pub(super) fn next_deadline(&self) -> Instant {
@@ -379,6 +414,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         *pending = None;
         Some(match reply {
             PendingReply::RequestVoteReply { term, granted, pre_vote } => {
+                // The candidate can win only from now on.
+                if granted && !pre_vote {
+                    self.election_timer.postponed_at = self.now;
+                }
                 MessagePlan::RequestVoteReply { term, granted, pre_vote }
             }
             PendingReply::HigherTerm => MessagePlan::HigherTerm,

@@ -67,7 +67,8 @@ pub enum Message<'a, C> {
         /// True for the reply to a pre-vote.
         pre_vote: bool,
     },
-    /// Replicates entries. Without entries, it is a heartbeat or announces a new commit index (Raft 5.3).
+    /// Replicates entries. Without entries, it announces a new commit index, or checks that earlier ones have arrived
+    /// (Raft 5.3).
     AppendEntries {
         /// The leader's term.
         term: Term,
@@ -100,7 +101,7 @@ pub enum Message<'a, C> {
         /// The last entry of the follower that can match: neither its index nor its term exceeds those of the
         /// missing one.
         hint: Position,
-        /// The latest heartbeat round that the follower received.
+        /// The heartbeat round of the rejected message.
         round: Round,
     },
     /// Answers a request with an outdated term.
@@ -155,6 +156,32 @@ pub enum Message<'a, C> {
         /// The leader's last entry. The follower ignores the message if its own log ends elsewhere.
         last: Index,
     },
+    /// The leader is alive. This message may overtake entries.
+    Heartbeat {
+        /// The leader's term.
+        term: Term,
+        /// The last entry that the follower has acknowledged, or the origin if the leader has compacted it.
+        matched: Position,
+        /// The leader's commit index.
+        leader_commit: Index,
+        /// The leader's current heartbeat round.
+        round: Round,
+        /// The leader's clock in microseconds, modulo 2³².
+        sent_at: u32,
+        /// The round trip from which the follower derives its election timeout.
+        round_trip_micros: u32,
+    },
+    /// Reply to [`Heartbeat`](Self::Heartbeat).
+    HeartbeatReply {
+        /// The follower's term.
+        term: Term,
+        /// The latest heartbeat round that the follower received.
+        round: Round,
+        /// The same field of the heartbeat.
+        sent_at: u32,
+        /// The duration of the follower's latest sync, or the age of its pending write if that is more.
+        sync_micros: u32,
+    },
 }
 
 impl<C> Message<'_, C> {
@@ -171,6 +198,8 @@ impl<C> Message<'_, C> {
             | Self::InstallSnapshotReply { term, .. }
             | Self::ReadIndex { term, .. }
             | Self::ReadIndexReply { term, .. }
+            | Self::Heartbeat { term, .. }
+            | Self::HeartbeatReply { term, .. }
             | Self::TimeoutNow { term, .. } => term,
         }
     }

@@ -1,10 +1,10 @@
 //! Outputs of Raft, derived from its state. `plan_output` chooses an action and updates the state;
 //! `build_output` then borrows the contents.
 
-use super::Raft;
 use super::message::{Campaign, Content, Entry, Message, Round};
 use super::record::Record;
 use super::role::{RoleState, Status};
+use super::{Raft, timing};
 use crate::quorum::NodeSet;
 use crate::{Batch, Command, Index, NodeId, Output, Position, SnapshotId, Space, SplitPoll, Term, Write};
 
@@ -93,6 +93,8 @@ pub enum MessagePlan {
     ReadIndex { id: u64 },
     ReadIndexReply { id: u64, index: Index },
     TimeoutNow { last: Index },
+    Heartbeat { matched: Position, round: Round, round_trip_micros: u32 },
+    HeartbeatReply { round: Round, sent_at: u32, sync_micros: u32 },
 }
 
 pub enum EventPlan {
@@ -161,6 +163,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let closes_epoch = self.log.saved() == last
             && !self.unsaved.commit
             && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
+        self.timing.on_write(&self.ledger, self.now);
         self.ledger.write(record, closes_epoch)
     }
 
@@ -264,6 +267,13 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::ReadIndex { id } => Message::ReadIndex { term, id },
             MessagePlan::ReadIndexReply { id, index } => Message::ReadIndexReply { term, id, index },
             MessagePlan::TimeoutNow { last } => Message::TimeoutNow { term, last },
+            MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
+                let (leader_commit, sent_at) = (self.commit_index, timing::stamp(self.now));
+                Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
+            }
+            MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => {
+                Message::HeartbeatReply { term, round, sent_at, sync_micros }
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 use super::Raft;
 use super::message::Round;
 use super::role::RoleState;
-use crate::{Command, Index, Instant, NodeId, SnapshotId, Space};
+use crate::{Command, Index, NodeId, SnapshotId, Space};
 use core::time::Duration;
 
 /// A follower, as its leader sees it.
@@ -17,7 +17,7 @@ pub struct FollowerStatus {
     pub snapshot: Option<(SnapshotId, u64)>,
     /// The latest heartbeat round that it answered. Reads start such rounds.
     pub round: Round,
-    /// The time that it took to answer the latest round.
+    /// The time that it took to answer the latest heartbeat.
     pub round_trip: Option<Duration>,
 }
 
@@ -33,12 +33,17 @@ pub(super) struct Progress {
     pub(super) state: ProgressState,
     /// The latest heartbeat round that the follower answered.
     pub(super) acknowledged_round: Round,
-    /// The time that the latest round took; 0 if it is unknown.
-    round_trip_micros: u32,
+    /// The round in which the latest probe or snapshot chunk was sent.
+    pub(super) probe_round: Round,
+    /// The time that the latest heartbeat took; 0 if it is unknown.
+    pub(super) round_trip_micros: u32,
+    /// The duration of a sync, as the follower last reported it.
+    pub(super) sync_micros: u32,
     /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
-    /// A heartbeat is due, which requests a reply.
     pub(super) heartbeat_due: bool,
+    /// An append is due, even without entries. It requests a reply.
+    pub(super) append_due: bool,
     /// The follower has lost entries that it had acknowledged.
     pub(super) has_lost_entries: bool,
     /// The read index that the follower requested.
@@ -82,20 +87,14 @@ impl Progress {
             next: last.next(),
             state: ProgressState::Probe { sent: false },
             acknowledged_round: Round::default(),
+            probe_round: Round::default(),
             round_trip_micros: 0,
+            sync_micros: 0,
             sent_commit: Index::default(),
             heartbeat_due: true,
+            append_due: true,
             has_lost_entries: false,
             pending_read: None,
-        }
-    }
-
-    /// The follower answered a round, which started at this time if it is the latest.
-    pub(super) fn on_round(&mut self, round: Round, started_at: Option<Instant>, now: Instant) {
-        self.acknowledged_round = round;
-        if let Some(started_at) = started_at {
-            let micros = now.since(started_at).as_micros();
-            self.round_trip_micros = u32::try_from(micros).unwrap_or(u32::MAX).max(1);
         }
     }
 

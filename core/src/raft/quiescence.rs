@@ -1,8 +1,8 @@
 //! Quiescence: when a Raft group has nothing to do, and how it resumes.
 
 use super::output::RaftPlan;
-use super::role::{RoleState, Transfer};
-use super::{Member, Raft, WantedMember};
+use super::role::{Follower, RoleState, Transfer};
+use super::{Member, Message, Raft, WantedMember};
 use crate::multi_raft::{GroupMachine, QuiescentState};
 use crate::quorum::NodeSet;
 use crate::space::List;
@@ -45,16 +45,25 @@ impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
         Some(QuiescentState { leader: self.peer_id(leader)?, term: self.term, last })
     }
 
+    fn wakes(&self, message: &Message<'_, C>) -> bool {
+        !matches!(*message, Message::HeartbeatReply { term, .. } if term <= self.term)
+    }
+
     fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
         self.advance_clock(now);
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
+        // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now needs.
+        if let RoleState::Follower(Follower { leader: Some(leader), wake_due, .. }) = &mut self.state {
+            *wake_due = true;
+            self.peers_due.insert(*leader);
+        }
         if let RoleState::Leader(leader) = &mut self.state {
             (leader.recently_active, leader.refusals) = (NodeSet::EMPTY, NodeSet::EMPTY);
             // Rule quiesce.resume.leader: A leader that wakes up has an election timeout to hear from a
             // quorum.
-            leader.quorum_check_at = self.now.after_micros(self.config.election_timeout_micros());
+            leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         }
     }
 
@@ -114,6 +123,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 !leader.round_due
                     && leader.transfer == Transfer::Inactive
                     && all_caught_up
+                    // A group does not keep a timeout that a passing delay has raised.
+                    && !self.timing.is_shrinking
                     // Rule quiesce.former: A leader quiesces after removed nodes have learned of their removal, or stopped to answer.
                     && !self.has_former_replicas()
                     // Rule quiesce.quorum: A leader without a quorum does not quiesce, so that it steps down
@@ -127,7 +138,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Config, Content, Entry, Message, Round};
+    use crate::raft::{Config, Content, Entry, Round};
     use crate::space::Fixed;
     use crate::{Batch, Index, Input, Machine, Output, Position, SnapshotId, Term};
 

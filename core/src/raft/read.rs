@@ -139,7 +139,6 @@ impl<C: Command, S: Space> Raft<C, S> {
         leader.round_due = false;
         // Rule raft.read.round: A read waits for a round of heartbeats that starts after it (Raft 8).
         leader.round = Round(leader.round.0 + 1);
-        leader.round_started_at = self.now;
         let round = leader.round;
         if self.reads.in_flight.is_none() && self.reads.has_unconfirmed() {
             let index = leader.read_index(self.commit_index);
@@ -164,8 +163,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
         if round > progress.acknowledged_round && round <= leader.round {
-            let started_at = (round == leader.round).then_some(leader.round_started_at);
-            progress.on_round(round, started_at, self.now);
+            progress.acknowledged_round = round;
             self.confirm_reads();
         }
     }

@@ -115,6 +115,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         prev_log: Position,
         entries: Batch<'_, Entry<C>>,
         leader_commit: Index,
+        round: Round,
         reply_now: bool,
     ) {
         let base = self.log.base();
@@ -126,7 +127,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return self.diverge();
         }
         if !agrees {
-            return self.reject_append(from, prev_log);
+            return self.reject_append(from, prev_log, round);
         }
         let last_before = self.log.last();
         let matched =
@@ -147,9 +148,6 @@ impl<C: Command, S: Space> Raft<C, S> {
             if follower.reply_due {
                 self.peers_due.insert(from);
             }
-        }
-        if reply_now {
-            self.save_commit_if_idle();
         }
     }
 
@@ -205,12 +203,16 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Rejects an append that does not match. The hint lets the leader skip a whole term per round trip, as
     /// described at the end of Raft 5.3, instead of a single entry.
-    fn reject_append(&mut self, from: usize, prev_log: Position) {
+    pub(super) fn reject_append(&mut self, from: usize, prev_log: Position, round: Round) {
+        // Rule raft.snapshot.syncing: A follower does not ask for a chunk again while it writes that chunk.
+        if self.incoming.as_ref().is_some_and(|incoming| !incoming.is_durable(&self.ledger)) {
+            return;
+        }
         let up_to =
             if prev_log.index > self.log.last().index { self.log.last().index } else { prev_log.index };
         let hint = self.log.find_conflict_by_term(up_to, prev_log.term).unwrap_or_else(|| self.log.base());
         if let RoleState::Follower(follower) = &mut self.state {
-            follower.conflict = Some((prev_log.index, hint));
+            follower.conflict = Some((prev_log.index, hint, round));
             self.peers_due.insert(from);
         }
     }
@@ -246,15 +248,18 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
+        // Rule raft.append.once: One loss makes the leader send once more, however many appends are rejected for it.
+        let is_current = round >= progress.probe_round;
         if prev_index <= progress.matched && progress.matched > Index::default() {
             self.counters.match_regressions += 1;
             // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that started after
             // its acknowledgement. An earlier rejection may have been delayed, even by a restart.
             progress.has_lost_entries |= round > progress.matched_round;
             leader.round_due |= !progress.has_lost_entries;
-        } else if progress.is_in_flight(prev_index)
-            && !matches!(progress.state, ProgressState::Snapshot { .. })
-        {
+        } else if is_current && matches!(progress.state, ProgressState::Snapshot { .. }) {
+            // This append followed the latest chunk, which the follower has not acknowledged.
+            leader.chunk_reads_due.insert(from);
+        } else if is_current && progress.is_in_flight(prev_index) {
             let before = prev_index.prev().unwrap_or_default();
             let last_common = self.log.find_conflict_by_term(hint.index.min(before), hint.term);
             // If the leader has compacted the last common entry, `next` falls before its log, and a snapshot
@@ -262,6 +267,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress.next =
                 last_common.map_or(self.log.base().index, |at| at.index.next()).max(progress.matched.next());
             progress.state = ProgressState::Probe { sent: false };
+            leader.start_probe_round(from);
             self.peers_due.insert(from);
         }
         self.on_round_reply(from, round);
@@ -277,7 +283,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let (base, last, commit) = (self.log.base().index, self.log.last().index, self.commit_index);
         let RoleState::Leader(leader) = &self.state else { return None };
-        let needs_snapshot = self.needs_snapshot(to, leader.progress.get(to)?);
+        let progress = leader.progress.get(to)?;
+        if progress.heartbeat_due {
+            return self.plan_heartbeat(to);
+        }
+        let needs_snapshot = self.needs_snapshot(to, progress);
         // Rule raft.members.joined: A new node starts from a snapshot in which it is a member. In an earlier configuration
         // it may have no place for its leader.
         let can_start = needs_snapshot && !self.has_joined_in_log(self.members.get(to)?);
@@ -286,6 +296,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.
         if progress.matched == last && leader.transfer == (Transfer::CatchingUp { to }) {
             leader.transfer = Transfer::Requested { to };
+            // The election has a timeout of its own, however long the follower took to catch up.
+            leader.transfer_expires_at = self.now.after_micros(self.timing.timeout_micros);
             return Some(MessagePlan::TimeoutNow { last });
         }
         if let Some(snapshot) = self.snapshot
@@ -318,14 +330,14 @@ impl<C: Command, S: Space> Raft<C, S> {
             && self.config.commit_propagation == super::CommitPropagation::Immediate
             && progress.sent_commit < commit;
         let probe_due = matches!(progress.state, ProgressState::Probe { sent: false });
-        if last_sent == after && !progress.heartbeat_due && !commit_notice_due && !probe_due {
+        if last_sent == after && !progress.append_due && !commit_notice_due && !probe_due {
             return None;
         }
         if probe_due {
             progress.state = ProgressState::Probe { sent: true };
         }
-        let reply_now = progress.heartbeat_due || probe_due && last_sent == after;
-        progress.heartbeat_due = false;
+        let reply_now = progress.append_due || probe_due && last_sent == after;
+        progress.append_due = false;
         progress.sent_commit = commit;
         if !matches!(progress.state, ProgressState::Snapshot { .. }) {
             progress.next = last_sent.next();
@@ -346,14 +358,19 @@ impl<C: Command, S: Space> Raft<C, S> {
             return None;
         }
         let round = follower.round;
-        if let Some((prev_index, hint)) = follower.conflict.take() {
+        if let Some(sent_at) = follower.heartbeat_sent_at {
+            follower.heartbeat_sent_at = None;
+            let sync_micros = self.timing.sync_micros(&self.ledger, self.now);
+            return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });
+        }
+        if let Some((prev_index, hint, round)) = follower.conflict.take() {
             follower.reply_due = false;
             return Some(MessagePlan::AppendEntriesConflict { prev_index, hint, round });
         }
         // Rule raft.acknowledge.durable: A follower acknowledges only entries that are durable on this node.
         let matched = follower.matched.min(self.log.durable());
-        if follower.reply_due || matched > follower.acknowledged {
-            follower.reply_due = false;
+        if follower.reply_due || follower.wake_due || matched > follower.acknowledged {
+            (follower.reply_due, follower.wake_due) = (false, false);
             follower.acknowledged = matched;
             if !follower.snapshot_reply_due && !self.reads.has_unconfirmed() {
                 self.peers_due.remove(to);

@@ -7,6 +7,7 @@ use super::read::Reads;
 use super::record::Record;
 use super::role::{Follower, RoleState};
 use super::snapshot::IncomingSnapshot;
+use super::timing::Timing;
 use super::{Config, Counters, Entry, Member, MemberRole, Raft, UnsavedRecords};
 use crate::durable::Ledger;
 use crate::durable_machine::RestoreError;
@@ -79,7 +80,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             commit_index: Index::default(),
             last_applied: Index::default(),
             state: RoleState::Follower(Follower::new(None)),
-            election_timer: ElectionTimer { started_at: now, timeout_micros: 0 },
+            election_timer: ElectionTimer { started_at: now, postponed_at: now, timeout_micros: 0 },
+            timing: Timing::default(),
+            has_yielded: false,
             blocks_candidate: false,
             has_diverged: false,
             resigned_until: Instant::default(),
@@ -204,7 +207,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             let last_included = snapshot.last_included;
             last_included.term <= self.term && last_included.index > self.commit_index
         });
-        let latest = candidates.max_by_key(|(snapshot, stored)| (snapshot.last_included.index, *stored));
+        // A complete snapshot comes first, even before a part of a later one: this node may have acknowledged it.
+        let latest = candidates.max_by_key(|(snapshot, stored)| {
+            (*stored == snapshot.size_bytes, snapshot.last_included.index, *stored)
+        });
         if let Some(&(snapshot, stored_bytes)) = latest {
             if stored_bytes == snapshot.size_bytes {
                 self.install_snapshot(snapshot);

@@ -69,10 +69,14 @@ pub(super) struct Follower {
     pub(super) round: Round,
     /// A reply is due, even without new durable entries.
     pub(super) reply_due: bool,
+    /// This node has resumed, and no heartbeat has shown that its leader has, too. A reply wakes the leader.
+    pub(super) wake_due: bool,
     /// A report of the durable bytes of a snapshot is due.
     pub(super) snapshot_reply_due: bool,
-    /// A rejected append: the index of the missing entry, and the hint for the leader.
-    pub(super) conflict: Option<(Index, Position)>,
+    /// A rejected append: the index of the missing entry, the hint for the leader, and the round of the append.
+    pub(super) conflict: Option<(Index, Position, Round)>,
+    /// The time in a heartbeat that is not answered yet.
+    pub(super) heartbeat_sent_at: Option<u32>,
 }
 
 impl Follower {
@@ -83,8 +87,10 @@ impl Follower {
             acknowledged: Index::default(),
             round: Round::default(),
             reply_due: false,
+            wake_due: false,
             snapshot_reply_due: false,
             conflict: None,
+            heartbeat_sent_at: None,
         }
     }
 }
@@ -109,7 +115,6 @@ pub(super) struct Leader<S: Space> {
     pub(super) first_index: Index,
     /// The latest heartbeat round. Replies with this number were sent after it started.
     pub(super) round: Round,
-    pub(super) round_started_at: Instant,
     /// A read waits for a new heartbeat round.
     pub(super) round_due: bool,
     /// Peers that need a snapshot chunk from the driver.
@@ -143,6 +148,15 @@ impl<S: Space> Leader<S> {
     pub(super) fn read_index(&self, commit: Index) -> Index {
         // Rule raft.read.own-term: A new leader serves reads only after it commits an entry of its own term (Raft 8).
         commit.max(self.first_index)
+    }
+
+    /// Starts a round without heartbeats. A rejection in an earlier round says nothing about what the leader sends to
+    /// this peer from now on.
+    pub(super) fn start_probe_round(&mut self, to: usize) {
+        self.round = Round(self.round.0 + 1);
+        if let Some(progress) = self.progress.get_mut(to) {
+            progress.probe_round = self.round;
+        }
     }
 
     /// Peers that replied in this period or the one before the last quorum check.

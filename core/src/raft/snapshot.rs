@@ -3,7 +3,8 @@
 //!
 //! The leader requests a chunk from its driver and sends it. When the follower reports that it is durable,
 //! the next one follows. The follower always reports how many bytes it has. So a transfer resumes after lost
-//! messages, a restart or a change of leader. Heartbeats repeat lost requests.
+//! messages, a restart or a change of leader. The leader repeats a chunk when the follower rejects an empty append
+//! that was sent after it.
 //!
 //! Equal states need not have equal bytes, so only a transfer with the same digest resumes. The follower computes
 //! the digest of what it receives, and saves the last chunk only if that matches. So a complete snapshot in a store
@@ -75,7 +76,7 @@ impl<S: Space> IncomingSnapshot<S> {
         (self.id, if self.is_durable(ledger) { self.received_bytes() } else { self.offset })
     }
 
-    fn is_durable(&self, ledger: &Ledger) -> bool {
+    pub(super) fn is_durable(&self, ledger: &Ledger) -> bool {
         // Rule raft.snapshot.durable: A chunk of a snapshot is acknowledged only after it is durable.
         self.is_chunk_saved && ledger.is_durable(self.epoch)
     }
@@ -311,6 +312,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if let ProgressState::Snapshot { snapshot: current, received_bytes } = &mut progress.state
             && *current == snapshot
             && offset < snapshot.size_bytes
+            // The answer to a duplicate does not request the next chunk a second time.
+            && offset != *received_bytes
         {
             *received_bytes = offset;
             leader.chunk_reads_due.insert(from);
@@ -373,7 +376,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn plan_install_snapshot(&mut self, to: usize) -> Option<MessagePlan> {
         let outgoing = self.outgoing.as_mut().filter(|outgoing| outgoing.to == to && !outgoing.is_sent)?;
-        let RoleState::Leader(leader) = &self.state else { return None };
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        leader.start_probe_round(to);
         let progress = leader.progress.get(to)?;
         outgoing.is_sent = true;
         let is_current = matches!(progress.state, ProgressState::Snapshot { snapshot, .. } if snapshot == outgoing.snapshot);
@@ -427,7 +431,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Repeats the requests for the chunks that followers still miss, unless a follower is silent.
-    pub(super) fn retry_chunk_reads(&mut self) {
+    fn retry_chunk_reads(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let active = leader.active_peers();
         for (peer_index, progress) in leader.progress.iter().enumerate() {

@@ -19,6 +19,7 @@ use super::election::PendingReply;
 use super::message::{Campaign, Content};
 use super::progress::{Progress, ProgressState};
 use super::role::{RoleState, Transfer};
+use super::timing::is_much_slower;
 use super::{MemberRole, Raft};
 use crate::{Command, Index, Instant, NodeId, Position, Space};
 
@@ -30,19 +31,26 @@ impl<C: Command, S: Space> Raft<C, S> {
     ///
     /// Only a leader starts a transfer, one at a time, and only to another voter that accepts its entries.
     /// Until the transfer ends, [`propose`](Self::propose) refuses commands with
-    /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). A failed transfer ends after an election
-    /// timeout and at most a heartbeat interval.
+    /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). The target has an election timeout to catch up,
+    /// and another one to be elected. A transfer to a node with a much slower disk does not start, or fails at once.
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
-        let expires_at = self.now.after_micros(self.config.election_timeout_micros());
+        let expires_at = self.now.after_micros(self.timing.timeout_micros);
         // Rule raft.transfer.members: Leadership is not transferred during a membership change.
         let is_voter = self.quorum.has_voter(to) && !self.is_changing_members();
         let RoleState::Leader(leader) = &mut self.state else { return false };
-        let is_replicating =
-            leader.progress.get(to).is_some_and(|peer| matches!(peer.state, ProgressState::Replicate));
-        let can_start = to != self.me && is_replicating && is_voter && leader.transfer == Transfer::Inactive;
-        if can_start {
+        let Some(target) = leader.progress.get(to) else { return false };
+        // Rule raft.disk.target: A node whose disk hangs or crawls does not get the leadership by a transfer.
+        let is_slow = is_much_slower(target.sync_micros, self.timing.sync_micros(&self.ledger, self.now));
+        let is_ready = matches!(target.state, ProgressState::Replicate)
+            && (!is_slow || target.matched == self.log.last().index);
+        let can_start = to != self.me && is_ready && is_voter && leader.transfer == Transfer::Inactive;
+        if can_start && is_slow {
+            // The disk may have recovered since its last write. The empty entry measures it for the next attempt.
+            leader.refusals.insert(to);
+            self.append_entry(Content::Noop);
+        } else if can_start {
             leader.transfer = Transfer::CatchingUp { to };
             leader.transfer_expires_at = expires_at;
             self.peers_due.insert(to);
@@ -58,7 +66,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// refuse as well.
     pub fn resign(&mut self, now: Instant) {
         self.advance_clock(now);
-        let micros = self.config.election_timeout_micros().saturating_mul(RESIGNATION_TIMEOUTS);
+        let micros = self.timing.timeout_micros.saturating_mul(RESIGNATION_TIMEOUTS);
         self.resigned_until = self.now.after_micros(micros);
         self.transfer_to_any(now, |_| true);
     }
@@ -90,7 +98,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         target.into_iter().for_each(|target| _ = self.transfer_leadership(now, target));
     }
 
-    pub(super) fn is_transferring(&self) -> bool {
+    /// Returns true if this node is the leader, and refuses commands because another one is about to lead.
+    pub fn is_transferring(&self) -> bool {
         matches!(&self.state, RoleState::Leader(leader) if leader.transfer != Transfer::Inactive)
     }
 

@@ -90,7 +90,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ) {
         // Only the oldest command counts as progress. If others complete before it, it may be lost.
         if self.pending_commands.complete(max_count, outcome, is_match) {
-            self.last_progress_at = self.now;
+            self.note_progress();
         }
     }
 

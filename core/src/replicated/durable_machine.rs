@@ -1,11 +1,15 @@
 //! Driver interface of replicated applications.
 
 use super::clock::ClusterClock;
+use super::forward::Delivery;
 use super::output::{Event, Message};
 use super::session::Sessions;
 use super::{Outcome, OwnSession, PendingCommands, Replicated, StampedOperation, Ticket};
 use crate::application::{Application, Timestamp};
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_batch, encode, encode_batch};
+use crate::codec::{
+    BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_numbers, encode, encode_batch,
+    encode_numbers,
+};
 use crate::raft::{Config, Member, Raft, Record, TooManyMembers};
 use crate::rng::mix;
 use crate::space::List;
@@ -114,7 +118,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             pending_change: None,
             leader_route: Default::default(),
             is_out_of_order: false,
-            last_progress_at: now,
+            delivery: Delivery::Progressing { since: now },
+            pending_flush: None,
             last_stamp: Timestamp::default(),
             is_writing_snapshot: false,
             is_snapshot_requested: false,
@@ -165,24 +170,31 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                 encode(&1_u8, sink)?;
                 encode_batch(operations, sink)
             }
+            Message::Flush { id } => encode_numbers(&[2, *id], sink),
+            Message::FlushReply { id, last } => encode_numbers(&[3, *id, last.get()], sink),
         }
     }
 
     fn decode_message(mut bytes: &[u8]) -> Result<Self::Message<'_>, Malformed> {
-        match decode::<u8>(&mut bytes)? {
-            0 => Raft::<StampedOperation<A::Command>, S>::decode_message(bytes).map(Message::Raft),
-            1 => {
-                let operations = decode_batch(&mut bytes)?;
-                if bytes.is_empty() { Ok(Message::Forward(operations)) } else { Err(Malformed::Trailing) }
+        let input = &mut bytes;
+        let message = match decode::<u8>(input)? {
+            0 => return Raft::<StampedOperation<A::Command>, S>::decode_message(bytes).map(Message::Raft),
+            1 => Message::Forward(decode_batch(input)?),
+            2 => Message::Flush { id: decode(input)? },
+            3 => {
+                let [id, last] = decode_numbers(input)?;
+                Message::FlushReply { id, last: Index::new(last) }
             }
-            _ => Err(Malformed::Content),
-        }
+            _ => return Err(Malformed::Content),
+        };
+        if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
     fn is_urgent(message: &Self::Message<'_>) -> bool {
         match message {
             Message::Raft(message) => Raft::<StampedOperation<A::Command>, S>::is_urgent(message),
-            Message::Forward(_) => false,
+            Message::Forward(_) | Message::Flush { .. } => false,
+            Message::FlushReply { .. } => true,
         }
     }
 

@@ -21,6 +21,18 @@ pub enum Message<'a, C> {
     Raft(raft::Message<'a, StampedOperation<C>>),
     /// Operations that were requested on the sender, for the leader's log.
     Forward(Batch<'a, LogOperation<C>>),
+    /// Follows forwarded operations that have made no progress, and asks the leader where its log ends.
+    Flush {
+        /// Identifies the request.
+        id: u64,
+    },
+    /// Reply to [`Flush`](Self::Flush).
+    FlushReply {
+        /// The ID of the request.
+        id: u64,
+        /// The leader's last entry. An operation that was sent before the request is not appended after it.
+        last: Index,
+    },
 }
 
 /// An event for the application.
@@ -146,6 +158,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 pub enum ReplicatedPlan<A: Application> {
     Raft(RaftPlan),
     Forward { to: NodeId, from: usize, until: usize },
+    Flush { to: NodeId, id: u64 },
+    FlushReply { to: NodeId, id: u64 },
     RequestCompleted { ticket: Ticket, outcome: Outcome<A> },
     Notification(A::Notification),
     SnapshotLoaded,
@@ -178,13 +192,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             if let Some((ticket, outcome)) = self.pending_commands.take_completed() {
                 return Some(ReplicatedPlan::RequestCompleted { ticket, outcome: outcome.into() });
             }
-            if !self.apply_next() {
+            if !self.apply_next() && !self.resend_if_lost() {
                 break;
             }
-            // The entry may have opened the node's own session, for which commands wait.
+            // The entry may have opened the node's own session, for which commands wait. Lost ones are due as well.
             self.propose_pending();
         }
-        self.plan_change_outcome()
+        self.plan_flush()
+            .or_else(|| self.plan_change_outcome())
             .or_else(|| self.plan_query_reply())
             .or_else(|| self.plan_expired())
             .or_else(|| self.plan_write_snapshot())
@@ -199,6 +214,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             },
             ReplicatedPlan::Forward { to, from, until } => {
                 Output::Send { to, message: Message::Forward(self.pending_commands.operations(from, until)) }
+            }
+            ReplicatedPlan::Flush { to, id } => Output::Send { to, message: Message::Flush { id } },
+            ReplicatedPlan::FlushReply { to, id } => {
+                Output::Send { to, message: Message::FlushReply { id, last: self.raft.last_entry().index } }
             }
             ReplicatedPlan::RequestCompleted { ticket, outcome } => {
                 Output::Event(Event::RequestCompleted { ticket, outcome })
@@ -242,13 +261,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.leader_route = route;
             // Rule session.resend: Pending commands are sent again when the leader changes.
             self.pending_commands.sent_count = 0;
-            self.last_progress_at = self.now;
+            self.note_progress();
         }
         self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index);
         if self.raft.leader_first_index().is_none() {
             self.last_stamp = Timestamp::default();
         }
-        self.resend_if_due();
     }
 
     /// The end of the commands that can be sent. Commands of the node's own session wait until it is open.
@@ -419,8 +437,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let (freed_entries, freed_bytes) = self.raft.window_usage_to(self.applied.index);
         let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
         // A node with a nearly full log rejects entries, and the leader may need it for a quorum.
-        let is_log_nearly_full = || !self.raft.accepts_command(self.raft.config().append_bytes);
-        self.applied.index > base && (is_awaited || !(keeps_log || frees_too_little) || is_log_nearly_full())
+        self.applied.index > base
+            && (is_awaited || !(keeps_log || frees_too_little) || self.is_log_nearly_full())
+    }
+
+    /// Returns true if the log has no space for the largest command.
+    pub(super) fn is_log_nearly_full(&self) -> bool {
+        !self.raft.accepts_command(self.raft.config().append_bytes)
     }
 
     fn build_event(

@@ -1,7 +1,7 @@
 //! Requests of this node that are not complete.
 //!
 //! The queue of commands preserves their order. A leader appends them to its log, and a follower forwards them to the
-//! leader. After a change of leader or a timeout they are sent again; the session table prevents a second
+//! leader. After a change of leader or a loss they are sent again; the session table prevents a second
 //! execution.
 
 use super::{Failure, LogOperation, Outcome, Sequence, SessionId, Ticket};

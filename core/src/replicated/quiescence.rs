@@ -1,7 +1,7 @@
 //! Quiescence of a replicated application: when a node in a group has no work.
 
 use super::Replicated;
-use super::output::ReplicatedPlan;
+use super::output::{Message, ReplicatedPlan};
 use crate::application::Application;
 use crate::multi_raft::{GroupMachine, QuiescentState};
 use crate::raft::{Member, WantedMember};
@@ -26,7 +26,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     fn recipient(&self, plan: &ReplicatedPlan<A>) -> Option<NodeId> {
         match plan {
             ReplicatedPlan::Raft(plan) => self.raft.recipient(plan),
-            ReplicatedPlan::Forward { to, .. } => Some(*to),
+            ReplicatedPlan::Forward { to, .. }
+            | ReplicatedPlan::Flush { to, .. }
+            | ReplicatedPlan::FlushReply { to, .. } => Some(*to),
             ReplicatedPlan::RequestCompleted { .. }
             | ReplicatedPlan::Notification(_)
             | ReplicatedPlan::SnapshotLoaded
@@ -54,6 +56,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.pending_commands.shrink_to_fit();
         self.pending_queries.shrink_to_fit();
         self.sessions.shrink_to_fit();
+    }
+
+    fn wakes(&self, message: &Message<'_, A::Command>) -> bool {
+        !matches!(message, Message::Raft(message) if !self.raft.wakes(message))
     }
 
     fn resume(&mut self, now: Instant, leader_heard_at: Instant) {

@@ -76,6 +76,14 @@ where
         groups.clone().find(is_led).or_else(|| groups.next())
     }
 
+    /// The time by which the timeouts of a transaction grow if the network or the disks are slow: four times the growth of
+    /// the election timeout of its commit group.
+    pub(super) fn grace(&self, commit_group: GroupId) -> Duration {
+        self.groups
+            .get(commit_group)
+            .map_or(Duration::ZERO, |group| group.election_timeout_growth().saturating_mul(4))
+    }
+
     /// Starts or restarts a transaction.
     fn begin_transaction(
         &mut self,
@@ -88,7 +96,7 @@ where
         let tx = TxId { coordinator: self.id, number: self.rng.next() };
         let Some(commit_group) = self.choose_commit_group(&write_sets) else { return };
         let time = self.groups.get(commit_group).map(replicated::Replicated::time).unwrap_or_default();
-        let decide_by = time.after(PREPARE_TIMEOUT + CLOCK_SLACK);
+        let decide_by = time.after(PREPARE_TIMEOUT + CLOCK_SLACK + self.grace(commit_group));
         let participant = |(group, write_set)| TransactionParticipant { group, write_set, result: None };
         let participants: Vec<_> = write_sets.into_iter().map(participant).collect();
         let others = participants.iter().filter(|part| part.group != commit_group);
@@ -195,8 +203,10 @@ where
     fn on_presumed_abort(&mut self, task_id: u64) {
         self.counters.decided_late += 1;
         let began_at = self.tasks.get(&task_id).map(|task| task.began_at).unwrap_or_default();
+        let commit_group = self.transaction_mut(task_id).map(|transaction| transaction.commit_group);
+        let grace = commit_group.map_or(Duration::ZERO, |group| self.grace(group));
         // Rule transaction.retry: A transaction that misses its deadline is retried while its client waits.
-        if began_at.after(PREPARE_TIMEOUT) > self.now {
+        if began_at.after(PREPARE_TIMEOUT + grace) > self.now {
             return self.retry_transaction(task_id);
         }
         self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
@@ -273,6 +283,8 @@ where
         let Some(transaction) = self.transaction_mut(task_id) else { return };
         let is_preparing =
             matches!(transaction.phase, CoordinatorPhase::Preparing | CoordinatorPhase::PreparingCommitGroup);
+        let commit_group = transaction.commit_group;
+        let waited = waited.saturating_sub(self.grace(commit_group));
         if is_preparing && waited >= PREPARE_TIMEOUT {
             self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
         } else if !is_preparing && waited >= QUEUE_TIMEOUT {

@@ -90,6 +90,14 @@ impl<A: Transactional> Participant<A> {
         &self.application
     }
 
+    /// The time at which a transaction started in this group, if it has not ended.
+    pub(super) fn received_at(&self, tx: TxId) -> Option<Timestamp> {
+        let PendingEntry::Participant(transaction) = self.transactions.pending().get(&tx)? else {
+            return None;
+        };
+        Some(transaction.received_at)
+    }
+
     /// Transactions in doubt in this group, and those with a heuristic decision that is not confirmed.
     pub(super) fn in_doubt(&self, group: GroupId) -> impl Iterator<Item = InDoubt> {
         self.transactions.pending().iter().filter_map(move |(&tx, entry)| {

@@ -330,7 +330,15 @@ where
             Notification::LocksReleased => self.send_held(group),
             Notification::Wounded(tx) => self.on_wounded(tx),
             Notification::InDoubt { tx, commit_group, decide_by } => {
-                if self.should_recover(group, tx) && self.groups.get(commit_group).is_some() {
+                // Recovery would abort a transaction whose coordinator is merely slow. The notification is repeated.
+                let grace = self.grace(commit_group);
+                let is_overdue = |machine: &super::ParticipantGroup<A, S, SESSIONS, REPLIES>| {
+                    machine.application().received_at(tx).is_none_or(|at| machine.time().since(at) >= grace)
+                };
+                if self.should_recover(group, tx)
+                    && self.groups.get(commit_group).is_some()
+                    && self.groups.get(group).is_some_and(is_overdue)
+                {
                     self.counters.recoveries += 1;
                     let kind = TaskKind::RecoverDecision { participant: group, tx, decide_by };
                     self.start_request(commit_group, kind, Some((Some(group), tx)));

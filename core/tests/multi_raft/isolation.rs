@@ -67,6 +67,9 @@ fn receipt_releases_only_its_own_groups_messages() {
     let id = NODES.into_iter().find(|&id| (0..4).filter(|&number| cluster.leader(number) != id).count() >= 2);
     let id = id.expect("three cannot lead in three of four groups each");
     let followed: Vec<u64> = (0..4).filter(|&of| cluster.leader(of) != id).collect();
+    // A follower that wakes up sends a message of its own.
+    followed.iter().for_each(|&of| _ = cluster.request(cluster.leader(of), of, add(1)));
+    cluster.advance(Duration::from_millis(10));
     for &of in &followed {
         let leader = cluster.leader(of);
         cluster.request(leader, of, add(1));

@@ -448,12 +448,14 @@ fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     cluster.elect(1);
     cluster.propose(1, 7);
     let append = take(&mut cluster, 1, 2);
-    // A read starts the next round, and its heartbeat overtakes the entry.
+    // A read starts the next round, and an append of that round overtakes the entry.
     let now = cluster.now;
     cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
     cluster.drain(1);
-    let heartbeat = take(&mut cluster, 1, 2);
-    cluster.deliver(&heartbeat);
+    let _heartbeat = take(&mut cluster, 1, 2);
+    cluster.propose(1, 8);
+    let next_append = take(&mut cluster, 1, 2);
+    cluster.deliver(&next_append);
     let rejection = take(&mut cluster, 2, 1);
     cluster.restart(2);
     cluster.deliver(&append);

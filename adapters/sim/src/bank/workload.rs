@@ -127,6 +127,8 @@ pub struct Clients {
     applied: Vec<Vec<Option<Index>>>,
     /// Pending transactions over several groups, and pending requests to one group.
     transaction_timeouts: Timeouts<Ticket>,
+    /// The most by which slow networks or disks have extended the timeouts of transactions.
+    longest_grace: Duration,
     request_timeouts: Timeouts<Ticket>,
     request_timeout: Duration,
     /// True if followers learn of each commit at once.
@@ -170,6 +172,7 @@ impl Clients {
             histories: GroupHistories::default(),
             applied: Vec::new(),
             transaction_timeouts: Timeouts::default(),
+            longest_grace: Duration::ZERO,
             request_timeouts: Timeouts::default(),
             request_timeout: Duration::ZERO,
             commits_promptly: false,
@@ -552,7 +555,11 @@ impl Workload<Machine> for Clients {
         }
         self.count_paths(at.node, machine.counters());
         let deadline = quorate::Machine::deadline(machine);
-        self.transaction_timeouts.after_step(at, deadline, LONGEST_WAIT)?;
+        for (_, group) in machine.groups().iter() {
+            let growth = group.election_timeout().saturating_sub(Duration::from_millis(300));
+            self.longest_grace = self.longest_grace.max(4 * growth);
+        }
+        self.transaction_timeouts.after_step(at, deadline, LONGEST_WAIT + self.longest_grace)?;
         // A command is held back, sent, queued, and sent again.
         self.request_timeouts.after_step(at, deadline, 2 * (LONGEST_WAIT + self.request_timeout))
     }

@@ -38,11 +38,13 @@ pub(crate) fn is_obsolete<C>(status: &Status, message: &Message<'_, C>) -> bool 
         }
         Message::AppendEntriesReply { .. }
         | Message::AppendEntriesConflict { .. }
+        | Message::HeartbeatReply { .. }
         | Message::InstallSnapshotReply { .. } => is_over,
         Message::HigherTerm { .. } => message.term() <= term,
         Message::ReadIndexReply { .. } | Message::TimeoutNow { .. } => message.term() < term,
         Message::RequestVote { .. }
         | Message::AppendEntries { .. }
+        | Message::Heartbeat { .. }
         | Message::InstallSnapshot { .. }
         | Message::ReadIndex { .. } => false,
     }
@@ -63,6 +65,8 @@ impl ExploredWorkload<Machine> for Proposals {
         "rng",
         "round_trip_micros",
         "stored_commit",
+        "timing",
+        "sync_micros",
         "sent_commit",
         "matched_round",
     ];

@@ -157,6 +157,7 @@ impl History {
         match *message {
             Message::RequestVote { .. }
             | Message::AppendEntriesConflict { .. }
+            | Message::HeartbeatReply { .. }
             | Message::HigherTerm { .. }
             | Message::ReadIndex { .. } => Ok(()),
             Message::RequestVoteReply { term, granted: true, pre_vote: false } => {
@@ -195,9 +196,9 @@ impl History {
                     format!("{} sends {:?}", at.node, of)
                 })
             }
-            Message::ReadIndexReply { term, .. } | Message::TimeoutNow { term, .. } => {
-                self.on_leading(at, term)
-            }
+            Message::Heartbeat { term, .. }
+            | Message::ReadIndexReply { term, .. }
+            | Message::TimeoutNow { term, .. } => self.on_leading(at, term),
             Message::AppendEntriesReply { term, matched, .. } => self.on_accepted(at, to, term, matched),
             Message::InstallSnapshotReply { snapshot, offset, .. } => {
                 let durable = &self.disks[node_index(at.node)].durable;

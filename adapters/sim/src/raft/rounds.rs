@@ -29,6 +29,8 @@ impl ReadRounds {
         if let Message::AppendEntries { term, round, .. }
         | Message::AppendEntriesReply { term, round, .. }
         | Message::AppendEntriesConflict { term, round, .. }
+        | Message::Heartbeat { term, round, .. }
+        | Message::HeartbeatReply { term, round, .. }
         | Message::InstallSnapshot { term, round, .. }
         | Message::InstallSnapshotReply { term, round, .. } = *message
         {

@@ -12,7 +12,9 @@ const SLACK: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Default)]
 struct NodeTimers {
+    /// The shortest election timeout of the node, and its longest one since it last did not lead.
     election_timeout: Duration,
+    longest_timeout: Duration,
     running_time: RunningTime,
     /// The latest term in which a leader reached the node, and the last time at which it did.
     leader_heard: Option<(Term, Instant)>,
@@ -38,7 +40,10 @@ impl Timers {
     pub(super) fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_, u64>) {
         let node = &mut self.0[node_index(at.node)];
         node.heard[node_index(from)] = node.running_time.advance(at);
-        if let Message::AppendEntries { term, .. } | Message::InstallSnapshot { term, .. } = *message {
+        if let Message::AppendEntries { term, .. }
+        | Message::Heartbeat { term, .. }
+        | Message::InstallSnapshot { term, .. } = *message
+        {
             node.leader_heard = node.leader_heard.max(at.clock.map(|clock| (term, clock)));
         }
     }
@@ -63,10 +68,14 @@ impl Timers {
         let (node, config) = (&mut self.0[node_index(at.node)], machine.config());
         let now = node.running_time.advance(at);
         let role = machine.status().role;
+        let timeout = machine.election_timeout();
+        let limits = config.election_timeout..=config.max_election_timeout.max(config.election_timeout);
+        ensure(limits.contains(&timeout), "the election timeout is within its limits", || {
+            format!("{} has {timeout:?}", at.node)
+        })?;
+        node.longest_timeout = if role == Role::Leader { node.longest_timeout.max(timeout) } else { timeout };
         match role {
-            Role::Follower => {
-                check_deadline(at, machine.deadline(), 2 * config.election_timeout, "election")?
-            }
+            Role::Follower => check_deadline(at, machine.deadline(), 2 * timeout, "election")?,
             Role::PreCandidate | Role::Candidate | Role::Leader => {
                 check_deadline(at, machine.deadline(), config.heartbeat_interval, "next message")?;
             }
@@ -76,7 +85,7 @@ impl Timers {
         }
         node.heard[node_index(at.node)] = now;
         // The leader looks for a quorum once in each election timeout.
-        let active = node.heard.iter().filter(|heard| now - **heard <= 2 * config.election_timeout + SLACK);
+        let active = node.heard.iter().filter(|heard| now - **heard <= 2 * node.longest_timeout + SLACK);
         ensure(active.count() * 2 > node.heard.len(), "a leader without a quorum steps down", || {
             format!("{} leads after {now:?}, and last heard from the nodes after {:?}", at.node, node.heard)
         })

@@ -386,7 +386,8 @@ where
         machine: &Replicated<A, S, SESSIONS, REPLIES>,
     ) -> Check {
         let time = self.log[status.applied.get() as usize].time;
-        let is_idle = status.role == Role::Leader && status.applied == status.last;
+        let is_idle =
+            status.role == Role::Leader && status.applied == status.last && !machine.is_transferring();
         let due = machine.application().deadline().filter(|due| is_idle && *due > time);
         let Some((due, interval)) = due.zip(self.tick_interval) else { return Ok(()) };
         check_deadline(

@@ -1,0 +1,436 @@
+//! Raft with its default settings on long and narrow links and on slow disks, with one group and with many.
+
+use quorate::codec::{self, BufferFull, ByteCounter, Malformed, Sink};
+use quorate::lock_manager::Mode;
+use quorate::raft::{Config, Role, Status};
+use quorate::space::Heap;
+use quorate::transaction::{self, TransactionManager, Transactional};
+use quorate::{
+    Application, DurableMachine, EntryMeta, GroupId, NodeId, Replicated, Timestamp, TxId, replicated,
+};
+use quorate_sim::{
+    At, Check, DiskFaults, Faults, MicrosRange, NetworkFaults, Script, Workload, WorkloadContext,
+};
+use std::time::Duration;
+
+const NODES: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
+const GROUPS: u64 = 3;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Round trips and syncs, in milliseconds.
+const CONDITIONS: [(u64, u64); 4] = [(1, 1), (300, 1), (800, 1), (1, 350)];
+
+type Space = Heap<3, 256>;
+type OneGroup = Replicated<Values, Space>;
+type ManyGroups = TransactionManager<Values, Space>;
+
+/// Keeps the last value, and locks nothing.
+#[derive(Debug, Default)]
+struct Values {
+    last: String,
+    prepared: Vec<TxId>,
+}
+
+impl Application for Values {
+    type Command = String;
+    type Reply = ();
+    type Query = ();
+    type QueryReply = ();
+    type Notification = ();
+
+    fn apply(&mut self, _: EntryMeta, value: &String) {
+        self.last.clone_from(value);
+    }
+    fn query(&self, _: Timestamp, (): &()) {}
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        codec::encode(&(&self.last, &self.prepared), sink)
+    }
+    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        (self.last, self.prepared) = codec::decode_exact(bytes)?;
+        Ok(())
+    }
+}
+
+impl Transactional for Values {
+    type WriteSet = ();
+    type PreparedResult = ();
+    type AbortReason = ();
+
+    fn keys((): &(), _: &mut dyn FnMut(&[u8], Mode)) {}
+    fn is_read_only((): &()) -> bool {
+        false
+    }
+    fn command_keys(_: &String, _: &mut dyn FnMut(&[u8], Mode)) {}
+    fn query_keys((): &(), _: &mut dyn FnMut(&[u8], Mode)) {}
+    fn prepare(&mut self, _: EntryMeta, tx: TxId, (): &()) -> Result<(), ()> {
+        self.prepared.push(tx);
+        Ok(())
+    }
+    fn apply_decision(&mut self, _: EntryMeta, tx: TxId, (): &(), _: bool) {
+        self.prepared.retain(|prepared| *prepared != tx);
+    }
+    fn prepared_count(&self) -> usize {
+        self.prepared.len()
+    }
+    fn is_prepared(&self, tx: TxId, (): &()) -> bool {
+        self.prepared.contains(&tx)
+    }
+}
+
+/// What the tests need of both machines.
+trait Node: DurableMachine + 'static {
+    fn settings(group: replicated::Settings<Space>) -> Self::Settings;
+    fn groups(&self) -> Vec<(Status, Duration)>;
+    fn write(group: u64, value: String) -> Self::Request;
+    fn is_success(outcome: &Self::Outcome) -> bool;
+}
+
+impl Node for OneGroup {
+    fn settings(group: replicated::Settings<Space>) -> Self::Settings {
+        group
+    }
+    fn groups(&self) -> Vec<(Status, Duration)> {
+        vec![(self.status(), self.election_timeout())]
+    }
+    fn write(_: u64, value: String) -> Self::Request {
+        replicated::Request::Command(value)
+    }
+    fn is_success(outcome: &Self::Outcome) -> bool {
+        matches!(outcome, replicated::Outcome::Applied { .. })
+    }
+}
+
+impl Node for ManyGroups {
+    fn settings(group: replicated::Settings<Space>) -> Self::Settings {
+        transaction::spread_leaders(GROUPS, &NODES, &group)
+    }
+    fn groups(&self) -> Vec<(Status, Duration)> {
+        self.groups().iter().map(|(_, group)| (group.status(), group.election_timeout())).collect()
+    }
+    fn write(group: u64, command: String) -> Self::Request {
+        transaction::Request::Command { group: GroupId::new(group % GROUPS), command }
+    }
+    fn is_success(outcome: &Self::Outcome) -> bool {
+        matches!(outcome, transaction::Outcome::Applied { .. } | transaction::Outcome::Committed { .. })
+    }
+}
+
+/// Counts outcomes, bytes, and the times that a node lost sight of a leader.
+#[derive(Default)]
+struct Observer {
+    succeeded: u64,
+    sent_bytes: usize,
+    leaderless_steps: u64,
+}
+
+impl<M: Node> Workload<M> for Observer {
+    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> M::Settings {
+        let raft = Config { append_bytes: 1 << 20, inflight_bytes: 4 << 20, ..Config::new(node, nodes) };
+        M::settings(replicated::Settings::with_raft(raft))
+    }
+
+    fn on_sent(&mut self, _: At, _: NodeId, message: &M::Message<'_>) -> Check {
+        let mut size = ByteCounter::default();
+        M::encode_message(message, &mut size).expect("a counter is never full");
+        self.sent_bytes += size.0;
+        Ok(())
+    }
+
+    fn on_event(&mut self, _: At, event: M::Event<'_>, _: &mut WorkloadContext<M>) -> Check {
+        self.succeeded += u64::from(M::outcome(event).is_ok_and(|(_, outcome)| M::is_success(&outcome)));
+        Ok(())
+    }
+
+    fn after_step(&mut self, _: At, machine: &M) -> Check {
+        self.leaderless_steps +=
+            u64::from(machine.groups().iter().any(|(status, _)| status.leader.is_none()));
+        Ok(())
+    }
+}
+
+type Cluster<M> = Script<M, Observer>;
+
+/// Latencies and syncs vary by a tenth.
+fn faults((round_trip_millis, sync_millis): (u64, u64)) -> Faults {
+    let around = |micros: u64| MicrosRange::new(micros - micros / 20, micros + micros / 20);
+    let latency = around(round_trip_millis * 500);
+    Faults {
+        network: NetworkFaults { latency, has_urgent_connection: true, ..NetworkFaults::NONE },
+        disk: DiskFaults { sync_time: around(sync_millis * 1_000), ..DiskFaults::NONE },
+        ..Faults::none()
+    }
+}
+
+/// 10 Mbit/s.
+fn narrow_link(round_trip_millis: u64) -> Faults {
+    let mut faults = faults((round_trip_millis, 1));
+    faults.network.bytes_per_second = Some(1_250_000);
+    faults
+}
+
+/// A cluster whose groups have found their leaders, the preferred ones if they have any.
+fn start<M: Node>(seed: u64, faults: Faults) -> Cluster<M> {
+    let mut cluster = Script::with(seed, NODES.len(), faults, Observer::default());
+    cluster.run_until(15 * SECOND, |cluster| has_leaders(cluster, &NODES));
+    cluster.run_for(15 * SECOND);
+    cluster
+}
+
+/// Returns true if each group has its leader among these nodes.
+fn has_leaders<M: Node>(cluster: &Cluster<M>, nodes: &[NodeId]) -> bool {
+    let groups: Vec<_> = nodes.iter().map(|&node| cluster.machine(node).groups()).collect();
+    (0..groups[0].len()).all(|group| groups.iter().any(|node| node[group].0.role == Role::Leader))
+}
+
+/// The leader of the first group, and its followers.
+fn roles<M: Node>(cluster: &Cluster<M>) -> (NodeId, [NodeId; 2]) {
+    let leader = cluster.machine(NODES[0]).groups()[0].0.leader.expect("there is a leader");
+    (leader, [0, 1].map(|step| NODES[(leader.get() as usize + step) % NODES.len()]))
+}
+
+/// Writes ten small values a second, to these nodes and all groups in turn. Returns their number.
+fn load<M: Node>(cluster: &mut Cluster<M>, nodes: &[NodeId], seconds: u64) -> u64 {
+    for number in 0..10 * seconds {
+        cluster.request(nodes[number as usize % nodes.len()], 0, M::write(number / 3, "small".into()));
+        cluster.run_for(SECOND / 10);
+    }
+    10 * seconds
+}
+
+/// Runs `action`, during which each node has to know its leaders at all times.
+fn without_election<M: Node>(cluster: &mut Cluster<M>, case: &str, action: impl FnOnce(&mut Cluster<M>)) {
+    let before = cluster.workload().leaderless_steps;
+    action(cluster);
+    assert_eq!(cluster.workload().leaderless_steps, before, "{case}: a node has started an election");
+}
+
+/// The time from the crash of the first group's leader until all groups have one again.
+fn fail_over<M: Node>(cluster: &mut Cluster<M>) -> Duration {
+    let ((leader, followers), crashed_at) = (roles(cluster), cluster.now());
+    cluster.crash(leader);
+    cluster.run_until(60 * SECOND, |cluster| has_leaders(cluster, &followers));
+    cluster.now().since(crashed_at)
+}
+
+fn assert_leaders_stay<M: Node>() {
+    for (condition, seed) in
+        CONDITIONS.into_iter().flat_map(|condition| (0..3).map(move |seed| (condition, seed)))
+    {
+        let case = format!("{condition:?}, seed {seed}");
+        without_election(&mut start::<M>(seed, faults(condition)), &case, |cluster| {
+            let mut written = 0;
+            for _ in 0..2 {
+                written += load(cluster, &NODES, 4);
+                cluster.run_for(10 * SECOND);
+            }
+            assert_eq!(cluster.workload().succeeded, written, "{case}");
+        });
+    }
+}
+
+#[test]
+fn no_election_starts_without_a_fault() {
+    assert_leaders_stay::<OneGroup>();
+    assert_leaders_stay::<ManyGroups>();
+}
+
+fn assert_fail_over_is_quick<M: Node>() {
+    for condition @ (round_trip_millis, sync_millis) in CONDITIONS {
+        let measure = |seed| {
+            let mut cluster = start::<M>(seed, faults(condition));
+            load(&mut cluster, &NODES, seed % 2 * 3);
+            cluster.run_for(Duration::from_millis(seed * 7));
+            fail_over(&mut cluster)
+        };
+        let mut times: Vec<_> = (0..20).map(measure).collect();
+        times.sort();
+        let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
+        println!("{condition:?}: median {median:?}, longest {longest:?}");
+        assert!(longest <= Duration::from_millis(10 * round_trip_millis.max(sync_millis)) + SECOND);
+        assert!(condition != CONDITIONS[0] || median < Duration::from_millis(450));
+    }
+}
+
+#[test]
+fn one_group_fails_over_within_ten_round_trips_or_syncs() {
+    assert_fail_over_is_quick::<OneGroup>();
+}
+
+#[test]
+fn many_groups_fail_over_within_ten_round_trips_or_syncs() {
+    assert_fail_over_is_quick::<ManyGroups>();
+}
+
+#[test]
+fn groups_quiesce_on_slow_networks_and_disks() {
+    for condition in CONDITIONS {
+        let mut cluster = start::<ManyGroups>(0, faults(condition));
+        for _ in 0..20 {
+            cluster.run_for(SECOND / 10);
+            let counts = NODES.map(|node| cluster.machine(node).groups().quiescent_count() as u64);
+            assert_eq!(counts, [GROUPS; 3], "{condition:?}");
+        }
+    }
+}
+
+#[test]
+fn transactions_commit_on_slow_networks_and_disks() {
+    for condition in CONDITIONS {
+        let mut cluster = start::<ManyGroups>(0, faults(condition));
+        for node in NODES {
+            let write_sets = (0..GROUPS).map(|group| (GroupId::new(group), ())).collect();
+            cluster.request(node, 0, transaction::Request::Transact { write_sets });
+            cluster.run_for(10 * SECOND);
+        }
+        let counters = NODES.map(|node| cluster.machine(node).counters());
+        assert_eq!(cluster.workload().succeeded, 3, "{condition:?}: {counters:?}");
+    }
+}
+
+#[test]
+fn restarted_follower_takes_the_round_trip_from_its_leader() {
+    let mut cluster = start::<OneGroup>(0, faults((800, 1)));
+    let (_, [follower, _]) = roles(&cluster);
+    cluster.crash(follower);
+    cluster.restart(follower);
+    assert_eq!(cluster.machine(follower).election_timeout(), Duration::from_millis(300));
+    cluster.run_for(SECOND / 10);
+    assert!(cluster.machine(follower).election_timeout() > 2 * SECOND);
+}
+
+#[test]
+fn timeouts_shrink_after_a_pause_or_a_stall() {
+    let mut cluster = start::<ManyGroups>(0, faults((1, 1)));
+    let (leader, [paused, stalled]) = roles(&cluster);
+    cluster.request(leader, 0, ManyGroups::write(0, "first".into()));
+    cluster.hold_syncs(stalled);
+    cluster.run_for(SECOND);
+    // The replies to these heartbeats come late, and nothing follows them for a while.
+    cluster.hold(move |from, _, _| from == paused);
+    cluster.run_for(SECOND);
+    cluster.release_syncs(stalled);
+    cluster.run_for(SECOND / 20);
+    cluster.release(|_, _, _| true);
+    cluster.run_for(SECOND / 10);
+    cluster.stop_holding();
+    cluster.release(|_, _, _| true);
+    cluster.run_for(5 * SECOND);
+    for node in NODES {
+        let timeouts = Node::groups(cluster.machine(node)).into_iter().map(|(_, timeout)| timeout);
+        assert_eq!(timeouts.max(), Some(Duration::from_millis(300)), "{node}");
+    }
+}
+
+fn assert_large_values_are_sent_once<M: Node>() {
+    const VALUE_BYTES: usize = 500_000;
+    let mut cluster = start::<M>(0, narrow_link(20));
+    let (leader, [follower, _]) = roles(&cluster);
+    let before = cluster.workload().sent_bytes;
+    without_election(&mut cluster, "large values", |cluster| {
+        for node in [leader, follower, follower] {
+            // The notice of this commit waits behind the large value, while its group may become quiescent.
+            cluster.request(node, 0, M::write(1, "small".into()));
+            cluster.run_for(Duration::from_millis(15));
+            cluster.request(node, 0, M::write(0, "v".repeat(VALUE_BYTES)));
+            cluster.run_for(2 * SECOND);
+        }
+    });
+    assert_eq!(cluster.workload().succeeded, 6);
+    // Three values go to two followers, and two of them to the leader.
+    assert_eq!((cluster.workload().sent_bytes - before) / VALUE_BYTES, 3 * 2 + 2);
+}
+
+#[test]
+fn large_values_cross_a_narrow_link_once() {
+    assert_large_values_are_sent_once::<OneGroup>();
+    assert_large_values_are_sent_once::<ManyGroups>();
+}
+
+#[test]
+fn lost_value_is_sent_once_more() {
+    let mut cluster = start::<OneGroup>(0, narrow_link(300));
+    let (leader, [follower, _]) = roles(&cluster);
+    let before = cluster.workload().sent_bytes;
+    cluster.cut(leader, follower);
+    cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
+    cluster.run_for(SECOND / 3);
+    cluster.heal();
+    cluster.run_for(2 * SECOND);
+    assert_eq!(cluster.machine(follower).application().last.len(), 500_000);
+    assert_eq!((cluster.workload().sent_bytes - before) / 500_000, 3);
+}
+
+#[test]
+fn snapshot_crosses_a_slow_link_once() {
+    for condition in [(300, 1), (1, 350)] {
+        let mut cluster = start::<OneGroup>(0, faults(condition));
+        let (leader, [follower, _]) = roles(&cluster);
+        cluster.crash(follower);
+        cluster.request(leader, 0, OneGroup::write(0, "first".into()));
+        cluster.run_for(5 * SECOND);
+        // The log is compacted after the large value, since no later command is applied: they only open sessions.
+        cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
+        for client_id in 0..200 {
+            cluster.request(leader, 0, replicated::Request::OpenSession { client_id });
+            cluster.run_for(SECOND / 20);
+        }
+        let before = cluster.workload().sent_bytes;
+        cluster.restart(follower);
+        cluster
+            .run_until(10 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 500_000);
+        let sent_bytes = cluster.workload().sent_bytes - before;
+        assert!(sent_bytes < 600_000, "{condition:?}: {sent_bytes} bytes");
+    }
+}
+
+fn assert_slow_leader_hands_over<M: Node>(slow_down: impl Fn(&mut Cluster<M>, NodeId)) {
+    let mut cluster = start::<M>(0, faults((1, 1)));
+    let (leader, followers) = roles(&cluster);
+    slow_down(&mut cluster, leader);
+    load(&mut cluster, &followers, 4);
+    assert!(has_leaders(&cluster, &followers));
+    // A preferred leader would return after ten seconds.
+    let terms = |cluster: &Cluster<M>| -> Vec<_> {
+        cluster.machine(followers[0]).groups().iter().map(|(status, _)| status.term).collect()
+    };
+    let (terms_before, succeeded_before) = (terms(&cluster), cluster.workload().succeeded);
+    let written = load(&mut cluster, &followers, 25);
+    assert_eq!((terms(&cluster), cluster.workload().succeeded - succeeded_before), (terms_before, written));
+}
+
+#[test]
+fn leader_whose_disk_hangs_hands_over() {
+    assert_slow_leader_hands_over::<OneGroup>(Script::hold_syncs);
+    assert_slow_leader_hands_over::<ManyGroups>(Script::hold_syncs);
+}
+
+#[test]
+fn leader_whose_disk_crawls_hands_over() {
+    assert_slow_leader_hands_over::<OneGroup>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
+    assert_slow_leader_hands_over::<ManyGroups>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
+}
+
+#[test]
+fn preferred_leader_returns_when_its_disk_has_recovered() {
+    let mut cluster = start::<ManyGroups>(0, faults((1, 1)));
+    let (leader, followers) = roles(&cluster);
+    cluster.slow_down_syncs(leader, SECOND / 2);
+    load(&mut cluster, &followers, 4);
+    cluster.run_for(3 * SECOND);
+    assert!(has_leaders(&cluster, &followers));
+    cluster.slow_down_syncs(leader, Duration::ZERO);
+    cluster.run_until(25 * SECOND, |cluster| roles_agree_on(cluster, leader));
+}
+
+fn roles_agree_on(cluster: &Cluster<ManyGroups>, leader: NodeId) -> bool {
+    NODES.iter().all(|&node| Node::groups(cluster.machine(node))[0].0.leader == Some(leader))
+}
+
+#[test]
+fn nobody_hands_over_if_all_disks_are_slow() {
+    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    without_election(&mut cluster, "slow disks", |cluster| {
+        NODES.into_iter().for_each(|node| cluster.slow_down_syncs(node, 3 * SECOND));
+        load(cluster, &NODES, 15);
+    });
+}

@@ -1,0 +1,86 @@
+//! Heartbeats: they keep followers from starting elections, confirm reads, and measure the round trip.
+//!
+//! A heartbeat is [urgent](crate::DurableMachine::is_urgent), so it may overtake entries. It therefore names only
+//! an entry that the follower has acknowledged, and says nothing about those in flight. To learn whether they were
+//! lost, the leader sends an empty append behind them, which keeps its place.
+
+use super::message::Round;
+use super::output::MessagePlan;
+use super::progress::ProgressState;
+use super::role::RoleState;
+use super::{Raft, timing};
+use crate::{Command, Index, Position, Space};
+
+impl<C: Command, S: Space> Raft<C, S> {
+    /// The heartbeat interval of a leader has passed.
+    pub(super) fn on_heartbeat_due(&mut self) {
+        self.estimate_round_trip();
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let (active, last) = (leader.active_peers(), self.log.last().index);
+        for (at, progress) in leader.progress.iter_mut().enumerate() {
+            progress.heartbeat_due = true;
+            let is_caught_up = progress.matched == last && matches!(progress.state, ProgressState::Replicate);
+            // Rule raft.append.lost: An empty append follows the messages that a follower has not acknowledged. The
+            // follower rejects it if they were lost.
+            progress.append_due |= !is_caught_up && active.contains(at);
+        }
+        self.peers_due = self.other_peers();
+        self.check_disk();
+    }
+
+    /// The heartbeat that is due for a follower.
+    #[cold]
+    pub(super) fn plan_heartbeat(&mut self, to: usize) -> Option<MessagePlan> {
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        let progress = leader.progress.get_mut(to)?;
+        progress.heartbeat_due = false;
+        // Rule raft.heartbeat.matched: A heartbeat does not refer to entries that it may overtake.
+        let index = progress.matched;
+        let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
+        progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
+        // A learner may be farther away than all voters.
+        let round_trip_micros = self.timing.round_trip_micros.max(progress.round_trip_micros);
+        Some(MessagePlan::Heartbeat { matched, round: leader.round, round_trip_micros })
+    }
+
+    #[cold]
+    pub(super) fn on_heartbeat(
+        &mut self,
+        from: usize,
+        matched: Position,
+        leader_commit: Index,
+        round: Round,
+        sent_at: u32,
+        round_trip_micros: u32,
+    ) {
+        if !self.accept_leader(from, round) {
+            return;
+        }
+        // Rule raft.timeout.follower: A follower takes the round trip from the heartbeats of its leader.
+        self.timing.round_trip_micros = round_trip_micros;
+        self.reset_election_timer();
+        if self.log.contains(matched) {
+            // A heartbeat commits only entries that agree with the leader's log.
+            self.commit_index = self.commit_index.max(leader_commit.min(matched.index));
+            self.save_commit_if_idle();
+        } else if self.contradicts_commit(matched) {
+            return self.diverge();
+        } else if matched.index >= self.log.base().index {
+            self.reject_append(from, matched, round);
+        }
+        if let RoleState::Follower(follower) = &mut self.state {
+            (follower.heartbeat_sent_at, follower.wake_due) = (Some(sent_at), false);
+            self.peers_due.insert(from);
+        }
+    }
+
+    #[cold]
+    pub(super) fn on_heartbeat_reply(&mut self, from: usize, round: Round, sent_at: u32, sync_micros: u32) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        leader.recently_active.insert(from);
+        let Some(progress) = leader.progress.get_mut(from) else { return };
+        progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
+        progress.sync_micros = sync_micros;
+        self.on_round_reply(from, round);
+    }
+}
