@@ -190,6 +190,10 @@ fn into_owned<C: Command>(message: Message<'_, C>, pool: &mut Vec<Vec<Entry<C>>>
         Message::RequestVoteReply { term, granted, pre_vote } => {
             OwnedMessage::RequestVoteReply { term, granted, pre_vote }
         }
+        // No time passes, so a leader sends a single heartbeat. It becomes a message without effect.
+        Message::Heartbeat { term, .. } => {
+            OwnedMessage::RequestVoteReply { term, granted: true, pre_vote: true }
+        }
         other => unreachable!("no message is lost here: {other:?}"),
     }
 }
