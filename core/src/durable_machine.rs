@@ -114,6 +114,23 @@ pub enum RecordKind<'a> {
     },
 }
 
+#[cfg(feature = "alloc")]
+impl RecordKind<'_> {
+    /// The same place, with its snapshot labelled with `group`.
+    pub(crate) fn in_group(self, group: GroupId) -> Self {
+        match self {
+            Self::Log => Self::Log,
+            // Rule groups.checkpoint: A checkpoint names the snapshot of its own group.
+            Self::Checkpoint { snapshot } => {
+                Self::Checkpoint { snapshot: snapshot.map(|of| of.in_group(group)) }
+            }
+            Self::SnapshotChunk { snapshot, offset, bytes } => {
+                Self::SnapshotChunk { snapshot: snapshot.in_group(group), offset, bytes }
+            }
+        }
+    }
+}
+
 /// Records in order, passed one at a time, so a store needs memory for a single one.
 ///
 /// Every iterator of byte slices implements this trait.
@@ -201,6 +218,21 @@ pub enum SnapshotRequest<'e> {
     },
 }
 
+#[cfg(feature = "alloc")]
+impl SnapshotRequest<'_> {
+    /// The same request for `group`.
+    pub(crate) const fn in_group(self, group: GroupId) -> Self {
+        match self {
+            // Rule groups.snapshot.write: A request to write a snapshot names its group.
+            Self::Write { last_included, snapshot, .. } => Self::Write { group, last_included, snapshot },
+            Self::Read { to, snapshot, offset, len } => {
+                Self::Read { to, snapshot: snapshot.in_group(group), offset, len }
+            }
+            Self::Load { snapshot } => Self::Load { snapshot: snapshot.in_group(group) },
+        }
+    }
+}
+
 impl fmt::Debug for SnapshotRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -239,6 +271,24 @@ pub enum SnapshotResult<'d> {
         /// Its complete contents, as the machine encoded them. A driver may store them in another form.
         bytes: &'d [u8],
     },
+}
+
+#[cfg(feature = "alloc")]
+impl SnapshotResult<'_> {
+    /// The group of the result, and the result as the machine of that group expects it.
+    pub(crate) const fn split_group(self) -> (GroupId, Self) {
+        let only = GroupId::new(0);
+        match self {
+            Self::Written(snapshot) => (snapshot.group, Self::Written(snapshot.in_group(only))),
+            Self::Abandoned(group) => (group, Self::Abandoned(only)),
+            Self::Read { to, snapshot, offset, bytes } => {
+                (snapshot.group, Self::Read { to, snapshot: snapshot.in_group(only), offset, bytes })
+            }
+            Self::Loaded { snapshot, bytes } => {
+                (snapshot.group, Self::Loaded { snapshot: snapshot.in_group(only), bytes })
+            }
+        }
+    }
 }
 
 /// A machine that a driver can run without knowing its protocol.
@@ -358,6 +408,13 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::De
     /// since the last snapshot.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
+    }
+
+    /// The Raft groups of the machine, for a [`Cluster`](crate::cluster::Cluster) that changes their members or hands
+    /// over their leadership.
+    #[cfg(feature = "alloc")]
+    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+        None
     }
 
     /// The work on a snapshot that this event requests, if any.

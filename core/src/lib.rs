@@ -66,6 +66,7 @@
 //! - [`raft`]: consensus on a log of commands.
 //! - [`replicated`]: a deterministic `Application` on every node, with exactly-once commands
 //!   and linearizable reads.
+//! - [`cluster`]: how a cluster begins, grows, heals and is upgraded, and which node has lost data.
 //! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
 //! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
 //! - `multi_raft` (feature `alloc`): many Raft groups on one node. Idle groups send no messages.
@@ -103,6 +104,7 @@ extern crate std;
 
 mod application;
 mod batch;
+pub mod cluster;
 mod cluster_config;
 pub mod codec;
 mod command;

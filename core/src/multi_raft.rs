@@ -283,16 +283,22 @@ impl<M: GroupMachine> MultiRaft<M> {
         let mut voters: Vec<_> =
             wanted.iter().filter(|wanted| wanted.role == WantedRole::Voter).map(|wanted| wanted.id).collect();
         voters.sort_unstable();
-        let leaders = voters.into_iter().cycle();
-        // All nodes compute the same preferred leaders.
-        for (group, leader) in self.groups.iter_mut().zip(leaders) {
-            group.preferred_leader = group.preferred_leader.map(|_| leader);
-        }
+        self.spread_leaders(&voters);
         self.wanted_members = wanted;
         for at in 0..self.groups.len() {
             self.wake_and_queue(at);
         }
         self.assert_invariants();
+    }
+
+    /// Spreads the preferred leaders of the groups that have one over these nodes. All nodes pass the same list.
+    pub(crate) fn spread_leaders(&mut self, nodes: &[NodeId]) {
+        for (at, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
+            let preferred = self.groups.get_mut(at).and_then(|group| group.preferred_leader.as_mut());
+            if preferred.is_some_and(|preferred| core::mem::replace(preferred, leader) != leader) {
+                self.wake_and_queue(at);
+            }
+        }
     }
 
     /// Transfers the leadership of all groups that this node leads to `to`, or to any other node. Groups for which `to`

@@ -6,12 +6,13 @@
 
 use super::peer::Peer;
 use super::{Group, GroupMachine, Message, MultiRaft, WithGroup};
+use crate::cluster::Groups;
 use crate::codec::{
     BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_numbers, encode_batch, encode_numbers,
 };
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotId, SnapshotRequest,
+    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotRequest,
     SnapshotResult, StoredState,
 };
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -185,7 +186,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         for (at, group) in self.groups.iter_mut().enumerate() {
             let first = snapshots.partition_point(|(of, _)| of.group < group.id);
             let own = snapshots.iter().skip(first).take_while(|(of, _)| of.group == group.id);
-            let own: Vec<_> = own.map(|&(of, have)| (without_group(of), have)).collect();
+            let own: Vec<_> = own.map(|&(of, have)| (of.in_group(GroupId::default()), have)).collect();
             let stored = StoredState { records: records.records_of(at), snapshots: &own };
             // Rule groups.seed: Each group has its own random seed.
             group.machine.restore_in_place(mix(seed ^ mix(group.id.get().wrapping_add(1))), stored)?;
@@ -284,17 +285,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
     }
 
     fn record_kind<'r>(record: &'r Self::Record<'_>) -> RecordKind<'r> {
-        let group = record.group;
-        match M::record_kind(&record.inner) {
-            RecordKind::Log => RecordKind::Log,
-            // Rule groups.checkpoint: A checkpoint names the snapshot of its own group.
-            RecordKind::Checkpoint { snapshot } => {
-                RecordKind::Checkpoint { snapshot: snapshot.map(|of| of.in_group(group)) }
-            }
-            RecordKind::SnapshotChunk { snapshot: of, offset, bytes } => {
-                RecordKind::SnapshotChunk { snapshot: of.in_group(group), offset, bytes }
-            }
-        }
+        M::record_kind(&record.inner).in_group(record.group)
     }
 
     fn record_group(record: &Self::Record<'_>) -> GroupId {
@@ -313,17 +304,11 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
     }
 
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
-        let group = event.group;
-        M::snapshot_request(&event.inner).map(|errand| match errand {
-            // Rule groups.snapshot.write: A request to write a snapshot names its group.
-            SnapshotRequest::Write { last_included, snapshot, .. } => {
-                SnapshotRequest::Write { group, last_included, snapshot }
-            }
-            SnapshotRequest::Read { to, snapshot: of, offset, len } => {
-                SnapshotRequest::Read { to, snapshot: of.in_group(group), offset, len }
-            }
-            SnapshotRequest::Load { snapshot: of } => SnapshotRequest::Load { snapshot: of.in_group(group) },
-        })
+        M::snapshot_request(&event.inner).map(|request| request.in_group(event.group))
+    }
+
+    fn raft_groups(&mut self) -> Option<&mut dyn Groups> {
+        Some(self)
     }
 
     fn handle_snapshot_result(
@@ -332,17 +317,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         self.advance_clock(now);
-        let (group, done) = match result {
-            SnapshotResult::Written(of) => (of.group, SnapshotResult::Written(without_group(of))),
-            SnapshotResult::Abandoned(group) => (group, SnapshotResult::Abandoned(GroupId::default())),
-            SnapshotResult::Read { to, snapshot, offset, bytes } => (
-                snapshot.group,
-                SnapshotResult::Read { to, snapshot: without_group(snapshot), offset, bytes },
-            ),
-            SnapshotResult::Loaded { snapshot, bytes } => {
-                (snapshot.group, SnapshotResult::Loaded { snapshot: without_group(snapshot), bytes })
-            }
-        };
+        let (group, done) = result.split_group();
         // Rule groups.snapshot.read: A chunk for an absent node does not wake a quiescent group.
         if let SnapshotResult::Read { .. } = done
             && self.is_quiescent(group)
@@ -371,11 +346,6 @@ impl<M: GroupMachine + DurableMachine> MultiRaft<M> {
             group.machine.checkpoint(now);
         }
     }
-}
-
-/// Replaces the group of a snapshot by the default one, which is all that a group's machine knows.
-const fn without_group(of: SnapshotId) -> SnapshotId {
-    of.in_group(GroupId::new(0))
 }
 
 /// Splits a record into its group and the record of that group.

@@ -1,5 +1,6 @@
 //! The contract between a group and its node.
 
+use crate::cluster::GroupStatus;
 use crate::raft::{Member, WantedMember};
 use crate::{Instant, NodeId, Position, SplitPoll, Term};
 
@@ -60,6 +61,11 @@ pub trait GroupMachine: SplitPoll {
     fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
         let _ = (now, wanted);
         false
+    }
+
+    /// The state of the group for a [`Cluster`](crate::cluster::Cluster), if it is a Raft group.
+    fn group_status(&self) -> Option<GroupStatus> {
+        None
     }
 
     /// Releases unused memory before a group is quiescent, possibly for a long time.

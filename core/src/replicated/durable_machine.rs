@@ -230,6 +230,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         Raft::<StampedOperation<A::Command>, S>::record_kind(record)
     }
 
+    #[cfg(feature = "alloc")]
+    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+        Some(self)
+    }
+
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
         match event {
             Event::WriteSnapshot { last_included, snapshot } => Some(SnapshotRequest::Write {

@@ -3,10 +3,11 @@
 use super::Replicated;
 use super::output::{Message, ReplicatedPlan};
 use crate::application::Application;
+use crate::cluster::GroupStatus;
 use crate::multi_raft::{GroupMachine, QuiescentState};
 use crate::raft::{Member, WantedMember};
 use crate::space::Window;
-use crate::{Instant, NodeId, Space};
+use crate::{GroupId, Instant, NodeId, Space};
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> GroupMachine
     for Replicated<A, S, SESSIONS, REPLIES>
@@ -49,6 +50,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         let is_idle =
             |rest: &QuiescentState| idle && rest.last.index == self.applied.index && !self.is_snapshot_due();
         self.raft.quiescent_state(absent).filter(is_idle)
+    }
+
+    fn group_status(&self) -> Option<GroupStatus> {
+        Some(GroupStatus {
+            group: GroupId::default(),
+            raft: self.status(),
+            members: self.applied_members().to_vec(),
+            outdated_followers: self.outdated_followers().collect(),
+            has_successor: self.has_successor(),
+            has_diverged: self.has_diverged(),
+            election_timeout: self.election_timeout(),
+        })
     }
 
     fn shrink_to_fit(&mut self) {

@@ -150,6 +150,10 @@ where
         Groups::<A, S, SESSIONS, REPLIES>::record_group(record)
     }
 
+    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+        Some(&mut self.groups)
+    }
+
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
         match event {
             Event::Group(event) => Groups::<A, S, SESSIONS, REPLIES>::snapshot_request(event),

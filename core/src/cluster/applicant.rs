@@ -1,0 +1,174 @@
+//! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
+
+use super::message::{Answer, ApplicantGreeting, Sender};
+use super::peers::Peers;
+use super::settings::{Config, Founder, Identity, IdentityFile, Start};
+use super::status::{Loss, Problem, Stop};
+use super::table::Rejection;
+use crate::rng::mix;
+use crate::{ClusterId, Instant, NodeId};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
+const MIN_FOUNDERS: usize = 3;
+/// A wait is reported after this long.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The content of a data directory that no member can use.
+#[derive(Debug)]
+pub(super) enum Directory {
+    /// There is no log. The file of identity may have a nonce.
+    Empty(Option<u64>),
+    /// The log is unusable. It stays untouched until a cluster has granted a new ID.
+    Unusable(Option<Identity>, Loss),
+}
+
+#[derive(Debug)]
+pub(super) struct Applicant {
+    pub(super) peers: Peers,
+    config: Config,
+    directory: Directory,
+    started_at: Instant,
+}
+
+impl Applicant {
+    pub(super) fn new(config: Config, directory: Directory, run: u64, now: Instant) -> Self {
+        Self { peers: Peers::new(config.node.clone(), run), config, directory, started_at: now }
+    }
+
+    pub(super) fn greeting(&self) -> ApplicantGreeting {
+        ApplicantGreeting {
+            start: self.config.start.clone(),
+            groups: self.config.groups,
+            previous: self.identity().map(|identity| (identity.cluster, identity.id)),
+            // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
+            nonce: if let Directory::Empty(nonce) = self.directory { nonce } else { None },
+            knows_cluster: self.peers.iter().any(|(_, peer)| peer.as_member().is_some()),
+        }
+    }
+
+    /// Looks at the latest greetings, and returns the end of the application if there is one.
+    pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
+        if matches!(self.directory, Directory::Empty(None)) && self.listed().count() >= MIN_FOUNDERS {
+            // The nonce has to be durable first. Otherwise a power cut could void a majority of the first voters.
+            return Some(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
+        }
+        self.peers.want(now, self.contacts());
+        let own = self.greeting();
+        let members = self.peers.iter().filter_map(|(_, peer)| peer.as_member());
+        // Rule cluster.join.cluster: The data of one cluster are never given up for an ID of another.
+        let mut answers = members.filter(|member| own.may_join(member.cluster)).map(|member| &member.answer);
+        let answer = answers.find_map(|answer| match answer {
+            Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
+            Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
+            Some(Answer::Removed) | None => None,
+        });
+        let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
+        answer
+            .or_else(|| self.bootstrap().map(|identity| Stop::Restart(IdentityFile::Member(identity))))
+            .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
+    }
+
+    /// The listed node with the lowest ID begins the cluster. It then invites the others, like any first voter.
+    fn bootstrap(&self) -> Option<Identity> {
+        let (own, mut version) = (self.greeting(), self.config.node.version);
+        let Start::Listed { id, nodes } = &own.start else { return None };
+        // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
+        let is_enough = nodes.len() >= MIN_FOUNDERS;
+        // Rule cluster.bootstrap.lowest: Only one of the listed nodes begins the cluster.
+        if !is_enough || nodes.keys().next() != Some(id) || own.knows_cluster {
+            return None;
+        }
+        let address = self.config.node.address.clone();
+        let mut founders = Vec::from([Founder { id: *id, address, nonce: Some(own.nonce?) }]);
+        // Rule cluster.bootstrap.all: A cluster begins only after all listed nodes have said that they are empty.
+        for &other in nodes.keys().skip(1) {
+            let (founder, their_version) = self.founder(other)?;
+            founders.push(founder);
+            version = version.min(their_version);
+        }
+        let contacts = founders.iter().skip(1).map(|founder| founder.address.clone()).collect();
+        let cluster = ClusterId::new(mix(!self.peers.run));
+        Some(Identity { cluster, id: *id, groups: own.groups, version, founders, contacts })
+    }
+
+    /// The empty node that has greeted under a listed ID, and its version.
+    fn founder(&self, id: NodeId) -> Option<(Founder, u8)> {
+        let latest = self.peers.iter().filter_map(|(_, peer)| {
+            let theirs = peer.as_applicant().filter(|theirs| self.listed_id(theirs) == Some(id))?;
+            Some((peer, theirs, peer.greeting.as_ref()?.node.version))
+        });
+        let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
+        let nonce = theirs.nonce.filter(|_| !theirs.knows_cluster)?;
+        Some((Founder { id, address: peer.address.clone(), nonce: Some(nonce) }, version))
+    }
+
+    /// The ID of an applicant that would begin the same cluster as this one.
+    fn listed_id(&self, theirs: &ApplicantGreeting) -> Option<NodeId> {
+        let Start::Listed { id, nodes } = &theirs.start else { return None };
+        // Rule cluster.bootstrap.list: The first voters agree on their IDs and on the number of groups.
+        (nodes.keys().copied().eq(self.listed()) && theirs.groups == self.config.groups).then_some(*id)
+    }
+
+    /// The addresses of the settings and of the unusable data, the members that have greeted, and their contacts.
+    fn contacts(&self) -> Vec<String> {
+        let own = self.greeting();
+        let mut addresses: Vec<_> = self.config.first_contacts().cloned().collect();
+        addresses.extend(self.identity().into_iter().flat_map(|identity| identity.contacts.clone()));
+        for (_, peer) in self.peers.iter() {
+            if let Some(member) = peer.as_member().filter(|member| own.may_join(member.cluster)) {
+                addresses.extend([&peer.address].into_iter().chain(&member.contacts).cloned());
+            }
+        }
+        addresses
+    }
+
+    /// The reasons why this node still waits.
+    pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
+        let (own, mut problems) = (self.greeting(), Vec::new());
+        let mut is_known = false;
+        for (_, peer) in self.peers.iter() {
+            let address = peer.address.clone();
+            match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
+                Some(Sender::Member(member)) if own.may_join(member.cluster) => {
+                    is_known |= member.condition.has_entries;
+                }
+                Some(Sender::Member(member)) => {
+                    problems.push(Problem::OtherCluster { address, cluster: member.cluster });
+                }
+                Some(Sender::Applicant(theirs)) if own.nonce.and(theirs.nonce).is_some() => {
+                    problems
+                        .extend(self.listed_id(theirs).is_none().then_some(Problem::ListsDiffer { address }));
+                }
+                Some(Sender::Applicant(_)) | None => {}
+            }
+        }
+        let is_late = now >= self.started_at.after(PATIENCE);
+        let wait = match (&self.directory, &own.start) {
+            (Directory::Unusable(_, loss), _) => Some(Problem::AwaitsId(*loss)),
+            _ if !is_late => None,
+            (Directory::Empty(_), Start::Join { .. }) if is_known => Some(Problem::AwaitsMajority),
+            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if is_known => {
+                Some(Problem::AwaitsId(Loss::Empty))
+            }
+            (Directory::Empty(Some(_)), Start::Listed { id, .. }) => {
+                let missing = self.listed().filter(|other| other != id && self.founder(*other).is_none());
+                Some(Problem::AwaitsNodes(missing.collect()))
+            }
+            (Directory::Empty(_), Start::Join { .. }) => Some(Problem::Unanswered),
+            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) => Some(Problem::NoCluster),
+        };
+        problems.into_iter().chain(wait).collect()
+    }
+
+    const fn identity(&self) -> Option<&Identity> {
+        if let Directory::Unusable(identity, _) = &self.directory { identity.as_ref() } else { None }
+    }
+
+    fn listed(&self) -> impl Iterator<Item = NodeId> {
+        let nodes = if let Start::Listed { nodes, .. } = &self.config.start { Some(nodes) } else { None };
+        nodes.into_iter().flat_map(|nodes| nodes.keys().copied())
+    }
+}

@@ -1,0 +1,397 @@
+//! Keeps the table in line with the greetings, and the groups in line with the table.
+
+use super::groups::{GroupStatus, Groups};
+use super::member::{Node, Rival};
+use super::message::{Answer, ApplicantGreeting};
+use super::peers::{MAX_PEERS, Peer};
+use super::request::{Operation, Reason};
+use super::settings::{Config, Configure, Identity, Start};
+use super::status::{NodeState, NodeStatus};
+use super::table::{Command, Join, MAX_MEMBERS, NodeInfo, Rejection, Removal, Role, Row, Table};
+use crate::multi_raft::GroupMachine;
+use crate::raft::{self, MemberRole, WantedMember, WantedRole};
+use crate::space::Heap;
+use crate::{Instant, Machine, NodeId, Replicated, replicated};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// A node that joins loses its place after this much silence. It applies again when it returns.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// A node tries its seeds and its stored contacts after this long without a leader.
+const SEARCH_AFTER: Duration = Duration::from_secs(2);
+/// A leader hands over to a preferred one after this long, so that an operator's transfer lasts a moment.
+const TRANSFER_AFTER: Duration = Duration::from_secs(2);
+/// The pause after such an attempt, which stops commands for a while if it fails.
+const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
+
+pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32>;
+pub(super) type TableGroup = Replicated<Table, TableSpace, 32, 16>;
+pub(super) type TableEvent<'a> = replicated::Event<'a, Table, TableSpace, 32, 16>;
+
+#[derive(Debug)]
+pub(super) struct Controller {
+    config: Config,
+    table: TableGroup,
+    /// The table's group may have outputs.
+    pub(super) is_table_ready: bool,
+    /// The table's group at the last look.
+    group: Option<GroupStatus>,
+    /// The correction of the table that this node waits for.
+    pub(super) proposal: Option<replicated::Ticket>,
+    /// On the table's leader: when each member was last heard, or when this node began to listen for it.
+    heard_at: BTreeMap<NodeId, Instant>,
+    /// When this node last knew a leader of the table's group.
+    led_at: Option<Instant>,
+    transfer_at: Instant,
+}
+
+impl Controller {
+    pub(super) fn table_settings(config: &Config, identity: &Identity) -> replicated::Settings<TableSpace> {
+        let (election_timeout, heartbeat_interval) = (config.election_timeout, config.election_timeout / 5);
+        let raft =
+            raft::Config { election_timeout, heartbeat_interval, ..raft::Config::joining(identity.id) };
+        let request_timeout = Duration::from_secs(10);
+        replicated::Settings { request_timeout, ..replicated::Settings::with_raft(raft.for_node(identity)) }
+    }
+
+    pub(super) const fn new(config: Config, table: TableGroup) -> Self {
+        Self {
+            config,
+            table,
+            is_table_ready: true,
+            group: None,
+            proposal: None,
+            heard_at: BTreeMap::new(),
+            led_at: None,
+            transfer_at: Instant::from_micros(0),
+        }
+    }
+
+    pub(super) const fn table_group(&self) -> &TableGroup {
+        &self.table
+    }
+
+    /// The table's group, for a call after which it may have outputs.
+    pub(super) const fn table_mut(&mut self) -> &mut TableGroup {
+        self.is_table_ready = true;
+        &mut self.table
+    }
+
+    pub(super) const fn group(&self) -> Option<&GroupStatus> {
+        self.group.as_ref()
+    }
+
+    /// Looks at the table's group.
+    pub(super) fn look(&mut self) -> GroupStatus {
+        self.group = self.table.group_status();
+        let Some(group) = self.group.clone() else { unreachable!("a replicated application has a status") };
+        group
+    }
+
+    pub(super) fn tick(&mut self, node: &mut Node, groups: &mut dyn Groups) {
+        let now = node.now;
+        node.follow_version(self.table().version);
+        if self.table.status().leader.is_some() {
+            self.led_at = Some(now);
+        }
+        self.update_contacts(node);
+        // Rule cluster.steer.current: A replica that replays old entries does not steer the groups back.
+        if self.is_current() && !self.table().rows.is_empty() {
+            self.steer(node, groups);
+        }
+        if self.table.status().role != raft::Role::Leader {
+            return self.heard_at.clear();
+        }
+        let heard = |id| self.heard_at.get(&id).copied().filter(|_| node.condition_of(id).is_none());
+        self.heard_at = self.table().members().map(|row| (row.id, heard(row.id).unwrap_or(now))).collect();
+        if self.is_current() && self.proposal.is_none() {
+            let correction =
+                self.corrections(node).into_iter().find(|command| self.table().after(command).is_ok());
+            self.proposal = correction.and_then(|command| self.propose(now, command));
+        }
+    }
+
+    /// All changes that the table needs, the most urgent one first.
+    fn corrections(&self, node: &Node) -> Vec<Command> {
+        let (table, identity) = (self.table(), &node.record.identity);
+        if table.rows.is_empty() {
+            return Vec::from([Command::Found(identity.founders.clone(), identity.version)]);
+        }
+        let mut commands = Vec::new();
+        // Addresses come first: a new machine at the former address of a node must not replace it.
+        for row in &table.rows {
+            let moved = Self::info_of(node, row.id).filter(|info| **info != row.node);
+            commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
+        }
+        for row in table.members() {
+            let condition = node.condition_of(row.id);
+            // The predecessor runs at this address again, for example on a volume that was mounted late.
+            let is_back =
+                |id: &NodeId| Self::info_of(node, *id).is_some_and(|old| old.address == row.node.address);
+            let is_overdue = row.joining.is_some() && self.is_silent(node, row.id, JOIN_TIMEOUT);
+            if is_overdue || condition.is_none() && row.replaces.iter().any(is_back) {
+                commands.push(Command::Remove(row.id, Removal::Withdrawn));
+            }
+            // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the data.
+            if row.joining.is_some() && condition.is_some_and(|condition| condition.is_ready) {
+                commands.push(Command::Activate(row.id));
+            }
+        }
+        let applicants = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
+        commands.extend(applicants.filter_map(Result::ok));
+        commands.extend(self.replacement(node));
+        commands
+    }
+
+    /// The command for a running applicant that has no invitation yet.
+    fn application(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Result<Command, Rejection>> {
+        let (greeting, theirs) = (peer.greeting.as_ref()?, peer.as_applicant()?);
+        let is_waiting = peer.is_live(node.now) && self.invitation(node, peer).is_none();
+        if !is_waiting || !theirs.may_join(node.record.identity.cluster) {
+            return None;
+        }
+        let previous = theirs.previous.map(|(_, id)| id);
+        let is_replaced_here = self.table().members().any(|row| row.node.address == peer.address);
+        match previous.filter(|_| !is_replaced_here).and_then(|id| node.rival(id, route)) {
+            Some(Rival::Recent) => return None,
+            Some(Rival::Running(address)) => return Some(Err(Rejection::Duplicate(address.into()))),
+            None => {}
+        }
+        let as_new =
+            if let Start::Join { role, replaces, .. } = theirs.start { Some((role, replaces)) } else { None };
+        let (node, run, max_members) = (greeting.node.clone(), greeting.run, self.config.max_members);
+        Some(Ok(Command::Join(Join { node, run, previous, as_new, max_members })))
+    }
+
+    /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
+    fn replacement(&self, node: &Node) -> Option<Command> {
+        let is_overdue = |row: &Row| self.is_silent(node, row.id, self.config.replace_after);
+        let mut members = self.table().members();
+        let silent = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
+        let spare =
+            members.clone().find(|row| row.is_active(Role::Spare) && node.condition_of(row.id).is_some())?;
+        let is_settled = members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
+        is_settled.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
+    }
+
+    /// The decision about a peer, for the greeting to it.
+    pub(super) fn answer(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Answer> {
+        if let Some(theirs) = peer.as_member().filter(|theirs| theirs.cluster == node.record.identity.cluster)
+        {
+            let is_admitted = node.sessions.iter().any(|session| session.route == route);
+            return match node.rival(theirs.id, route).filter(|_| !is_admitted && theirs.id != node.id()) {
+                _ if self.has_left(node, theirs.id) => Some(Answer::Removed),
+                Some(Rival::Running(address)) => Some(Answer::Rejected(Rejection::Duplicate(address.into()))),
+                Some(Rival::Recent) | None => None,
+            };
+        }
+        if let Some(identity) = self.invitation(node, peer) {
+            return Some(Answer::Invitation(identity));
+        }
+        // Rule cluster.join.reject: Only a leader with a table that needs no correction rejects an applicant.
+        let decides = self.table.status().role == raft::Role::Leader && self.is_current();
+        if !decides || self.proposal.is_some() || self.table().rows.is_empty() {
+            return None;
+        }
+        let command = self.application(node, route, peer)?;
+        command.and_then(|command| self.table().after(&command)).err().map(Answer::Rejected)
+    }
+
+    /// The identity that was granted to an applicant: as a first voter, or by the table.
+    fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
+        let (own, run) = (&node.record.identity, peer.greeting.as_ref()?.run);
+        let &ApplicantGreeting { nonce, .. } = peer.as_applicant()?;
+        let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
+        // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
+        let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
+        // Rule cluster.bootstrap.once: It does not go there again after it has been used.
+        let is_unused = |id| !node.record.lineage.knows(id) && id != own.id && !self.has_left(node, id);
+        if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
+            return Some(Identity { id: founder.id, contacts, ..own.clone() });
+        }
+        // Rule cluster.join.run: An ID goes only to the process that has asked for it.
+        let row = self.table().members().find(|row| row.joining == Some(run))?;
+        Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
+    }
+
+    /// Turns the request of an operator into a command, and proposes it.
+    pub(super) fn request(
+        &mut self,
+        node: &Node,
+        operation: Operation,
+    ) -> Result<replicated::Ticket, Reason> {
+        let command = match operation {
+            Operation::Remove(id) => Command::Remove(id, Removal::Requested),
+            Operation::SetRole(id, role) => Command::SetRole(id, role),
+            Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
+            Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
+            Operation::Upgrade(version) => {
+                // Rule cluster.version.all: The version rises only while all nodes run and can run it. One that is down
+                // may return with an earlier release.
+                let can_run = |id| Self::info_of(node, id).is_some_and(|info| info.version >= version);
+                let mut present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
+                if let Some(row) =
+                    present.find(|row| version > node.record.identity.version && !can_run(row.id))
+                {
+                    return Err(Reason::Rejected(Rejection::Outdated(row.id)));
+                }
+                Command::Upgrade(version)
+            }
+        };
+        self.propose(node.now, command).ok_or(Reason::Busy)
+    }
+
+    fn propose(&mut self, now: Instant, command: Command) -> Option<replicated::Ticket> {
+        self.table_mut().request(now, replicated::Request::Command(command)).ok()
+    }
+
+    /// Passes the members that the table wants to all groups, and hands over to a leader that is wanted more.
+    fn steer(&mut self, node: &Node, groups: &mut dyn Groups) {
+        let (now, table) = (node.now, self.table());
+        let mut wanted: BTreeMap<_, _> = table.rows.iter().map(|row| (row.id, wanted_role(row))).collect();
+        let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
+        for member in members.filter(|member| member.role.is_member() && member.id <= table.last_id) {
+            wanted.entry(member.id).or_insert(WantedRole::Removed);
+        }
+        let mut wanted: Vec<_> = wanted.into_iter().map(|(id, role)| WantedMember { id, role }).collect();
+        let voters = table.members().filter(|row| row.is_active(Role::Voter));
+        let best = voters.clone().map(|row| row.leadership).max();
+        let leaders: Vec<_> =
+            voters.clone().filter(|row| Some(row.leadership) == best).map(|row| row.id).collect();
+        groups.steer(now, &wanted, &leaders);
+
+        let own = table.row(node.id()).map(|row| row.leadership);
+        let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
+        let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
+        let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
+        // Rule cluster.removed.last: A node follows the table until it has left all other groups, which it may lead.
+        for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
+            if !self.has_left_groups(&node.groups, member.id) {
+                member.role = WantedRole::Learner;
+            }
+        }
+        self.table_mut().change_towards(now, &wanted);
+        if better.is_none() || node.groups.iter().all(|group| group.raft.role != raft::Role::Leader) {
+            self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
+        } else if now >= self.transfer_at {
+            groups.hand_over(now, better);
+            self.transfer_at = now.after(TRANSFER_PAUSE);
+        }
+    }
+
+    /// Chooses the addresses to dial, and stores those that the next start needs.
+    fn update_contacts(&self, node: &mut Node) {
+        let present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
+        let mut known: BTreeSet<String> = node.live_members().map(|(_, peer)| peer.address.clone()).collect();
+        known.extend(present.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));
+        let stored = &node.record.identity.contacts;
+        let is_complete = self.is_current() && !self.table().rows.is_empty();
+        let kept = stored.iter().filter(|address| !is_complete && !known.contains(*address));
+        let contacts: BTreeSet<_> = known.iter().chain(kept).take(MAX_PEERS / 2).cloned().collect();
+
+        let mut dialled: Vec<_> = known.iter().cloned().collect();
+        let gossip = node.live_members().filter_map(|(_, peer)| peer.as_member());
+        dialled.extend(gossip.flat_map(|theirs| theirs.contacts.iter().take(2 * MAX_MEMBERS)).cloned());
+        let is_searching = self.led_at.is_none_or(|at| node.now >= at.after(SEARCH_AFTER));
+        dialled.extend(contacts.iter().chain(self.config.first_contacts().filter(|_| is_searching)).cloned());
+        if !contacts.iter().eq(stored) {
+            node.record.identity.contacts = contacts.into_iter().collect();
+            node.save_identity();
+        }
+        node.peers.want(node.now, dialled);
+        let mut lineage = core::mem::take(&mut node.record.lineage);
+        lineage.forget(|id| self.table().row(id).is_none() && self.has_left(node, id));
+        node.record.lineage = lineage;
+    }
+
+    pub(super) fn nodes(&self, node: &Node) -> Vec<NodeStatus> {
+        let identity = &node.record.identity;
+        let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
+        let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
+        let status = |row: Row| {
+            let info = Self::info_of(node, row.id);
+            NodeStatus {
+                state: self.state_of(node, &row),
+                settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
+                is_live: info.is_some(),
+                row: Row { node: info.cloned().unwrap_or(row.node), ..row },
+            }
+        };
+        self.table().rows.iter().cloned().chain(founders).map(status).collect()
+    }
+
+    fn state_of(&self, node: &Node, row: &Row) -> NodeState {
+        let is_settled = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
+        match row.removal {
+            Some(_) if self.has_left(node, row.id) => NodeState::Removed,
+            Some(_) => NodeState::Leaving,
+            None if is_settled && row.joining.is_none() => NodeState::Active,
+            None => NodeState::Joining,
+        }
+    }
+
+    /// Returns true if a node was removed, and no group counts on it any more.
+    pub(super) fn has_left(&self, node: &Node, id: NodeId) -> bool {
+        let table = self.table();
+        let is_removed = table.row(id).map_or(id <= table.last_id, |row| row.removal.is_some());
+        // Rule cluster.removed.groups: A removed node takes part until it has left all groups.
+        is_removed
+            && self.has_left_groups(&node.groups, id)
+            && self.has_left_groups(self.group.as_slice(), id)
+    }
+
+    fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
+        // A node that was still joining has no vote anywhere, and some groups may never have added it.
+        let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
+        !may_vote || !groups.is_empty() && groups.iter().all(|group| group.has_left(id))
+    }
+
+    /// Returns true if an applicant runs at the address of a member.
+    pub(super) fn is_lost(&self, node: &Node, id: NodeId) -> bool {
+        let row = self.table().row(id).filter(|_| node.condition_of(id).is_none());
+        let peer = row.and_then(|row| node.peers.get(super::route(&row.node.address)));
+        let applicant = peer.filter(|peer| peer.is_live(node.now) && self.invitation(node, peer).is_none());
+        applicant.is_some_and(|peer| peer.as_applicant().is_some())
+    }
+
+    fn is_silent(&self, node: &Node, id: NodeId, limit: Duration) -> bool {
+        self.heard_at.get(&id).is_some_and(|at| node.now.since(*at) >= limit)
+    }
+
+    /// What a member that runs says about itself.
+    fn info_of(node: &Node, id: NodeId) -> Option<&NodeInfo> {
+        let theirs = || node.live_members().find(|(other, _)| *other == id)?.1.greeting.as_ref();
+        if id == node.id() { Some(&node.peers.own) } else { theirs().map(|greeting| &greeting.node) }
+    }
+
+    /// Returns true if this node has applied its whole log, which ends with an entry of its leader.
+    fn is_current(&self) -> bool {
+        let (status, last) = (self.table.status(), self.table.last_entry());
+        status.leader.is_some() && status.applied == last.index && status.term == last.term
+    }
+
+    const fn table(&self) -> &Table {
+        self.table.application()
+    }
+}
+
+fn wanted_role(row: &Row) -> WantedRole {
+    match row.removal {
+        Some(_) => WantedRole::Removed,
+        // Rule cluster.join.learner: A node votes only after it has the data of all groups.
+        None if row.is_active(Role::Voter) => WantedRole::Voter,
+        None => WantedRole::Learner,
+    }
+}
+
+/// Returns true if a node has the role in a group that it should have in the end.
+fn is_settled(group: &GroupStatus, row: &Row) -> bool {
+    let role = group.role_of(row.id);
+    match (row.removal, row.role) {
+        (Some(_), _) => !role.is_member(),
+        (None, Role::Voter) => role == MemberRole::Voter,
+        (None, Role::Spare | Role::Learner) => role == MemberRole::Learner,
+    }
+}

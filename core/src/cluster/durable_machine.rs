@@ -1,0 +1,387 @@
+//! The start of a node from its store, and the encoding of its messages and records.
+//!
+//! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is a tag
+//! and its content. `docs/wire.md` and `docs/storage.md` describe the formats.
+
+use super::applicant::{Applicant, Directory};
+use super::controller::{Controller, TableGroup};
+use super::lineage::Lineage;
+use super::machine::{Cluster, State};
+use super::member::{Member, NodeRecord};
+use super::message::Message;
+use super::peers::Peers;
+use super::request::{Event, Outcome, Record, Refusal, Ticket};
+use super::settings::{Config, Identity, IdentityFile, Members, Settings};
+use super::status::{Loss, Stop};
+use super::table::Rejection;
+use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode, without_version};
+use crate::rng::mix;
+use crate::{
+    DurableMachine, GroupId, Instant, RecordKind, Records, RestoreError, SnapshotId, SnapshotRequest,
+    SnapshotResult, StoredState,
+};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::fmt::Display;
+
+/// The group under which a store keeps the records and snapshots of the table. The wrapped machine does not use it.
+pub const TABLE_GROUP: GroupId = GroupId::new(u32::MAX as u64 - 1);
+/// The group under which a store keeps the [`NodeRecord`]. The wrapped machine does not use it.
+pub const NODE_GROUP: GroupId = GroupId::new(u32::MAX as u64);
+
+const MAX_GREETING_BYTES: usize = 64 << 10;
+/// The first byte of a record. The record of a machine that ran without a cluster begins with its version instead.
+const MACHINE_TAG: u8 = 0xC0;
+const TABLE_TAG: u8 = 0xC1;
+const NODE_TAG: u8 = 0xC2;
+
+/// A record in the log of a node, for programs that read the data of one that does not run.
+#[derive(Debug)]
+pub enum StoredRecord<'r> {
+    /// The bytes of a record of the wrapped machine.
+    Machine(&'r [u8]),
+    /// The bytes of a record of the table's group.
+    Table(&'r [u8]),
+    /// The identity of the node.
+    Node(Box<NodeRecord>),
+}
+
+impl<'r> StoredRecord<'r> {
+    /// Decodes a record as far as it belongs to the cluster.
+    ///
+    /// # Errors
+    /// No [`Cluster`] of this version has written it.
+    pub fn decode(bytes: &'r [u8]) -> Result<Self, Malformed> {
+        match bytes.split_first().ok_or(Malformed::Content)? {
+            (&MACHINE_TAG, record) => Ok(Self::Machine(record)),
+            (&TABLE_TAG, record) => Ok(Self::Table(record)),
+            (&NODE_TAG, record) => Ok(Self::Node(Box::new(decode_exact(without_version(record)?)?))),
+            (_, _) => Err(Malformed::Version(0)),
+        }
+    }
+}
+
+/// The contents of a store, by the part that they belong to.
+#[derive(Default)]
+struct Contents {
+    node: Option<NodeRecord>,
+    machine: Part,
+    table: Part,
+}
+
+#[derive(Default)]
+struct Part {
+    records: Vec<Vec<u8>>,
+    snapshots: Vec<(SnapshotId, u64)>,
+}
+
+impl Contents {
+    fn read(&mut self, stored: StoredState<'_, impl Records>) -> Result<(), RestoreError> {
+        for &(snapshot, stored_bytes) in stored.snapshots {
+            match snapshot.group {
+                TABLE_GROUP => {
+                    self.table.snapshots.push((snapshot.in_group(GroupId::default()), stored_bytes))
+                }
+                _ => self.machine.snapshots.push((snapshot, stored_bytes)),
+            }
+        }
+        stored.records.try_for_each_record(|bytes| {
+            match StoredRecord::decode(bytes)? {
+                StoredRecord::Machine(record) => self.machine.records.push(record.into()),
+                StoredRecord::Table(record) => self.table.records.push(record.into()),
+                StoredRecord::Node(record) => self.node = Some(*record),
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Part {
+    fn restore<M: DurableMachine>(
+        &self,
+        settings: &M::Settings,
+        seed: u64,
+        now: Instant,
+    ) -> Result<M, RestoreError> {
+        let stored =
+            StoredState { records: self.records.iter().map(Vec::as_slice), snapshots: &self.snapshots };
+        M::restore(settings, seed, now, stored)
+    }
+}
+
+impl<M: DurableMachine> Settings<M> {
+    /// The state of a node whose members are fixed.
+    fn start_fixed(
+        &self,
+        identity: Identity,
+        peers: Peers,
+        contents: Contents,
+        now: Instant,
+    ) -> Result<State<M>, RestoreError> {
+        let record = contents.node.unwrap_or_else(|| NodeRecord::new(identity.clone()));
+        if record.identity != identity {
+            return Err(RestoreError::InvalidSettings("the log belongs to another node or another cluster"));
+        }
+        if let Some(loss) = record.loss.or(self.is_log_damaged.then_some(Loss::Damaged)) {
+            return Ok(State::Stopped(Some(Stop::Lost(loss))));
+        }
+        let machine = contents.machine.restore(&self.machine, mix(peers.run ^ 1), now)?;
+        Ok(State::Member(Box::new(Member::new(record, peers, None, now)), machine))
+    }
+
+    /// The state of a node whose cluster manages its members. `read` tells whether the records could be read.
+    fn start_managed(
+        &self,
+        config: &Config,
+        (contents, read): (Contents, Result<(), RestoreError>),
+        run: u64,
+        now: Instant,
+    ) -> Result<State<M>, RestoreError> {
+        let apply = |directory| Ok(State::Applicant(Applicant::new(config.clone(), directory, run, now)));
+        let (filed, nonce) = match &self.identity {
+            Some(IdentityFile::Member(identity)) => (Some(identity), None),
+            Some(IdentityFile::Empty { nonce }) => (None, Some(*nonce)),
+            None => (None, None),
+        };
+        let is_damaged = self.is_log_damaged || is_damage(read)?;
+        let has_log =
+            is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
+        let record = match contents.node.or_else(|| filed.cloned().map(NodeRecord::new)) {
+            Some(record) => record,
+            None if has_log => return apply(Directory::Unusable(None, Loss::Damaged)),
+            None => return apply(Directory::Empty(nonce)),
+        };
+        let identity = record.identity.clone();
+        // Rule cluster.version.start: A node does not start on data of a version that it cannot run.
+        if identity.version > config.node.version {
+            return Ok(State::Stopped(Some(Stop::Rejected(Rejection::TooOld(identity.version)))));
+        }
+        // Rule cluster.lost.start: A node whose data are unusable does not start under its ID.
+        if let Some(loss) = record.loss.or(is_damaged.then_some(Loss::Damaged)) {
+            return apply(Directory::Unusable(Some(identity), loss));
+        }
+        let table = contents.table.restore(&Controller::table_settings(config, &identity), mix(run ^ 2), now);
+        let machine =
+            contents.machine.restore::<M>(&(self.configure)(&self.machine, &identity), mix(run ^ 1), now);
+        let (table, mut machine): (TableGroup, M) = match (table, machine) {
+            (Ok(table), Ok(machine)) => (table, machine),
+            (Err(error), _) | (_, Err(error)) => {
+                is_damage(Err(error))?;
+                return apply(Directory::Unusable(Some(identity), Loss::Damaged));
+            }
+        };
+        if machine.raft_groups().is_none() {
+            return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
+        }
+        let (peers, controller) =
+            (Peers::new(config.node.clone(), run), Controller::new(config.clone(), table));
+        let mut member = Member::new(record, peers, Some(controller), now);
+        member.node.is_file_due = filed != Some(&identity);
+        Ok(State::Member(Box::new(member), machine))
+    }
+}
+
+/// Returns true for damage, which other nodes can repair. Any other error is passed on.
+const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreError> {
+    match result {
+        Ok(()) => Ok(false),
+        Err(error) if error.is_damaged() => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+impl NodeRecord {
+    fn new(identity: Identity) -> Self {
+        Self { identity, lineage: Lineage::default(), loss: None }
+    }
+}
+
+impl<M: DurableMachine> DurableMachine for Cluster<M> {
+    type Settings = Settings<M>;
+    type Outcome = Outcome<M::Outcome>;
+
+    fn unrestored(settings: &Settings<M>, now: Instant) -> Self {
+        Self::new(settings.clone(), now)
+    }
+
+    /// Holds all records in memory at once, because the last one may name the node.
+    fn restore_in_place(
+        &mut self,
+        seed: u64,
+        stored: StoredState<'_, impl Records>,
+    ) -> Result<(), RestoreError> {
+        let State::Unrestored(settings) = &self.state else { unreachable!("a machine is restored once") };
+        settings.members.check()?;
+        let mut contents = Contents::default();
+        let read = contents.read(stored);
+        // The last incarnation separates runs even if the seed repeats.
+        let last = contents.node.as_ref().map_or(0, |record| record.lineage.incarnation().get());
+        let run = mix(mix(mix(seed) ^ last) ^ self.now.as_micros());
+        self.state = match &settings.members {
+            Members::Fixed { cluster, id, peers } => {
+                read?;
+                let identity = Identity::first(*cluster, *id, &BTreeMap::new(), 1, u8::MAX);
+                settings.start_fixed(
+                    identity,
+                    Peers::fixed(*id, peers, mix(run ^ id.get())),
+                    contents,
+                    self.now,
+                )?
+            }
+            Members::Managed(config) => {
+                let run = mix(run ^ super::route(&config.node.address).get());
+                settings.start_managed(config, (contents, read), run, self.now)?
+            }
+        };
+        self.tick();
+        Ok(())
+    }
+
+    fn encode_message(message: &Self::Message<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
+        let mut begin = |tag: u8, session: &u64| encode(&(tag, session.to_le_bytes()), sink);
+        match message {
+            Message::Greeting(greeting) => encode(&(0_u8, &**greeting), sink),
+            Message::Machine { session, message } => {
+                begin(1, session).and_then(|()| M::encode_message(message, sink))
+            }
+            Message::Table { session, message } => {
+                begin(2, session).and_then(|()| TableGroup::encode_message(message, sink))
+            }
+            Message::Digest { session, digest } => begin(3, session).and_then(|()| encode(digest, sink)),
+        }
+    }
+
+    fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed> {
+        let (tag, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
+        if *tag == 0 && bytes.len() <= MAX_GREETING_BYTES {
+            return Ok(Message::Greeting(Box::new(decode_exact(bytes)?)));
+        }
+        let (session, bytes) = bytes.split_first_chunk().ok_or(Malformed::Content)?;
+        let session = u64::from_le_bytes(*session);
+        match tag {
+            1 => Ok(Message::Machine { session, message: M::decode_message(bytes)? }),
+            2 => Ok(Message::Table { session, message: TableGroup::decode_message(bytes)? }),
+            3 => Ok(Message::Digest { session, digest: decode_exact(bytes)? }),
+            _ => Err(Malformed::Content),
+        }
+    }
+
+    fn is_urgent(message: &Self::Message<'_>) -> bool {
+        match message {
+            Message::Machine { message, .. } => M::is_urgent(message),
+            // These are small, and must not wait behind the data of the application.
+            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => true,
+        }
+    }
+
+    fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
+        match record {
+            Record::Machine(record) => sink.put(&[MACHINE_TAG]).and_then(|()| M::encode_record(record, sink)),
+            Record::Table(record) => {
+                sink.put(&[TABLE_TAG]).and_then(|()| TableGroup::encode_record(record, sink))
+            }
+            Record::Node(record) => encode(&(NODE_TAG, VERSION, record), sink),
+        }
+    }
+
+    fn outcome(event: Self::Event<'_>) -> Result<(Self::Ticket, Self::Outcome), Self::Event<'_>> {
+        match event {
+            Event::Machine(event) => match M::outcome(event) {
+                Ok((ticket, outcome)) => Ok((Ticket::Machine(ticket), Outcome::Machine(outcome))),
+                Err(event) => Err(Event::Machine(event)),
+            },
+            Event::Completed(ticket, result) => Ok((ticket, Outcome::Cluster(result))),
+            other => Err(other),
+        }
+    }
+
+    fn immediate_outcome(ticket: &Self::Ticket) -> Option<Self::Outcome> {
+        match ticket {
+            Ticket::Machine(ticket) => M::immediate_outcome(ticket).map(Outcome::Machine),
+            Ticket::Done => Some(Outcome::Cluster(Ok(()))),
+            Ticket::Operation(_) | Ticket::HandOver => None,
+        }
+    }
+
+    fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn Display> {
+        match refusal {
+            Refusal::Machine(refusal) => M::explain_refusal(refusal),
+            Refusal::Cluster(refusal) => Some(&refusal.reason),
+        }
+    }
+
+    fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn Display> {
+        match event {
+            Event::Machine(event) => M::problem(event),
+            Event::Problem(problem) => Some(problem),
+            _ => None,
+        }
+    }
+
+    fn record_kind<'r>(record: &'r Self::Record<'_>) -> RecordKind<'r> {
+        match record {
+            Record::Machine(record) => M::record_kind(record),
+            Record::Table(record) => TableGroup::record_kind(record).in_group(TABLE_GROUP),
+            Record::Node(_) => RecordKind::Checkpoint { snapshot: None },
+        }
+    }
+
+    fn record_group(record: &Self::Record<'_>) -> GroupId {
+        match record {
+            Record::Machine(record) => M::record_group(record),
+            Record::Table(_) => TABLE_GROUP,
+            Record::Node(_) => NODE_GROUP,
+        }
+    }
+
+    fn checkpoint(&mut self, now: Instant) {
+        self.running(now).into_iter().for_each(|(_, machine)| machine.checkpoint(now));
+        [TABLE_GROUP, NODE_GROUP].into_iter().for_each(|group| self.checkpoint_group(now, group));
+    }
+
+    fn checkpoint_group(&mut self, now: Instant, group: GroupId) {
+        let Some((member, machine)) = self.running(now) else { return };
+        match group {
+            NODE_GROUP => member.node.save(),
+            TABLE_GROUP => {
+                member.controller.iter_mut().for_each(|controller| controller.table_mut().checkpoint(now))
+            }
+            _ => machine.checkpoint_group(now, group),
+        }
+    }
+
+    fn free_storage(&mut self, now: Instant) {
+        self.running(now).into_iter().for_each(|(_, machine)| machine.free_storage(now));
+        [TABLE_GROUP, NODE_GROUP].into_iter().for_each(|group| self.checkpoint_group(now, group));
+    }
+
+    fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
+        match event {
+            Event::Machine(event) => M::snapshot_request(event),
+            Event::Table(event) => {
+                TableGroup::snapshot_request(event).map(|request| request.in_group(TABLE_GROUP))
+            }
+            _ => None,
+        }
+    }
+
+    fn handle_snapshot_result(
+        &mut self,
+        now: Instant,
+        result: SnapshotResult<'_>,
+    ) -> Result<(), RestoreError> {
+        let Some((member, machine)) = self.running(now) else { return Ok(()) };
+        let handled = match (result.split_group(), &mut member.controller) {
+            (_, None) => return machine.handle_snapshot_result(now, result),
+            ((TABLE_GROUP, result), Some(controller)) => {
+                controller.table_mut().handle_snapshot_result(now, result)
+            }
+            (_, Some(_)) => machine.handle_snapshot_result(now, result),
+        };
+        if is_damage(handled)? {
+            member.node.lose(Loss::Damaged);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,120 @@
+//! Replicas that differ, and disks that fill up.
+
+use super::groups::GroupStatus;
+use crate::raft::MemberRole;
+use crate::{GroupId, Index, NodeId};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use serde::{Deserialize, Serialize};
+
+/// The number of digests that are kept of each node in each group. Replicas reach an entry at different times.
+const KEPT_DIGESTS: usize = 4;
+/// Limits for the share of a disk that is left to the log: a 32nd.
+const MIN_LOG_BYTES: u64 = 16 << 20;
+const MAX_LOG_BYTES: u64 = 512 << 20;
+
+/// A hash of the state of a group. All replicas compute one after the same entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The group.
+    pub group: GroupId,
+    /// The last applied entry.
+    pub index: Index,
+    /// Names the way in which the hash is computed. Only hashes of one scheme are compared.
+    pub scheme: u8,
+    /// The hash.
+    pub hash: u64,
+}
+
+/// The latest digests of all replicas.
+#[derive(Debug, Default)]
+pub(super) struct Digests {
+    latest: BTreeMap<(GroupId, NodeId), VecDeque<Digest>>,
+    /// Replicas that have differed from this node since its start.
+    pub(super) differing: BTreeSet<(GroupId, NodeId)>,
+}
+
+impl Digests {
+    /// Adds the digest of a member of `group`. Returns whether a majority of the voters agrees on another hash than
+    /// this node.
+    pub(super) fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) -> bool {
+        self.latest.retain(|&(of, node), _| of != group.group || group.role_of(node).is_member());
+        let kept = self.latest.entry((group.group, from)).or_default();
+        kept.truncate(KEPT_DIGESTS - 1);
+        kept.push_front(digest);
+        let hash_of = |node| {
+            let mut kept = self.latest.get(&(group.group, node))?.iter();
+            kept.find(|kept| (kept.index, kept.scheme) == (digest.index, digest.scheme)).map(|kept| kept.hash)
+        };
+        let Some(own) = hash_of(group.raft.id) else { return false };
+        let others = group.members.iter().filter_map(|member| Some((member.id, hash_of(member.id)?)));
+        let others = others.filter(|(_, hash)| *hash != own);
+        self.differing.extend(others.clone().map(|(node, _)| (group.group, node)));
+        let voters = group.members.iter().filter(|member| member.role.is_member());
+        let voters = voters.filter(|member| member.role != MemberRole::Learner);
+        // Rule cluster.digest.majority: A replica gives up its data only if a majority agrees on other ones.
+        others.into_iter().any(|(_, hash)| {
+            voters.clone().filter(|voter| hash_of(voter.id) == Some(hash)).count()
+                > voters.clone().count() / 2
+        })
+    }
+}
+
+/// A measurement of the disk of this node, and of the state that it has to hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The size of the disk.
+    pub total_bytes: u64,
+    /// The part of it that this node may still use.
+    pub free_bytes: u64,
+    /// The size of the stored snapshots.
+    pub snapshot_bytes: u64,
+    /// The part of the log that new snapshots would free.
+    pub old_log_bytes: u64,
+    /// The size of new snapshots of all groups.
+    pub state_bytes: u64,
+    /// The size of the largest of these.
+    pub largest_state_bytes: u64,
+    /// A write has failed for lack of space since the last measurement.
+    pub has_rejected_write: bool,
+}
+
+/// How full a disk is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskState {
+    /// The next snapshots fit.
+    #[default]
+    Ample,
+    /// They may not fit.
+    AlmostFull,
+    /// Records wait for space. The node hands over its leaderships.
+    Full,
+}
+
+impl DiskSpace {
+    /// The free space below which the disk is almost full.
+    pub fn needed_bytes(&self) -> u64 {
+        // The groups share the log, so it becomes shorter only when each has written a snapshot. They do so one after
+        // the other, each before its previous snapshot is deleted.
+        let log_bytes = (self.total_bytes / 32).clamp(MIN_LOG_BYTES, MAX_LOG_BYTES);
+        let growth_bytes = self.state_bytes.saturating_sub(self.snapshot_bytes);
+        growth_bytes.saturating_add(self.largest_state_bytes).saturating_add(log_bytes)
+    }
+
+    /// The state that follows `previous`, and whether the node should replace its log by snapshots now.
+    pub(super) fn assess(&self, previous: DiskState) -> (DiskState, bool) {
+        let needed_bytes = self.needed_bytes();
+        // The state ends with more space than it begins with, so that it does not alternate.
+        let margin_bytes = if previous == DiskState::Ample { 0 } else { needed_bytes / 4 };
+        let state = match self.free_bytes.saturating_sub(margin_bytes) < needed_bytes {
+            _ if self.has_rejected_write => DiskState::Full,
+            true => DiskState::AlmostFull,
+            false => DiskState::Ample,
+        };
+        let freed_bytes =
+            self.old_log_bytes.saturating_add(self.snapshot_bytes.saturating_sub(self.state_bytes));
+        // While there is space, a snapshot has to be worth its writes.
+        let cost_bytes = if state == DiskState::Ample { self.state_bytes / 2 } else { 0 };
+        let is_worthwhile = self.free_bytes / 2 < needed_bytes && freed_bytes > cost_bytes.max(MIN_LOG_BYTES);
+        (state, is_worthwhile || state == DiskState::Full && previous != DiskState::Full)
+    }
+}

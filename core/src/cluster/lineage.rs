@@ -1,0 +1,231 @@
+//! Detects that a node has lost data. Its own storage cannot show that, but its peers can.
+
+use crate::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// One run of a node: its number on this storage, counted from 1, and 32 random bits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Incarnation(u64);
+
+impl Incarnation {
+    /// An incarnation that no node lists.
+    const REJECTED: Self = Self(u64::MAX);
+
+    /// The number.
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+
+    const fn count(self) -> u64 {
+        self.0 >> 32
+    }
+}
+
+/// What a node says to one peer about the incarnations of both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Claim {
+    /// The current incarnation of the sender.
+    incarnation: Incarnation,
+    /// The sender has new storage, and still waits for some of its peers.
+    is_new: bool,
+    /// The incarnation of the receiver that the sender has recorded.
+    remembered: Option<Incarnation>,
+    /// The incarnation in the receiver's latest claim, and what that claim remembered of the sender. The sender
+    /// has found the latter among its own.
+    checked: Option<(Incarnation, Option<Incarnation>)>,
+}
+
+impl Claim {
+    /// The current incarnation of the sender.
+    pub const fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+}
+
+/// The consequence of a [`Claim`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Finding {
+    /// The lineage is unchanged.
+    Nothing,
+    /// The peer has a new incarnation. Store the lineage before its messages are handled.
+    Recorded,
+    /// This node has lost data. Store the lineage, and stop: the node must return under a new ID.
+    DataLost,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+enum Standing {
+    #[default]
+    New,
+    Confirmed,
+    Lost,
+}
+
+/// The last `RUNS` incarnations of a node, and the latest one of up to `PEERS` others. It is stored with the log.
+///
+/// A node records the incarnation of a peer before it handles a message of it. If the peer later does not list
+/// that incarnation, its storage was erased or is an old copy. A copy that was taken during that very incarnation
+/// is not noticed here, but by a leader: see [`reject`](Self::reject).
+///
+/// Two nodes exchange [claims](Self::claim) until both [are settled](Self::is_settled). Claims may be lost,
+/// duplicated or delayed.
+///
+/// ```
+/// use quorate::NodeId;
+/// use quorate::cluster::{Finding, Lineage};
+///
+/// let [one, two] = [1, 2].map(NodeId::new);
+/// let (mut first, mut second) = (Lineage::<2>::default(), Lineage::<2>::default());
+/// first.begin(0x1111);
+/// second.begin(0x2222);
+/// let mut reply = second.claim(one, None);
+/// for _ in 0..3 {
+///     let claim = first.claim(two, Some(&reply));
+///     let _ = second.on_claim(one, &claim);
+///     second.confirm([Some(&claim)]);
+///     reply = second.claim(one, Some(&claim));
+///     let _ = first.on_claim(two, &reply);
+///     first.confirm([Some(&reply)]);
+/// }
+/// assert!(first.admits(two, &reply));
+///
+/// // The second board is erased.
+/// let mut erased = Lineage::<2>::default();
+/// erased.begin(0x3333);
+/// assert!(!first.admits(two, &erased.claim(one, None)));
+/// assert_eq!(erased.on_claim(one, &first.claim(two, None)), Finding::DataLost);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Lineage<const PEERS: usize, const RUNS: usize = 16> {
+    standing: Standing,
+    /// Oldest first.
+    own: heapless::Vec<Incarnation, RUNS>,
+    peers: heapless::Vec<(NodeId, Incarnation), PEERS>,
+}
+
+impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
+    /// Begins an incarnation. `random` must differ between starts. Store the lineage before the first claim.
+    pub fn begin(&mut self, random: u32) {
+        const { assert!(RUNS >= 2, "a node lists its current incarnation and the one before") };
+        let incarnation = Incarnation((self.incarnation().count() + 1) << 32 | u64::from(random));
+        if self.own.is_full() {
+            self.own.remove(0);
+        }
+        let fits = self.own.push(incarnation).is_ok();
+        assert!(fits, "the oldest incarnation has made room");
+    }
+
+    /// The current incarnation of this node.
+    pub fn incarnation(&self) -> Incarnation {
+        self.own.last().copied().unwrap_or_default()
+    }
+
+    /// The claim for a peer, in answer to its latest one.
+    pub fn claim(&self, peer: NodeId, theirs: Option<&Claim>) -> Claim {
+        // Rule cluster.lineage.checked: A node vouches only for an incarnation that it lists.
+        let theirs = theirs.filter(|theirs| self.lists(theirs.remembered) && !self.has_lost_data());
+        Claim {
+            incarnation: self.incarnation(),
+            is_new: self.standing == Standing::New,
+            remembered: self.remembered(peer),
+            checked: theirs.map(|theirs| (theirs.incarnation, theirs.remembered)),
+        }
+    }
+
+    /// Processes the claim of a peer. A peer beyond the first `PEERS` is never admitted.
+    pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
+        // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that it does not list.
+        if !self.lists(theirs.remembered) {
+            self.standing = Standing::Lost;
+            return Finding::DataLost;
+        }
+        let remembered = self.remembered(peer);
+        // Rule cluster.lineage.descends: An incarnation replaces only one from which it descends.
+        let descends = theirs.checked == Some((self.incarnation(), remembered));
+        let is_later = descends && !theirs.is_new && remembered != Some(theirs.incarnation);
+        if is_later && self.record(peer, theirs.incarnation) { Finding::Recorded } else { Finding::Nothing }
+    }
+
+    /// Ends the wait of a node with new storage, once each of its peers has answered. `claims` has the latest claim
+    /// of each. Returns whether the lineage has changed.
+    ///
+    /// A node whose ID was never used has nothing to wait for, and passes no claims.
+    pub fn confirm<'c>(&mut self, claims: impl IntoIterator<Item = Option<&'c Claim>>) -> bool {
+        // Rule cluster.lineage.new: A node with new storage takes part only after all peers have answered it.
+        let has_answers = claims.into_iter().all(|claim| claim.is_some_and(|claim| self.is_answer(claim)));
+        let is_confirmed = self.standing == Standing::New && has_answers;
+        if is_confirmed {
+            self.standing = Standing::Confirmed;
+        }
+        is_confirmed
+    }
+
+    /// Returns true if this node may handle the messages of the incarnation that made the claim, once the lineage is
+    /// stored.
+    pub fn admits(&self, peer: NodeId, theirs: &Claim) -> bool {
+        // Rule cluster.lineage.recorded: A node handles messages only of the incarnation that it has recorded.
+        let is_recorded = self.remembered(peer) == Some(theirs.incarnation);
+        is_recorded && self.standing == Standing::Confirmed && self.is_answer(theirs)
+    }
+
+    /// Returns true if both nodes admit each other, so that this one need not repeat its claim.
+    pub fn is_settled(&self, peer: NodeId, theirs: &Claim) -> bool {
+        self.admits(peer, theirs) && theirs.remembered == Some(self.incarnation())
+    }
+
+    /// Shuts out a peer that has lost entries which it had acknowledged: see
+    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). It learns of that from the next claim. Returns
+    /// whether the lineage has changed.
+    pub fn reject(&mut self, peer: NodeId) -> bool {
+        !self.has_rejected(peer) && self.record(peer, Incarnation::REJECTED)
+    }
+
+    /// Returns true after [`reject`](Self::reject).
+    pub fn has_rejected(&self, peer: NodeId) -> bool {
+        self.remembered(peer) == Some(Incarnation::REJECTED)
+    }
+
+    /// Returns true if this node has recorded any incarnation of a peer.
+    pub fn knows(&self, peer: NodeId) -> bool {
+        self.remembered(peer).is_some()
+    }
+
+    /// Returns true if this node still waits for its peers to [confirm](Self::confirm) it.
+    pub fn is_new(&self) -> bool {
+        self.standing == Standing::New
+    }
+
+    /// Returns true after [`Finding::DataLost`], also in later incarnations.
+    pub fn has_lost_data(&self) -> bool {
+        self.standing == Standing::Lost
+    }
+
+    /// Makes room by forgetting the peers that have left the cluster for good.
+    pub fn forget(&mut self, has_left: impl Fn(NodeId) -> bool) {
+        self.peers.retain(|(peer, _)| !has_left(*peer));
+    }
+
+    /// Returns true if a claim was made during this incarnation, and shows no loss.
+    fn is_answer(&self, theirs: &Claim) -> bool {
+        // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about its data.
+        let is_recent = theirs.checked.is_some_and(|(heard, _)| heard == self.incarnation());
+        is_recent && self.lists(theirs.remembered)
+    }
+
+    /// Incarnations that are older than the list count as listed.
+    fn lists(&self, remembered: Option<Incarnation>) -> bool {
+        let oldest = self.own.first().map_or(0, |oldest| oldest.count());
+        remembered.is_none_or(|remembered| remembered.count() < oldest || self.own.contains(&remembered))
+    }
+
+    fn remembered(&self, peer: NodeId) -> Option<Incarnation> {
+        self.peers.iter().find(|(id, _)| *id == peer).map(|(_, incarnation)| *incarnation)
+    }
+
+    fn record(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
+        self.peers.retain(|(id, _)| *id != peer);
+        self.peers.push((peer, incarnation)).is_ok()
+    }
+}

@@ -1,0 +1,483 @@
+//! The machine that a driver runs: an applicant, or a member with the machine of the application.
+
+use super::applicant::Applicant;
+use super::health::Digest;
+use super::member::{Member, Session};
+use super::message::{Greeting, Message, Sender};
+use super::peers::{INTERVAL, Peers};
+use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
+use super::settings::Settings;
+use super::status::{Loss, Problem, Status, Stop};
+use super::table::{Rejection, Table};
+use crate::multi_raft::GroupMachine;
+use crate::replicated::{self, output::ReplicatedPlan};
+use crate::{DurableMachine, Input, Instant, Machine, NodeId, Output, OutputOf, SplitPoll, Write};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use core::time::Duration;
+
+/// The recipient of the machine's messages to a peer that is not admitted. No address has this route.
+const NOWHERE: NodeId = NodeId::new(u64::MAX >> 1);
+/// The time between two attempts to hand over, and the election timeouts after which the node gives up.
+const HAND_OVER_INTERVAL: Duration = Duration::from_millis(10);
+const HAND_OVER_TIMEOUTS: u32 = 6;
+
+/// One node of a cluster that runs the machine `M`.
+///
+/// The recipients and senders of its messages are *routes*, which [`Event::Dial`] maps to addresses. A driver drops
+/// messages to other routes. The route of a node is its ID if the members are fixed, and otherwise
+/// [`route`](super::route) of its address.
+///
+/// ```
+/// use quorate::cluster::{Cluster, Config, Identity, IdentityFile, Settings, Start};
+/// use quorate::{ClusterId, DurableMachine, Instant, NodeId, Replicated, StoredState};
+/// use quorate::{cluster::Table as Application, replicated, space::Heap};
+///
+/// let (id, address) = (NodeId::new(1), "host1:7511");
+/// let mut settings = Settings::<Replicated<Application, Heap<8, 64>>>::managed(
+///     Config::new(address, Start::Wait),
+///     replicated::Settings::new(id, &[id]),
+/// );
+/// let start = |settings: &Settings<_>| {
+///     let nothing = StoredState { records: core::iter::empty(), snapshots: &[] };
+///     Cluster::restore(settings, 7, Instant::default(), nothing)
+/// };
+/// // An empty node waits for its cluster.
+/// assert_eq!(start(&settings)?.status().member, None);
+///
+/// // An explicit act begins one.
+/// let identity = Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.into())].into(), 1, 1);
+/// settings.identity = Some(IdentityFile::Member(identity));
+/// assert_eq!(start(&settings)?.status().member, Some((ClusterId::new(0x7f3a), id)));
+/// # Ok::<(), quorate::RestoreError>(())
+/// ```
+pub struct Cluster<M: DurableMachine> {
+    pub(super) now: Instant,
+    pub(super) state: State<M>,
+    pub(super) version_of: fn(&M::Request) -> u8,
+    tick_at: Instant,
+    greet_at: Instant,
+    status: Status,
+    is_status_due: bool,
+    /// Problems of the status that no event has reported.
+    unreported: Vec<Problem>,
+    hand_over: Option<HandOver>,
+}
+
+#[allow(clippy::large_enum_variant, reason = "a node has one, and is a member nearly always")]
+pub(super) enum State<M: DurableMachine> {
+    Unrestored(Settings<M>),
+    Applicant(Applicant),
+    Member(Box<Member>, M),
+    /// Holds the reason until it is reported.
+    Stopped(Option<Stop>),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum HandOver {
+    Until(Instant),
+    Done,
+}
+
+/// The next action of the cluster's own parts, without borrowed contents.
+enum Plan<T> {
+    SaveNode(Write<()>),
+    Table(ReplicatedPlan<Table>),
+    Greeting(NodeId, Box<Greeting>),
+    Digest(Session, Digest),
+    Dial(BTreeMap<NodeId, String>),
+    Identity,
+    Status,
+    Problem(Problem),
+    Completed(Ticket<T>, Result<(), Rejection>),
+    Stopped(Stop),
+}
+
+impl<M: DurableMachine> Cluster<M> {
+    pub(super) fn new(settings: Settings<M>, now: Instant) -> Self {
+        Self {
+            now,
+            version_of: settings.version_of,
+            state: State::Unrestored(settings),
+            tick_at: now,
+            greet_at: now,
+            status: Status::default(),
+            is_status_due: true,
+            unreported: Vec::new(),
+            hand_over: None,
+        }
+    }
+
+    /// The wrapped machine, while this node is a member.
+    pub const fn machine(&self) -> Option<&M> {
+        if let State::Member(_, machine) = &self.state { Some(machine) } else { None }
+    }
+
+    /// The cluster as this node saw it at most 250 ms ago.
+    pub const fn status(&self) -> &Status {
+        &self.status
+    }
+
+    /// The member and its machine, unless the node stops.
+    pub(super) fn running(&mut self, now: Instant) -> Option<(&mut Member, &mut M)> {
+        self.now = self.now.max(now);
+        let State::Member(member, machine) = &mut self.state else { return None };
+        member.node.now = self.now;
+        if member.node.is_stopping() { None } else { Some((member, machine)) }
+    }
+
+    const fn peers(&mut self) -> Option<&mut Peers> {
+        match &mut self.state {
+            State::Applicant(applicant) => Some(&mut applicant.peers),
+            State::Member(member, _) => Some(&mut member.node.peers),
+            State::Unrestored(_) | State::Stopped(_) => None,
+        }
+    }
+
+    /// Draws the consequences of all that has happened since the last call.
+    pub(super) fn tick(&mut self) {
+        let (now, is_greeting_due) = (self.now, self.now >= self.greet_at);
+        if is_greeting_due {
+            self.greet_at = now.after(INTERVAL);
+        }
+        self.tick_at = self.greet_at;
+        let status = match &mut self.state {
+            State::Unrestored(_) | State::Stopped(_) => return,
+            State::Applicant(applicant) => {
+                if let Some(stop) = applicant.decide(now) {
+                    self.state = State::Stopped(Some(stop));
+                    return;
+                }
+                applicant.peers.greet(|_| is_greeting_due);
+                Status { problems: applicant.problems(now), ..Status::default() }
+            }
+            State::Member(member, _) if member.node.is_stopping() => return,
+            State::Member(member, machine) => {
+                member.node.now = now;
+                member.tick(machine.raft_groups());
+                if is_greeting_due {
+                    member.greet();
+                }
+                if let Some(HandOver::Until(until)) = self.hand_over {
+                    member.resign(machine.raft_groups());
+                    self.tick_at = self.tick_at.min(now.after(HAND_OVER_INTERVAL));
+                    if now >= until || !member.all_groups().any(|group| group.has_successor) {
+                        self.hand_over = Some(HandOver::Done);
+                    }
+                }
+                member.status()
+            }
+        };
+        if status != self.status {
+            let is_new =
+                |problem| !self.status.problems.contains(problem) || self.unreported.contains(problem);
+            self.unreported = status.problems.iter().filter(|problem| is_new(problem)).cloned().collect();
+            (self.status, self.is_status_due) = (status, true);
+        }
+    }
+
+    fn on_fact(&mut self, now: Instant, fact: Fact) {
+        let Some((member, _)) = self.running(now) else { return };
+        match fact {
+            Fact::DiskSpace(space) => {
+                let (state, frees_storage) = space.assess(member.node.disk);
+                member.node.disk = state;
+                if frees_storage {
+                    self.free_storage(now);
+                }
+            }
+            Fact::Digest(digest) => member.node.on_digest(member.node.id(), digest),
+            Fact::Damage => member.node.lose(Loss::Damaged),
+        }
+    }
+
+    fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
+        let now = self.now;
+        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) {
+            self.tick();
+        }
+    }
+
+    fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
+        let Some((member, machine)) = self.running(now) else { return };
+        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is meant for this one.
+        let sender = |number| {
+            let mut sessions = member.node.sessions.iter();
+            sessions
+                .find(|session| session.route == from && session.incoming == number)
+                .map(|session| session.id)
+        };
+        match message {
+            Message::Greeting(_) => {}
+            Message::Machine { session, message } => {
+                if let Some(from) = sender(session) {
+                    machine.handle(now, Input::Message { from, message });
+                }
+            }
+            Message::Table { session, message } => {
+                if let (Some(from), Some(controller)) = (sender(session), &mut member.controller) {
+                    controller.table_mut().handle(now, Input::Message { from, message });
+                }
+            }
+            Message::Digest { session, digest } => {
+                if let Some(from) = sender(session) {
+                    member.node.on_digest(from, digest);
+                }
+            }
+        }
+    }
+
+    fn on_wake(&mut self, now: Instant) {
+        if let Some((member, machine)) = self.running(now) {
+            let is_due = |deadline: Option<Instant>| deadline.is_some_and(|deadline| deadline <= now);
+            if is_due(machine.deadline()) {
+                machine.handle(now, Input::Wake);
+            }
+            if let Some(controller) = &mut member.controller
+                && is_due(controller.table_group().deadline())
+            {
+                controller.table_mut().handle(now, Input::Wake);
+            }
+        }
+        if self.now >= self.tick_at {
+            self.tick();
+        }
+    }
+
+    fn plan_output(&mut self) -> Option<Plan<M::Ticket>> {
+        // The table comes first: its entries change all the rest.
+        if let Some(plan) = self.plan_table() {
+            return Some(plan);
+        }
+        match &mut self.state {
+            State::Unrestored(_) => return None,
+            State::Stopped(stop) => return stop.take().map(Plan::Stopped),
+            State::Applicant(_) => {}
+            State::Member(member, _) => {
+                if let Some(write) = member.node.plan_save() {
+                    return Some(Plan::SaveNode(write));
+                }
+                if core::mem::take(&mut member.node.is_file_due) && member.controller.is_some() {
+                    return Some(Plan::Identity);
+                }
+                if let Some(stop) = member.node.stopped().cloned() {
+                    self.state = State::Stopped(None);
+                    return Some(Plan::Stopped(stop));
+                }
+                if let Some((session, digest)) = member.node.plan_digest() {
+                    return Some(Plan::Digest(session, digest));
+                }
+            }
+        }
+        if let Some(addresses) = self.peers()?.take_dial() {
+            return Some(Plan::Dial(addresses));
+        }
+        if core::mem::take(&mut self.is_status_due) {
+            return Some(Plan::Status);
+        }
+        if let Some(problem) = self.unreported.pop() {
+            return Some(Plan::Problem(problem));
+        }
+        if self.hand_over.take_if(|hand_over| matches!(hand_over, HandOver::Done)).is_some() {
+            return Some(Plan::Completed(Ticket::HandOver, Ok(())));
+        }
+        self.plan_greeting()
+    }
+
+    fn plan_greeting(&mut self) -> Option<Plan<M::Ticket>> {
+        let to = self.peers()?.next_due()?;
+        let sender = match &self.state {
+            State::Applicant(applicant) => Sender::Applicant(applicant.greeting()),
+            State::Member(member, _) if member.node.may_greet() => Sender::Member(member.greeting(to)?),
+            State::Member(..) | State::Unrestored(_) | State::Stopped(_) => return None,
+        };
+        Some(Plan::Greeting(to, Box::new(self.peers()?.take_greeting(to, sender))))
+    }
+
+    /// The next action of the table's group, except those that end here.
+    fn plan_table(&mut self) -> Option<Plan<M::Ticket>> {
+        loop {
+            let (Member { node, controller }, _) = self.running(self.now)?;
+            let controller = controller.as_mut().filter(|controller| controller.is_table_ready)?;
+            let Some(plan) = controller.table_mut().plan_output() else {
+                controller.is_table_ready = false;
+                if controller.group().is_some_and(|seen| seen.raft != controller.table_group().status()) {
+                    self.tick();
+                }
+                continue;
+            };
+            let recipient = controller.table_group().recipient(&plan);
+            match plan {
+                ReplicatedPlan::RequestCompleted { ticket, .. } if controller.proposal == Some(ticket) => {
+                    controller.proposal = None;
+                }
+                ReplicatedPlan::RequestCompleted { ticket, outcome } => {
+                    let result = match outcome {
+                        replicated::Outcome::Applied { reply, .. } => reply,
+                        _ => Err(Rejection::Unconfirmed),
+                    };
+                    return Some(Plan::Completed(Ticket::Operation(ticket), result));
+                }
+                _ if recipient.is_some_and(|to| node.sessions.iter().all(|session| session.id != to)) => {}
+                plan => return Some(Plan::Table(plan)),
+            }
+        }
+    }
+
+    fn build_output(&self, plan: Plan<M::Ticket>) -> Option<OutputOf<'_, Self>> {
+        let member = if let State::Member(member, _) = &self.state { Some(member) } else { None };
+        Some(match plan {
+            Plan::SaveNode(write) => {
+                let record = &member?.node.record;
+                Output::Save(write.map(|()| Record::Node(record)))
+            }
+            Plan::Greeting(to, greeting) => Output::Send { to, message: Message::Greeting(greeting) },
+            Plan::Digest(Session { route, outgoing, .. }, digest) => {
+                Output::Send { to: route, message: Message::Digest { session: outgoing, digest } }
+            }
+            Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {
+                Output::Save(write) => Output::Save(write.map(Record::Table)),
+                Output::Send { to, message } => {
+                    let (to, session) = address(member?, to);
+                    Output::Send { to, message: Message::Table { session, message } }
+                }
+                Output::Event(event) => Output::Event(Event::Table(event)),
+            },
+            Plan::Identity => Output::Event(Event::Identity(&member?.node.record.identity)),
+            Plan::Status => Output::Event(Event::Status(&self.status)),
+            Plan::Dial(addresses) => Output::Event(Event::Dial(addresses)),
+            Plan::Problem(problem) => Output::Event(Event::Problem(problem)),
+            Plan::Completed(ticket, result) => Output::Event(Event::Completed(ticket, result)),
+            Plan::Stopped(stop) => Output::Event(Event::Stopped(stop)),
+        })
+    }
+}
+
+/// The route and the session for a message to a peer.
+fn address(member: &Member, to: NodeId) -> (NodeId, u64) {
+    let session = member.node.sessions.iter().find(|session| session.id == to);
+    session.map_or((NOWHERE, 0), |session| (session.route, session.outgoing))
+}
+
+impl<M: DurableMachine> Machine for Cluster<M> {
+    type Request = Request<M::Request>;
+    type Ticket = Ticket<M::Ticket>;
+    type Refusal = Refusal<M::Request, M::Refusal>;
+    type Message<'a>
+        = Message<'a, M::Message<'a>>
+    where
+        M: 'a;
+    type Record<'a>
+        = Record<'a, M::Record<'a>>
+    where
+        M: 'a;
+    type Event<'a>
+        = Event<'a, M::Event<'a>, M::Ticket>
+    where
+        M: 'a;
+
+    fn request(&mut self, now: Instant, request: Self::Request) -> Result<Self::Ticket, Self::Refusal> {
+        let (version_of, is_handing_over) = (self.version_of, self.hand_over.is_some());
+        let refuse = |request, reason| Err(Refusal::Cluster(crate::Refusal { request, reason }));
+        match (request, self.running(now)) {
+            (Request::Fact(fact), _) => {
+                self.on_fact(now, fact);
+                Ok(Ticket::Done)
+            }
+            (request, None) => refuse(request, Reason::NotMember),
+            (Request::Machine(request), Some((member, machine))) => match version_of(&request) {
+                // Rule cluster.version.request: A request waits until the cluster uses its version.
+                version if version > member.node.record.identity.version => {
+                    refuse(Request::Machine(request), Reason::Version(version))
+                }
+                _ => machine.request(now, request).map(Ticket::Machine).map_err(Refusal::Machine),
+            },
+            (Request::Operation(operation), Some((Member { node, controller }, _))) => {
+                let proposed = controller.as_mut().map(|controller| controller.request(node, operation));
+                let proposed = proposed.unwrap_or(Err(Reason::Fixed)).map(Ticket::Operation);
+                proposed.or_else(|reason| refuse(Request::Operation(operation), reason))
+            }
+            (Request::Transfer(to), Some((_, machine))) => {
+                machine.raft_groups().into_iter().for_each(|groups| groups.hand_over(now, Some(to)));
+                Ok(Ticket::Done)
+            }
+            (Request::HandOver, Some(_)) if is_handing_over => refuse(Request::HandOver, Reason::Busy),
+            (Request::HandOver, Some((member, _))) => {
+                let timeout =
+                    member.all_groups().map(|group| group.election_timeout).max().unwrap_or_default();
+                self.hand_over = Some(HandOver::Until(now.after(timeout.saturating_mul(HAND_OVER_TIMEOUTS))));
+                self.tick();
+                Ok(Ticket::HandOver)
+            }
+        }
+    }
+
+    fn handle(&mut self, now: Instant, input: Input<Self::Message<'_>>) {
+        self.now = self.now.max(now);
+        match input {
+            Input::Message { from, message: Message::Greeting(greeting) } => {
+                self.on_greeting(from, *greeting)
+            }
+            Input::Message { from, message } => self.on_message(now, from, message),
+            Input::Saved(receipt) => match &mut self.state {
+                State::Member(member, _) if member.owns(&receipt) => {
+                    member.on_saved(receipt);
+                    self.tick();
+                }
+                State::Member(member, _) if member.node.is_stopping() => {}
+                State::Member(member, machine) => match &mut member.controller {
+                    Some(controller) if controller.table_group().incarnation() == receipt.incarnation() => {
+                        controller.table_mut().handle(now, Input::Saved(receipt));
+                    }
+                    Some(_) | None => machine.handle(now, Input::Saved(receipt)),
+                },
+                State::Unrestored(_) | State::Applicant(_) | State::Stopped(_) => {}
+            },
+            Input::Wake => self.on_wake(now),
+        }
+    }
+
+    fn poll(&mut self) -> Option<OutputOf<'_, Self>> {
+        if let Some(plan) = self.plan_output() {
+            return self.build_output(plan);
+        }
+        let (member, machine) = self.running(self.now)?;
+        Some(match machine.poll()? {
+            Output::Save(write) => Output::Save(write.map(Record::Machine)),
+            Output::Send { to, message } => {
+                let (to, session) = address(member, to);
+                Output::Send { to, message: Message::Machine { session, message } }
+            }
+            Output::Event(event) => Output::Event(Event::Machine(event)),
+        })
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        match &self.state {
+            State::Applicant(_) => Some(self.tick_at),
+            State::Member(member, machine) if !member.node.is_stopping() => {
+                let table =
+                    member.controller.as_ref().and_then(|controller| controller.table_group().deadline());
+                [Some(self.tick_at), table, machine.deadline()].into_iter().flatten().min()
+            }
+            State::Member(..) | State::Unrestored(_) | State::Stopped(_) => None,
+        }
+    }
+}
+
+impl<M: DurableMachine + fmt::Debug> fmt::Debug for Cluster<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Cluster");
+        debug.field("tick_at", &self.tick_at).field("hand_over", &self.hand_over);
+        match &self.state {
+            State::Unrestored(_) => &mut debug,
+            State::Applicant(applicant) => debug.field("applicant", applicant),
+            State::Member(member, machine) => debug.field("member", member).field("machine", machine),
+            State::Stopped(stop) => debug.field("stopped", stop),
+        }
+        .finish()
+    }
+}

@@ -1,0 +1,425 @@
+//! A node with an ID: which peers it admits, and what it stores about them.
+
+use super::controller::Controller;
+use super::groups::{GroupStatus, Groups};
+use super::health::{Digest, Digests, DiskState};
+use super::lineage::{Claim, Finding, Lineage};
+use super::message::{Answer, Condition, MemberGreeting};
+use super::peers::{MAX_PEERS, Peer, Peers};
+use super::settings::{Identity, IdentityFile};
+use super::status::{Loss, Problem, Status, Stop};
+use super::table::Rejection;
+use crate::durable::{Gated, Ledger};
+use crate::rng::mix;
+use crate::{Index, Instant, NodeId, Receipt, Write};
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use core::time::Duration;
+use serde::{Deserialize, Serialize};
+
+/// The number of its own incarnations that a node lists.
+const LISTED_RUNS: usize = 256;
+/// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
+const MAX_QUEUED_DIGESTS: usize = 4096;
+/// A node that greets this long after another one with its ID has not merely moved.
+const OVERLAP: Duration = Duration::from_secs(1);
+
+/// What a node stores about itself in its log. Each record replaces the one before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// A copy of the file of identity.
+    pub identity: Identity,
+    pub(super) lineage: Lineage<MAX_PEERS, LISTED_RUNS>,
+    /// Set once the data are known to be unusable.
+    pub(super) loss: Option<Loss>,
+}
+
+/// An admitted peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Session {
+    pub(super) id: NodeId,
+    pub(super) route: NodeId,
+    /// The numbers in the messages from the peer, and in those to it.
+    pub(super) incoming: u64,
+    pub(super) outgoing: u64,
+}
+
+/// Another process that has the ID of a peer.
+pub(super) enum Rival<'p> {
+    /// It ran a moment ago.
+    Recent,
+    /// It runs at this address, beside the peer.
+    Running(&'p str),
+}
+
+/// The part of a member that does not depend on a table.
+#[derive(Debug)]
+pub(super) struct Node {
+    pub(super) now: Instant,
+    pub(super) record: NodeRecord,
+    pub(super) peers: Peers,
+    pub(super) sessions: Vec<Session>,
+    /// The groups of the machine at the last look.
+    pub(super) groups: Vec<GroupStatus>,
+    pub(super) condition: Condition,
+    pub(super) disk: DiskState,
+    /// The file of identity differs from the record.
+    pub(super) is_file_due: bool,
+    ledger: Ledger,
+    /// Opens once this incarnation is durable.
+    begun: Gated<()>,
+    stop: Option<Gated<Stop>>,
+    digests: Digests,
+    digests_due: VecDeque<(Session, Digest)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) node: Node,
+    /// `None` if the members are fixed.
+    pub(super) controller: Option<Controller>,
+}
+
+impl Member {
+    pub(super) fn new(
+        mut record: NodeRecord,
+        peers: Peers,
+        controller: Option<Controller>,
+        now: Instant,
+    ) -> Self {
+        let mut ledger = Ledger::new(mix(peers.run));
+        record.lineage.begin((mix(!peers.run) >> 32) as u32);
+        if controller.is_some() {
+            // The ID was given to this directory alone, so no peer has to confirm that.
+            record.lineage.confirm([]);
+        }
+        ledger.stage();
+        let node = Node {
+            now,
+            record,
+            peers,
+            sessions: Vec::new(),
+            groups: Vec::new(),
+            condition: Condition::default(),
+            disk: DiskState::default(),
+            is_file_due: false,
+            begun: ledger.gate(()),
+            ledger,
+            stop: None,
+            digests: Digests::default(),
+            digests_due: VecDeque::new(),
+        };
+        Self { node, controller }
+    }
+
+    /// Returns whether the receipt belongs to this layer.
+    pub(super) fn owns(&self, receipt: &Receipt) -> bool {
+        receipt.incarnation() == self.node.ledger.incarnation()
+    }
+
+    pub(super) fn on_saved(&mut self, receipt: Receipt) {
+        if self.node.ledger.accept(receipt) {
+            self.node.peers.greet(|_| true);
+        }
+    }
+
+    /// Looks at the groups and at the latest greetings, and acts on what it sees.
+    pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
+        let Self { node, controller } = self;
+        node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
+        let table = controller.as_mut().map(Controller::look);
+        let fellows = node.peers.iter().filter_map(|(route, peer)| Some((route, node.fellow(peer)?.clone())));
+        // Rule cluster.greeting.removed: A node that has left has no say.
+        let has_left = |id| controller.as_ref().is_some_and(|controller| controller.has_left(node, id));
+        for (route, theirs) in fellows.filter(|(_, theirs)| !has_left(theirs.id)).collect::<Vec<_>>() {
+            node.on_fellow(route, &theirs);
+        }
+        let all = || node.groups.iter().chain(table.as_ref());
+        node.condition = Condition {
+            has_entries: all().any(|group| group.raft.last > Index::default()),
+            is_ready: all().all(|group| group.role_of(node.id()).is_member()),
+            has_diverged: all().any(|group| group.has_diverged),
+            is_disk_almost_full: node.disk != DiskState::Ample,
+        };
+        // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
+        for outdated in all().flat_map(|group| group.outdated_followers.clone()).collect::<Vec<_>>() {
+            if node.record.lineage.reject(outdated) {
+                node.save();
+            }
+        }
+        self.update_sessions();
+        let Self { node, controller } = self;
+        if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
+            node.abandon_if_overtaken();
+            controller.tick(node, groups);
+        }
+        if node.disk == DiskState::Full {
+            // A leader that cannot write commits nothing.
+            self.resign(groups);
+        }
+    }
+
+    /// Schedules the periodic greetings. Fixed members have nothing to say once they have admitted each other.
+    pub(super) fn greet(&mut self) {
+        let settled = if self.controller.is_some() { Vec::new() } else { self.node.settled_peers() };
+        self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !settled.contains(&theirs.id)));
+    }
+
+    pub(super) fn resign(&mut self, groups: Option<&mut (dyn Groups + '_)>) {
+        groups.into_iter().for_each(|groups| groups.hand_over(self.node.now, None));
+        self.controller
+            .iter_mut()
+            .for_each(|controller| controller.table_mut().hand_over(self.node.now, None));
+    }
+
+    /// The groups of the machine and that of the table, at the last look.
+    pub(super) fn all_groups(&self) -> impl Iterator<Item = &GroupStatus> {
+        self.node.groups.iter().chain(self.controller.as_ref().and_then(Controller::group))
+    }
+
+    fn update_sessions(&mut self) {
+        let Self { node, controller } = self;
+        let claims = node.peers.iter().map(|(_, peer)| node.claim_of(peer).map(|(_, claim)| claim));
+        let claims: Vec<_> = claims.collect();
+        if node.record.lineage.confirm(claims.iter().map(Option::as_ref)) {
+            node.save();
+        }
+        let (lineage, own) = (&node.record.lineage, node.record.lineage.incarnation().get());
+        let admitted = node.peers.iter().filter_map(|(route, peer)| {
+            let (id, claim) = node.claim_of(peer).filter(|(id, claim)| lineage.admits(*id, claim))?;
+            let theirs = claim.incarnation().get();
+            Some(Session { id, route, incoming: mix(theirs) ^ own, outgoing: mix(own) ^ theirs })
+        });
+        let has_left = |id| controller.as_ref().is_some_and(|controller| controller.has_left(node, id));
+        // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
+        let is_durable = node.ledger.is_durable(node.ledger.epoch());
+        let is_open = |session: &Session| is_durable || node.sessions.contains(session);
+        // Rule cluster.stop.mute: A node that stops handles no further message.
+        let is_running = node.stop.is_none();
+        node.sessions =
+            admitted.filter(|session| is_running && is_open(session) && !has_left(session.id)).collect();
+    }
+
+    /// The greeting for a peer. `None` until this incarnation is durable.
+    pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
+        let Self { node, controller } = self;
+        let (peer, Identity { cluster, id, version, .. }) = (node.peers.get(to)?, &node.record.identity);
+        let claim = node.fellow(peer).map(|theirs| {
+            let latest = node.claim_of(peer).map(|(_, claim)| claim);
+            (theirs.id, node.record.lineage.claim(theirs.id, latest.as_ref()))
+        });
+        let live = node.live_members().filter(|_| controller.is_some());
+        Some(MemberGreeting {
+            cluster: *cluster,
+            id: *id,
+            version: *version,
+            claim,
+            condition: node.condition,
+            contacts: live.map(|(_, peer)| peer.address.clone()).collect(),
+            answer: controller.as_ref().and_then(|controller| controller.answer(node, to, peer)),
+        })
+    }
+
+    pub(super) fn status(&self) -> Status {
+        let Self { node, controller } = self;
+        let (identity, lineage) = (&node.record.identity, &node.record.lineage);
+        let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
+        let mut problems =
+            Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
+        for (_, peer) in node.peers.iter().filter(|(_, peer)| peer.is_live(node.now)) {
+            problems.extend(peer.as_member().and_then(|theirs| {
+                match theirs.cluster {
+                    cluster if cluster != identity.cluster => {
+                        Some(Problem::OtherCluster { address: peer.address.clone(), cluster })
+                    }
+                    _ => (theirs.condition.has_diverged && is_member(theirs.id))
+                        .then_some(Problem::Diverged(theirs.id)),
+                }
+            }));
+        }
+        let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
+        problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
+        let members =
+            node.groups.first().into_iter().flat_map(|group| &group.members).map(|member| member.id);
+        let is_lost = |id: &NodeId| {
+            lineage.has_rejected(*id)
+                || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
+        };
+        problems.extend(members.filter(|id| is_member(*id) && is_lost(id)).map(Problem::LostData));
+        if lineage.is_new() {
+            let silent = node.peers.iter().filter(|(_, peer)| node.claim_of(peer).is_none());
+            problems.push(Problem::AwaitsNodes(silent.map(|(id, _)| id).collect()));
+        }
+        Status {
+            member: Some((identity.cluster, identity.id)),
+            version: identity.version,
+            nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
+            admitted: node.settled_peers(),
+            disk: node.disk,
+            refuses_data: node.refuses_data(),
+            problems,
+        }
+    }
+}
+
+impl Node {
+    pub(super) const fn id(&self) -> NodeId {
+        self.record.identity.id
+    }
+
+    fn on_fellow(&mut self, from: NodeId, theirs: &MemberGreeting) {
+        match &theirs.answer {
+            Some(Answer::Removed) => return self.lose(Loss::Removed),
+            Some(Answer::Rejected(rejection)) => return self.stop(Stop::Rejected(rejection.clone())),
+            Some(Answer::Invitation(_)) | None => {}
+        }
+        self.follow_version(theirs.version);
+        let Some((_, claim)) = theirs.claim.filter(|(to, _)| *to == self.id()) else { return };
+        // Rule cluster.lineage.rival: A copy of a node does not take its place while the original runs.
+        if self.rival(theirs.id, from).is_some() {
+            return;
+        }
+        match self.record.lineage.on_claim(theirs.id, &claim) {
+            Finding::Nothing => {}
+            Finding::Recorded => self.save(),
+            Finding::DataLost => self.lose(Loss::Outdated { known_to: theirs.id }),
+        }
+    }
+
+    /// Notes a version that the cluster has committed.
+    pub(super) fn follow_version(&mut self, version: u8) {
+        if version <= self.record.identity.version {
+            return;
+        }
+        self.record.identity.version = version;
+        self.save_identity();
+        // Rule cluster.version.stop: A node that cannot run the version of its cluster stops.
+        if version > self.peers.own.version {
+            self.stop(Stop::Rejected(Rejection::TooOld(version)));
+        }
+    }
+
+    /// The node that begins a cluster may lose its disk at once, and begin another one. A node that was invited to the
+    /// one without a majority has nothing to lose, and starts over.
+    fn abandon_if_overtaken(&mut self) {
+        let identity = &self.record.identity;
+        let is_implicit = identity.founders.iter().any(|founder| founder.nonce.is_some());
+        let is_other =
+            |theirs: &MemberGreeting| theirs.cluster != identity.cluster && theirs.condition.has_entries;
+        let is_overtaken = self.peers.iter().any(|(_, peer)| peer.as_member().is_some_and(is_other));
+        // Rule cluster.bootstrap.abandon: Only a node without any entry leaves its cluster for another one.
+        if is_implicit && is_overtaken && !self.condition.has_entries {
+            self.stop(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
+        }
+    }
+
+    /// Compares the digest of a member with the others. One of this node is sent to all.
+    pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) {
+        if from == self.id() && self.digests_due.len() < MAX_QUEUED_DIGESTS {
+            self.digests_due.extend(self.sessions.iter().map(|session| (*session, digest)));
+        }
+        let Some(group) = self.groups.iter().find(|group| group.group == digest.group) else { return };
+        if self.digests.add(group, from, digest) {
+            self.lose(Loss::Differs { group: digest.group, index: digest.index });
+        }
+    }
+
+    /// Gives up the data of this node.
+    pub(super) fn lose(&mut self, loss: Loss) {
+        // Rule cluster.lost.durable: A node that knows of its loss does not take part again after a restart.
+        self.record.loss.get_or_insert(loss);
+        self.save();
+        self.stop(Stop::Lost(loss));
+    }
+
+    fn stop(&mut self, stop: Stop) {
+        self.stop.get_or_insert(self.ledger.gate(stop));
+        self.sessions.clear();
+    }
+
+    pub(super) const fn save(&mut self) {
+        self.ledger.stage();
+    }
+
+    pub(super) const fn save_identity(&mut self) {
+        self.save();
+        self.is_file_due = true;
+    }
+
+    pub(super) const fn plan_save(&mut self) -> Option<Write<()>> {
+        if self.ledger.has_unsaved() { Some(self.ledger.write((), true)) } else { None }
+    }
+
+    pub(super) fn plan_digest(&mut self) -> Option<(Session, Digest)> {
+        self.digests_due.pop_front()
+    }
+
+    /// The reason to stop, once it is durable.
+    pub(super) fn stopped(&self) -> Option<&Stop> {
+        self.ledger.open(self.stop.as_ref()?)
+    }
+
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.stop.is_some()
+    }
+
+    pub(super) fn may_greet(&self) -> bool {
+        // Rule cluster.lineage.begun: A node names its incarnation only after it is durable.
+        self.ledger.open(&self.begun).is_some() && self.stop.is_none()
+    }
+
+    /// The greeting of a peer, if that is another member of the same cluster.
+    pub(super) fn fellow<'p>(&self, peer: &'p Peer) -> Option<&'p MemberGreeting> {
+        // Rule cluster.greeting.cluster: The members of other clusters are ignored.
+        peer.as_member()
+            .filter(|theirs| theirs.cluster == self.record.identity.cluster && theirs.id != self.id())
+    }
+
+    /// The ID of a peer, and its claim for this node.
+    fn claim_of(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
+        let theirs = self.fellow(peer)?;
+        // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
+        theirs.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| (theirs.id, claim))
+    }
+
+    /// The admitted peers that have recorded this incarnation, too.
+    fn settled_peers(&self) -> Vec<NodeId> {
+        let claims = self.sessions.iter().filter_map(|session| self.claim_of(self.peers.get(session.route)?));
+        claims.filter(|(id, claim)| self.record.lineage.is_settled(*id, claim)).map(|(id, _)| id).collect()
+    }
+
+    /// The admitted peers that run, by ID.
+    pub(super) fn live_members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        let admitted =
+            self.sessions.iter().filter_map(|session| Some((session.id, self.peers.get(session.route)?)));
+        admitted.filter(|(_, peer)| peer.is_live(self.now))
+    }
+
+    /// The admitted process with this ID, if it runs at another address than the peer at `route`.
+    pub(super) fn rival(&self, id: NodeId, route: NodeId) -> Option<Rival<'_>> {
+        let peer = self.peers.get(route)?;
+        let (address, heard_at) = if id == self.id() {
+            (&self.peers.own.address, self.now)
+        } else {
+            let mut others = self.live_members().filter(|(_, other)| other.address != peer.address);
+            others.find(|(other, _)| *other == id).map(|(_, other)| (&other.address, other.heard_at))?
+        };
+        Some(if heard_at >= peer.met_at.after(OVERLAP) { Rival::Running(address) } else { Rival::Recent })
+    }
+
+    /// The condition of a member that runs.
+    pub(super) fn condition_of(&self, id: NodeId) -> Option<Condition> {
+        let theirs = || self.live_members().find(|(other, _)| *other == id)?.1.as_member();
+        if id == self.id() { Some(self.condition) } else { theirs().map(|theirs| theirs.condition) }
+    }
+
+    /// A voter that is down stores nothing, so it counts as one without space.
+    fn refuses_data(&self) -> bool {
+        let members = self.groups.first().into_iter().flat_map(|group| &group.members);
+        let voters = members.filter(|member| member.role == crate::raft::MemberRole::Voter);
+        let disks: Vec<_> =
+            voters.map(|voter| Some(self.condition_of(voter.id)?.is_disk_almost_full)).collect();
+        let with_space = disks.iter().filter(|is_almost_full| **is_almost_full == Some(false)).count();
+        disks.contains(&Some(true)) && with_space <= disks.len() / 2
+    }
+}

@@ -1,0 +1,119 @@
+//! The messages between the nodes of a cluster.
+
+use super::health::Digest;
+use super::lineage::Claim;
+use super::settings::{Identity, Start};
+use super::table::{Command, NodeInfo, Rejection};
+use crate::{ClusterId, NodeId, replicated};
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// A message between nodes. `session` is derived from the incarnations of both, so a message of an earlier run, or
+/// for an earlier node at the same address, is dropped.
+#[derive(Debug)]
+pub enum Message<'a, V> {
+    /// The only message that needs no session.
+    Greeting(Box<Greeting>),
+    /// A message of the wrapped machine.
+    Machine {
+        /// Identifies sender and receiver.
+        session: u64,
+        /// The message.
+        message: V,
+    },
+    /// A message of the table's group.
+    Table {
+        /// Identifies sender and receiver.
+        session: u64,
+        /// The message.
+        message: replicated::Message<'a, Command>,
+    },
+    /// The digest of the sender's state.
+    Digest {
+        /// Identifies sender and receiver.
+        session: u64,
+        /// The digest.
+        digest: Digest,
+    },
+}
+
+/// What a node is and wants. A later greeting replaces an earlier one, so any may be lost.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Greeting {
+    pub(super) node: NodeInfo,
+    /// A random number for the sender's process.
+    pub(super) run: u64,
+    /// Counts the greetings of that process.
+    pub(super) sequence: u64,
+    /// The process that the sender has last heard at the receiver's address.
+    pub(super) heard_run: Option<u64>,
+    /// The sender wants a greeting in return.
+    pub(super) asks: bool,
+    pub(super) sender: Sender,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Sender {
+    Applicant(ApplicantGreeting),
+    Member(MemberGreeting),
+}
+
+/// The sender has no usable data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ApplicantGreeting {
+    pub(super) start: Start,
+    pub(super) groups: u64,
+    /// The cluster and the ID of its unusable data.
+    pub(super) previous: Option<(ClusterId, NodeId)>,
+    /// The number in its file of identity, if it has no data at all.
+    pub(super) nonce: Option<u64>,
+    /// It has met a member of a cluster.
+    pub(super) knows_cluster: bool,
+}
+
+impl ApplicantGreeting {
+    /// Returns true unless the applicant belongs to another cluster, or wants to.
+    pub(super) fn may_join(&self, cluster: ClusterId) -> bool {
+        let wanted = if let Start::Join { cluster, .. } = self.start { cluster } else { None };
+        self.previous.map(|(cluster, _)| cluster).or(wanted).is_none_or(|own| own == cluster)
+    }
+}
+
+/// The sender has an ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemberGreeting {
+    pub(super) cluster: ClusterId,
+    pub(super) id: NodeId,
+    /// The version that the cluster uses.
+    pub(super) version: u8,
+    /// The ID under which the receiver has greeted, and the claim for it.
+    pub(super) claim: Option<(NodeId, Claim)>,
+    pub(super) condition: Condition,
+    /// Addresses of the members that the sender hears.
+    pub(super) contacts: Vec<String>,
+    pub(super) answer: Option<Answer>,
+}
+
+/// The state of a member's groups and disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Condition {
+    /// Any of its logs has an entry.
+    pub(super) has_entries: bool,
+    /// It has the data of all groups.
+    pub(super) is_ready: bool,
+    pub(super) has_diverged: bool,
+    pub(super) is_disk_almost_full: bool,
+}
+
+/// A decision about the process that a greeting answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Answer {
+    /// The applicant gets this identity.
+    Invitation(Identity),
+    /// The member has left all groups.
+    Removed,
+    /// The node has to stop.
+    Rejected(Rejection),
+}

@@ -1,0 +1,203 @@
+//! The addresses with which a node exchanges greetings, and the latest greeting from each.
+
+use super::message::{ApplicantGreeting, Greeting, MemberGreeting, Sender};
+use super::table::NodeInfo;
+use crate::codec::continue_digest;
+use crate::{Instant, NodeId};
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+pub(super) const MAX_ADDRESS_BYTES: usize = 255;
+pub(super) const MAX_PEERS: usize = 128;
+/// The time between two greetings, and between two looks at the groups.
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
+/// A node counts as running for this long after a greeting.
+const LIVE_TIME: Duration = Duration::from_secs(2);
+/// An address that this node has no reason to dial is forgotten this long after its last greeting.
+const STRANGER_TIME: Duration = Duration::from_secs(10);
+
+/// The number by which a driver and a managed [`Cluster`](super::Cluster) name an address, in `Send` and in
+/// `Input::Message`. IDs would not do: an applicant has none, and the node at an address changes.
+pub fn route(address: &str) -> NodeId {
+    // The top bit keeps routes apart from IDs in logs.
+    NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
+}
+
+/// Whoever runs at an address.
+#[derive(Debug, Default)]
+pub(super) struct Peer {
+    pub(super) address: String,
+    /// This node has a reason of its own to dial the address.
+    is_wanted: bool,
+    /// The process that has greeted last, and when.
+    seen: Option<(u64, Instant)>,
+    /// The latest greeting that answers this process.
+    pub(super) greeting: Option<Greeting>,
+    /// The times of the first and of the latest such greeting of that process.
+    pub(super) met_at: Instant,
+    pub(super) heard_at: Instant,
+    /// A greeting is due, and whether it asks for one in return.
+    due: Option<bool>,
+}
+
+impl Peer {
+    pub(super) fn is_live(&self, now: Instant) -> bool {
+        self.greeting.is_some() && now < self.heard_at.after(LIVE_TIME)
+    }
+
+    pub(super) fn as_member(&self) -> Option<&MemberGreeting> {
+        if let Sender::Member(member) = &self.greeting.as_ref()?.sender { Some(member) } else { None }
+    }
+
+    pub(super) fn as_applicant(&self) -> Option<&ApplicantGreeting> {
+        if let Sender::Applicant(applicant) = &self.greeting.as_ref()?.sender {
+            Some(applicant)
+        } else {
+            None
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    pub(super) own: NodeInfo,
+    pub(super) run: u64,
+    sequence: u64,
+    /// The routes are the IDs of a fixed list.
+    is_fixed: bool,
+    by_route: BTreeMap<NodeId, Peer>,
+    /// Any peer may be due a greeting.
+    has_due: bool,
+    is_dial_due: bool,
+}
+
+impl Peers {
+    pub(super) const fn new(own: NodeInfo, run: u64) -> Self {
+        Self {
+            own,
+            run,
+            sequence: 0,
+            is_fixed: false,
+            by_route: BTreeMap::new(),
+            has_due: false,
+            is_dial_due: true,
+        }
+    }
+
+    pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, run: u64) -> Self {
+        let peer = |address: &String| Peer { address: address.clone(), is_wanted: true, ..Peer::default() };
+        let others = addresses.iter().filter(|(other, _)| **other != id);
+        let by_route = others.map(|(id, address)| (*id, peer(address))).collect();
+        Self { is_fixed: true, by_route, ..Self::new(NodeInfo::default(), run) }
+    }
+
+    pub(super) fn get(&self, route: NodeId) -> Option<&Peer> {
+        self.by_route.get(&route)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> + Clone {
+        self.by_route.iter().map(|(route, peer)| (*route, peer))
+    }
+
+    /// Sets the addresses that this node dials of its own accord, the most important ones first.
+    pub(super) fn want(&mut self, now: Instant, addresses: Vec<String>) {
+        self.by_route.values_mut().for_each(|peer| peer.is_wanted = false);
+        for address in addresses {
+            self.add(&address).into_iter().for_each(|peer| peer.is_wanted = true);
+        }
+        let count = self.by_route.len();
+        let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, at)| now < at.after(STRANGER_TIME));
+        self.by_route.retain(|_, peer| peer.is_wanted || is_recent(peer));
+        self.is_dial_due |= self.by_route.len() < count;
+    }
+
+    /// Returns the peer at an address. A new one displaces the stranger that was seen least recently.
+    fn add(&mut self, address: &str) -> Option<&mut Peer> {
+        if address == self.own.address || !(1..=MAX_ADDRESS_BYTES).contains(&address.len()) {
+            return None;
+        }
+        let route = route(address);
+        if !self.by_route.contains_key(&route) {
+            if self.by_route.len() >= MAX_PEERS {
+                let strangers = self.iter().filter(|(_, peer)| !peer.is_wanted);
+                let (oldest, _) =
+                    strangers.min_by_key(|(_, peer)| (peer.heard_at, peer.seen.map(|(_, at)| at)))?;
+                self.by_route.remove(&oldest);
+            }
+            self.by_route.insert(route, Peer { address: address.into(), ..Peer::default() });
+            self.is_dial_due = true;
+        }
+        self.by_route.get_mut(&route)
+    }
+
+    /// Stores a greeting if it counts. Returns whether it says something new.
+    pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
+        let own_run = self.run;
+        let peer = if self.is_fixed {
+            let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
+            self.by_route.get_mut(&from).filter(|_| is_own_id)
+        } else {
+            // Rule cluster.greeting.address: A greeting names the address that the transport has verified.
+            let is_own_address = route(&greeting.node.address) == from && greeting.node.fits();
+            if is_own_address { self.add(&greeting.node.address) } else { None }
+        };
+        let Some(peer) = peer else { return false };
+        let is_new_run = peer.seen.replace((greeting.run, now)).is_none_or(|(run, _)| run != greeting.run);
+        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.run == greeting.run);
+        // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has run since
+        // this one began, and is reachable at its address.
+        let counts = greeting.heard_run == Some(own_run)
+            && earlier.is_none_or(|earlier| earlier.sequence < greeting.sequence);
+        let is_news = counts && earlier.is_none_or(|earlier| earlier.sender != greeting.sender);
+        let is_due = is_new_run || is_news || greeting.asks;
+        if is_due {
+            peer.due.get_or_insert(false);
+        }
+        if counts {
+            peer.met_at = if earlier.is_none() { now } else { peer.met_at };
+            (peer.greeting, peer.heard_at) = (Some(greeting), now);
+        }
+        self.has_due |= is_due;
+        is_news
+    }
+
+    /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects. Strangers only
+    /// get answers, so two of them do not keep each other busy.
+    pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
+        for peer in self.by_route.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
+            (peer.due, self.has_due) = (Some(true), true);
+        }
+    }
+
+    /// The next peer that is due a greeting.
+    pub(super) fn next_due(&mut self) -> Option<NodeId> {
+        let due = self.iter().take_while(|_| self.has_due).find(|(_, peer)| peer.due.is_some());
+        let route = due.map(|(route, _)| route);
+        self.has_due = route.is_some();
+        route
+    }
+
+    /// Completes the greeting that is due to a peer.
+    pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
+        let peer = self.by_route.get_mut(&to);
+        let heard_run = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
+        let answered_run = peer.as_ref().and_then(|peer| Some(peer.greeting.as_ref()?.run));
+        // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its address.
+        if let Sender::Member(member) = &mut sender
+            && heard_run != answered_run
+        {
+            member.answer = None;
+        }
+        let asks = peer.and_then(|peer| peer.due.take()).unwrap_or_default();
+        self.sequence += 1;
+        Greeting { node: self.own.clone(), run: self.run, sequence: self.sequence, heard_run, asks, sender }
+    }
+
+    /// All addresses by their routes, if they have changed since the last call.
+    pub(super) fn take_dial(&mut self) -> Option<BTreeMap<NodeId, String>> {
+        let is_due = core::mem::take(&mut self.is_dial_due);
+        is_due.then(|| self.iter().map(|(route, peer)| (route, peer.address.clone())).collect())
+    }
+}

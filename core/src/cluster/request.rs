@@ -1,0 +1,152 @@
+//! The requests, records and events of a [`Cluster`](super::Cluster).
+
+use super::controller::TableEvent;
+use super::health::{Digest, DiskSpace};
+use super::member::NodeRecord;
+use super::settings::Identity;
+use super::status::{Problem, Status, Stop};
+use super::table::{Command, Leadership, Rejection, Role};
+use crate::replicated::{self, StampedOperation};
+use crate::{NodeId, raft};
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use core::fmt;
+
+/// A request to a node.
+#[derive(Clone, Debug)]
+pub enum Request<R> {
+    /// A request to the wrapped machine.
+    Machine(R),
+    /// Changes the table. The outcome follows when the change is committed, and the groups follow after that.
+    Operation(Operation),
+    /// Transfers the leaderships of this node to a voter, as far as that one is ready.
+    Transfer(NodeId),
+    /// Transfers them to any other voters, before a stop. The outcome follows when none is left that another node
+    /// would take, or after six election timeouts.
+    HandOver,
+    /// Never refused.
+    Fact(Fact),
+}
+
+/// What an operator can ask of a cluster that manages its members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Removes a node. It stops once it has left all groups.
+    Remove(NodeId),
+    /// Gives a node its vote, or takes it away.
+    SetRole(NodeId, Role),
+    /// Makes a spare or a learner a voter, and removes another node.
+    Replace {
+        /// The new voter.
+        spare: NodeId,
+        /// The node that leaves.
+        replaced: NodeId,
+    },
+    /// Changes how much a node is wanted as leader.
+    SetLeadership(NodeId, Leadership),
+    /// Raises the version of the cluster. Nodes that cannot run it do not start or join from then on.
+    Upgrade(u8),
+}
+
+/// What the application or the driver has observed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fact {
+    /// The free space. Report it a few times a second while it may run out.
+    DiskSpace(DiskSpace),
+    /// The state of a group on this node. The node compares it with that of the others.
+    Digest(Digest),
+    /// The store cannot read a snapshot or a part of its log.
+    Damage,
+}
+
+/// Identifies an accepted request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Ticket<T> {
+    /// A ticket of the wrapped machine.
+    Machine(T),
+    /// A change of the table.
+    Operation(replicated::Ticket),
+    /// The hand-over.
+    HandOver,
+    /// The request is complete.
+    Done,
+}
+
+/// The outcome of a request.
+#[derive(Debug)]
+pub enum Outcome<O> {
+    /// An outcome of the wrapped machine.
+    Machine(O),
+    /// The outcome of any other request.
+    Cluster(Result<(), Rejection>),
+}
+
+/// A refused request.
+#[derive(Debug)]
+pub enum Refusal<R, F> {
+    /// The wrapped machine has refused it.
+    Machine(F),
+    /// The cluster has refused it.
+    Cluster(crate::Refusal<Request<R>, Reason>),
+}
+
+/// Why the cluster has refused a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// This node has no ID yet, or stops.
+    NotMember,
+    /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
+    Version(u8),
+    /// The members are fixed.
+    Fixed,
+    /// Too many such requests are pending.
+    Busy,
+    /// The table would not accept the change.
+    Rejected(Rejection),
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotMember => f.write_str("this node is not a member of a cluster: ask another one"),
+            Self::Version(version) => write!(f, "the cluster does not use version {version} yet: upgrade it"),
+            Self::Fixed => f.write_str("the members of this cluster are fixed"),
+            Self::Busy => f.write_str("too many such requests are pending: retry when some have completed"),
+            Self::Rejected(rejection) => rejection.fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for Reason {}
+
+/// A record of a node.
+#[derive(Debug)]
+pub enum Record<'a, R> {
+    /// A record of the wrapped machine.
+    Machine(R),
+    /// A record of the table's group.
+    Table(raft::Record<'a, StampedOperation<Command>>),
+    /// The identity and the incarnations.
+    Node(&'a NodeRecord),
+}
+
+/// An event for the driver or the application.
+#[derive(Debug)]
+pub enum Event<'a, E, T> {
+    /// An event of the wrapped machine.
+    Machine(E),
+    /// Work on a snapshot of the table.
+    Table(TableEvent<'a>),
+    /// Connect to these addresses, by route, and to no others.
+    Dial(BTreeMap<NodeId, String>),
+    /// Replace the file of identity. Nothing waits for that, and a failure is harmless.
+    Identity(&'a Identity),
+    /// The status has changed.
+    Status(&'a Status),
+    /// The status has a new problem.
+    Problem(Problem),
+    /// A request to the cluster has completed.
+    Completed(Ticket<T>, Result<(), Rejection>),
+    /// The last event.
+    Stopped(Stop),
+}

@@ -1,0 +1,192 @@
+//! What a node reports: the state of its cluster, its problems, and why it stops.
+
+use super::health::DiskState;
+use super::settings::IdentityFile;
+use super::table::{Rejection, Row};
+use crate::{ClusterId, GroupId, Index, NodeId};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// The cluster and the ID of this node. `None` while it applies for one.
+    pub member: Option<(ClusterId, NodeId)>,
+    /// The version of the application that the cluster uses.
+    pub version: u8,
+    /// The rows of the table, sorted by ID. Empty if the members are fixed.
+    pub nodes: Vec<NodeStatus>,
+    /// The peers that this node admits, and that have recorded its incarnation. They may have stopped since.
+    pub admitted: Vec<NodeId>,
+    /// The state of this node's disk.
+    pub disk: DiskState,
+    /// A disk is almost full, and the running voters with space are no majority. The application should refuse
+    /// commands that add data.
+    pub refuses_data: bool,
+    /// What needs the attention of a person.
+    pub problems: Vec<Problem>,
+}
+
+/// A row of the table, and how far the groups have followed it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The row, with the addresses of the node's latest greeting.
+    pub row: Row,
+    /// Its progress.
+    pub state: NodeState,
+    /// The number of the machine's groups in which it has the role that it should have.
+    pub settled_groups: usize,
+    /// It is this node, or has greeted it within the last two seconds.
+    pub is_live: bool,
+}
+
+/// The progress of a node on its way into the cluster or out of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    /// It copies the data, or some groups have not given it its role yet.
+    Joining,
+    /// It has its role in all groups.
+    Active,
+    /// Some groups still count on it.
+    Leaving,
+    /// No group has it.
+    Removed,
+}
+
+/// Why the data of a node are of no use to its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Loss {
+    /// Its directory is empty.
+    Empty,
+    /// Its directory is empty or an old copy.
+    Outdated {
+        /// A peer that remembers the data.
+        known_to: NodeId,
+    },
+    /// Its log or a snapshot cannot be read.
+    Damaged,
+    /// A majority has another state after the same entries.
+    Differs {
+        /// The group.
+        group: GroupId,
+        /// The last of these entries.
+        index: Index,
+    },
+    /// It is a member of no group any more.
+    Removed,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Empty => {
+                f.write_str("this node has lost data: its directory is empty (is the volume mounted?)")
+            }
+            Self::Outdated { known_to } => write!(
+                f,
+                "this node has lost data that node {} remembers: its directory is empty or an old copy",
+                known_to.get()
+            ),
+            Self::Damaged => f.write_str("this node has lost data: its log is damaged or missing"),
+            Self::Differs { group, index } => {
+                write!(f, "the state of this node differs from that of a majority, in {group} at {index}")
+            }
+            Self::Removed => f.write_str("this node was removed from its cluster"),
+        }
+    }
+}
+
+/// Something that a person should know, and may have to correct.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Problem {
+    /// This node is empty, and waits for these listed nodes.
+    AwaitsNodes(Vec<NodeId>),
+    /// This node is empty, no cluster knows it, and it may not begin one.
+    NoCluster,
+    /// This node should join, and no member has answered it.
+    Unanswered,
+    /// This node should join, and the cluster has not given it an ID.
+    AwaitsMajority,
+    /// This node needs a new ID, and the cluster has not given it one.
+    AwaitsId(Loss),
+    /// A listed node was started with other IDs, or with another number of groups.
+    ListsDiffer {
+        /// Its address.
+        address: String,
+    },
+    /// A node of another cluster exchanges greetings with this one.
+    OtherCluster {
+        /// Its address.
+        address: String,
+        /// Its cluster.
+        cluster: ClusterId,
+    },
+    /// This member has lost data, and does not vote.
+    LostData(NodeId),
+    /// This member has committed entries that its leader lacks: acknowledged commands were lost.
+    Diverged(NodeId),
+    /// A member has another state than this node after the same entries.
+    Differs {
+        /// The group.
+        group: GroupId,
+        /// The member.
+        node: NodeId,
+    },
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MAJORITY: &str = "which needs a majority of the voters";
+        match self {
+            Self::AwaitsNodes(nodes) => {
+                f.write_str("this node is empty, and a cluster begins once all listed nodes have met")?;
+                nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
+            }
+            Self::NoCluster => f.write_str(
+                "this node is empty and waits for its cluster (is the volume mounted?); a new cluster needs three \
+                 listed nodes, or has to be created explicitly",
+            ),
+            Self::Unanswered => f.write_str(
+                "no member has answered this node: check that they run, and that they can reach its address",
+            ),
+            Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
+            Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
+            Self::ListsDiffer { address } => write!(
+                f,
+                "the node at {address} lists other IDs or has another number of groups: start all with the same"
+            ),
+            Self::OtherCluster { address, cluster } => write!(
+                f,
+                "the node at {address} belongs to another cluster ({:016x}): correct the address, or stop the nodes \
+                 of the cluster that should not exist and empty their directories",
+                cluster.get()
+            ),
+            Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
+            Self::Diverged(node) => write!(
+                f,
+                "node {} has acknowledged data that the others have lost: recover from its directory to keep these, \
+                 or remove it to keep what the others have done since",
+                node.get()
+            ),
+            Self::Differs { group, node } => write!(
+                f,
+                "this node and node {} have different data in {group}: remove the one that you trust less",
+                node.get()
+            ),
+        }
+    }
+}
+
+/// Why a [`Cluster`](super::Cluster) has stopped. The driver drops it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// The node has a new identity. The driver moves the log aside if there is one, creates an empty log for a
+    /// member, and writes the file of identity, durably and in this order. Then it starts the node again.
+    Restart(IdentityFile),
+    /// The data of the node are unusable. If its members are managed, it asks for a new ID at its next start.
+    Lost(Loss),
+    /// The cluster does not take the node. Its data are unchanged.
+    Rejected(Rejection),
+}

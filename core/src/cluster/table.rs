@@ -1,0 +1,372 @@
+//! The table of nodes: the replicated state of a cluster, apart from that of its application.
+
+use super::peers::MAX_ADDRESS_BYTES;
+use super::settings::Founder;
+use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
+use crate::{Application, EntryMeta, NodeId, Timestamp};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// The most members of any cluster. Each may have a successor at the same time.
+pub(super) const MAX_MEMBERS: usize = 15;
+/// The number of removed nodes that the table keeps.
+const MAX_REMOVED: usize = 32;
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// The address at which other nodes reach it. At most 255 bytes, in a form that the driver knows.
+    pub address: String,
+    /// The address at which it serves the clients of the application. May be empty.
+    pub client_address: String,
+    /// The latest version of the application that it can run.
+    pub version: u8,
+}
+
+impl NodeInfo {
+    pub(super) const fn fits(&self) -> bool {
+        self.address.len() <= MAX_ADDRESS_BYTES && self.client_address.len() <= MAX_ADDRESS_BYTES
+    }
+}
+
+/// The role that a member should have in all groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Role {
+    /// It votes.
+    Voter,
+    /// It has the data, and replaces a voter that is silent for long.
+    Spare,
+    /// It has the data, and stays without a vote.
+    Learner,
+}
+
+/// How much a voter is wanted as leader. A leader hands over to a running voter with a greater value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Leadership {
+    /// It leads only if no other node can.
+    Avoided,
+    /// It leads its share of the groups.
+    #[default]
+    Normal,
+    /// It leads whenever it can.
+    Preferred,
+}
+
+/// Why a node was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Removal {
+    /// An operator asked for it.
+    Requested,
+    /// Its successor has the data.
+    Replaced,
+    /// A spare took its place. Its machine may return as a spare.
+    Silent,
+    /// It vanished while it joined. Its machine may try again.
+    Withdrawn,
+}
+
+/// A node that is or was a member.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Row {
+    /// Its ID, which is greater than that of all earlier nodes.
+    pub id: NodeId,
+    /// Its addresses and its version.
+    pub node: NodeInfo,
+    /// Its role once it has joined.
+    pub role: Role,
+    /// How much it is wanted as leader.
+    pub leadership: Leadership,
+    /// The process that was invited under this ID, until the node has the data of all groups.
+    pub joining: Option<u64>,
+    /// Members that leave once it has the data.
+    pub replaces: Vec<NodeId>,
+    /// Set once it has to leave.
+    pub removal: Option<Removal>,
+}
+
+impl Row {
+    pub(super) fn of_founder(founder: &Founder, version: u8) -> Self {
+        Self {
+            id: founder.id,
+            node: NodeInfo { address: founder.address.clone(), client_address: String::new(), version },
+            role: Role::Voter,
+            leadership: Leadership::Normal,
+            joining: None,
+            replaces: Vec::new(),
+            removal: None,
+        }
+    }
+
+    /// Returns true if the node has joined in this role, and stays.
+    pub(super) fn is_active(&self, role: Role) -> bool {
+        self.role == role && self.joining.is_none() && self.removal.is_none()
+    }
+}
+
+/// The request of a node without usable data for an ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    pub(super) node: NodeInfo,
+    /// The process that asks.
+    pub(super) run: u64,
+    /// The ID of its unusable data.
+    pub(super) previous: Option<NodeId>,
+    /// The role of a node that was told to join, and the member that it replaces.
+    pub(super) as_new: Option<(Role, Option<NodeId>)>,
+    pub(super) max_members: usize,
+}
+
+/// A change of the table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// Enters the first voters and the first version.
+    Found(Vec<Founder>, u8),
+    /// Gives an applicant an ID.
+    Join(Join),
+    /// A node has the data of all groups. It gets its role, and those that it replaces leave.
+    Activate(NodeId),
+    /// A node has another address or version.
+    Update(NodeId, NodeInfo),
+    /// Removes a node.
+    Remove(NodeId, Removal),
+    /// Changes the role of a node.
+    SetRole(NodeId, Role),
+    /// Makes the first node, a spare or a learner, a voter, and removes the second one.
+    Replace(NodeId, NodeId, Removal),
+    /// Changes how much a node is wanted as leader.
+    SetLeadership(NodeId, Leadership),
+    /// Raises the version of the cluster.
+    Upgrade(u8),
+}
+
+/// Why the table was not changed, or a node is not taken in.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Rejection {
+    /// This node is no member.
+    NotMember(NodeId),
+    /// This node votes already, or is still joining, so it cannot replace another.
+    NotSpare(NodeId),
+    /// No voter would be left.
+    LastVoter,
+    /// The cluster has this many members.
+    TooManyMembers(usize),
+    /// This member does not run, or cannot run the version.
+    Outdated(NodeId),
+    /// The cluster uses this version, which the node cannot run.
+    TooOld(u8),
+    /// The node was removed.
+    Removed,
+    /// The node has no data, and the cluster has no member at its address.
+    UnknownAddress,
+    /// A node with the same ID runs at this address.
+    Duplicate(String),
+    /// The data of the node are unusable, and its cluster has no other node.
+    Alone,
+    /// No majority has confirmed the change in time. It may still take effect.
+    Unconfirmed,
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotMember(id) => write!(f, "node {} is not a member: see the list of members", id.get()),
+            Self::NotSpare(id) => write!(f, "node {} is not a spare that has all data", id.get()),
+            Self::LastVoter => f.write_str("the last voter has to stay: add or promote another node first"),
+            Self::TooManyMembers(count) => {
+                write!(f, "the cluster has {count} members, which is the maximum: remove one first")
+            }
+            Self::Outdated(id) => {
+                write!(f, "node {} is down or runs an earlier release: upgrade or remove it", id.get())
+            }
+            Self::TooOld(version) => {
+                write!(f, "the cluster uses version {version}, which this node cannot run: upgrade it")
+            }
+            Self::Removed => f.write_str("this node was removed: it can join again with an empty directory"),
+            Self::UnknownAddress => f.write_str(
+                "the cluster has no member at the address of this node: correct the address, or let it join",
+            ),
+            Self::Duplicate(address) => write!(
+                f,
+                "a node with the same ID runs at {address}: stop that one, or let this one join with an empty \
+                 directory"
+            ),
+            Self::Alone => {
+                f.write_str("no other node has the data: recover what is left, or restore a backup")
+            }
+            Self::Unconfirmed => {
+                f.write_str("no majority has confirmed the change, which may still take effect")
+            }
+        }
+    }
+}
+
+impl core::error::Error for Rejection {}
+
+/// The nodes of a cluster, and the version that it uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    pub(super) version: u8,
+    /// The greatest ID so far.
+    pub(super) last_id: NodeId,
+    /// Sorted by ID.
+    pub(super) rows: Vec<Row>,
+}
+
+impl Table {
+    /// The members, and the latest nodes that were removed. Sorted by ID.
+    pub fn rows(&self) -> &[Row] {
+        &self.rows
+    }
+
+    pub(super) fn row(&self, id: NodeId) -> Option<&Row> {
+        self.rows.iter().find(|row| row.id == id)
+    }
+
+    /// The nodes that were not removed.
+    pub(super) fn members(&self) -> impl DoubleEndedIterator<Item = &Row> + Clone {
+        self.rows.iter().filter(|row| row.removal.is_none())
+    }
+
+    /// The table after a command.
+    pub(super) fn after(&self, command: &Command) -> Result<Self, Rejection> {
+        let mut table = self.clone();
+        table.change(command)?;
+        // Rule cluster.table.voter: The table always has a voter that stays.
+        if !table.members().any(|row| row.is_active(Role::Voter)) {
+            return Err(Rejection::LastVoter);
+        }
+        let removed = table.rows.iter().enumerate().filter(|(_, row)| row.removal.is_some());
+        // Nodes that never voted are forgotten first.
+        let oldest = removed.clone().min_by_key(|(_, row)| row.joining.is_none());
+        if let Some((at, _)) = oldest.filter(|_| removed.count() > MAX_REMOVED) {
+            table.rows.remove(at);
+        }
+        Ok(table)
+    }
+
+    fn change(&mut self, command: &Command) -> Result<(), Rejection> {
+        match *command {
+            // Rule cluster.table.founded: The first voters are entered once.
+            Command::Found(..) if !self.rows.is_empty() => {}
+            Command::Found(ref founders, version) => {
+                self.rows = founders.iter().map(|founder| Row::of_founder(founder, version)).collect();
+                self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
+                self.version = version;
+            }
+            Command::Join(ref join) => self.join(join)?,
+            Command::Activate(id) => {
+                let row = self.member_mut(id)?;
+                row.joining = None;
+                for replaced in row.replaces.clone() {
+                    self.member_mut(replaced)
+                        .into_iter()
+                        .for_each(|row| row.removal = Some(Removal::Replaced));
+                }
+            }
+            Command::Update(id, ref node) => {
+                let row = self.rows.iter_mut().find(|row| row.id == id);
+                row.ok_or(Rejection::NotMember(id))?.node.clone_from(node);
+            }
+            Command::Remove(id, removal) => self.member_mut(id)?.removal = Some(removal),
+            Command::SetRole(id, role) => self.member_mut(id)?.role = role,
+            Command::Replace(spare, replaced, removal) => {
+                let row = self.member_mut(spare)?;
+                if row.role == Role::Voter || row.joining.is_some() {
+                    return Err(Rejection::NotSpare(spare));
+                }
+                row.role = Role::Voter;
+                self.member_mut(replaced)?.removal = Some(removal);
+            }
+            Command::SetLeadership(id, leadership) => self.member_mut(id)?.leadership = leadership,
+            Command::Upgrade(version) => {
+                if let Some(row) = self.members().find(|row| row.node.version < version) {
+                    return Err(Rejection::Outdated(row.id));
+                }
+                self.version = self.version.max(version);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a row for an applicant. No member loses its place before [`Command::Activate`].
+    fn join(&mut self, join: &Join) -> Result<(), Rejection> {
+        // Rule cluster.join.version: A node joins only if it can run the version of the cluster.
+        if join.node.version < self.version {
+            return Err(Rejection::TooOld(self.version));
+        }
+        let (role, leadership, mut replaces) = self.place_for(join)?;
+        // An earlier attempt of the same machine has ended.
+        let attempts = self.rows.iter_mut().filter(|row| row.joining.is_some() && replaces.contains(&row.id));
+        attempts.for_each(|row| _ = row.removal.get_or_insert(Removal::Withdrawn));
+        replaces.retain(|id| self.members().any(|row| row.id == *id));
+        let is_replaced = |id| replaces.contains(&id) || self.members().any(|row| row.replaces.contains(&id));
+        let staying = self.members().filter(|row| !is_replaced(row.id)).count();
+        if replaces.is_empty() && staying >= join.max_members || self.members().count() >= 2 * MAX_MEMBERS {
+            return Err(Rejection::TooManyMembers(staying));
+        }
+        // Rule cluster.join.id: Each applicant gets an ID that no node has had.
+        self.last_id = self.last_id.next();
+        let (id, node, joining) = (self.last_id, join.node.clone(), Some(join.run));
+        self.rows.push(Row { id, node, role, leadership, joining, replaces, removal: None });
+        Ok(())
+    }
+
+    /// The role and the leadership of an applicant, and the nodes that it replaces.
+    fn place_for(&self, join: &Join) -> Result<(Role, Leadership, Vec<NodeId>), Rejection> {
+        let is_here = |row: &&Row| row.node.address == join.node.address;
+        let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
+        let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
+        let inherit = |row: &Row, role| (role, row.leadership, [&[row.id], &*row.replaces].concat());
+        let as_new = join.as_new.filter(|_| join.previous.is_none());
+        match (member, as_new) {
+            (_, Some((_, Some(replaced)))) if replaced > self.last_id => Err(Rejection::NotMember(replaced)),
+            // The machine may repeat the command of its first start, long after its role has changed.
+            (Some(row), _) => {
+                let (role, leadership, mut replaces) = inherit(row, row.role);
+                replaces
+                    .extend(as_new.and_then(|(_, replaced)| replaced).filter(|id| !replaces.contains(id)));
+                Ok((role, leadership, replaces))
+            }
+            (None, Some((role, replaced))) => Ok((role, Leadership::Normal, replaced.into_iter().collect())),
+            (None, None) => match self.rows.iter().rfind(is_own).map(|row| (row, row.removal)) {
+                Some((row, Some(Removal::Withdrawn))) => Ok(inherit(row, row.role)),
+                Some((row, Some(Removal::Silent))) => Ok(inherit(row, Role::Spare)),
+                None if join.previous.is_none() => Err(Rejection::UnknownAddress),
+                // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
+                Some((_, Some(Removal::Requested | Removal::Replaced) | None)) | None => {
+                    Err(Rejection::Removed)
+                }
+            },
+        }
+    }
+
+    fn member_mut(&mut self, id: NodeId) -> Result<&mut Row, Rejection> {
+        self.rows.iter_mut().find(|row| row.id == id && row.removal.is_none()).ok_or(Rejection::NotMember(id))
+    }
+}
+
+impl Application for Table {
+    type Command = Command;
+    type Reply = Result<(), Rejection>;
+    type Query = ();
+    type QueryReply = ();
+    type Notification = ();
+
+    fn apply(&mut self, _: EntryMeta, command: &Command) -> Self::Reply {
+        *self = self.after(command)?;
+        Ok(())
+    }
+
+    fn query(&self, _: Timestamp, (): &()) {}
+
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        encode(self, sink)
+    }
+
+    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        *self = decode_exact(bytes)?;
+        Ok(())
+    }
+}
