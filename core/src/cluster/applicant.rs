@@ -58,7 +58,7 @@ impl Applicant {
         self.peers.want(now, self.contacts());
         let own = self.greeting();
         let members = self.peers.iter().filter_map(|(_, peer)| peer.as_member());
-        // Rule cluster.join.cluster: The data of one cluster are never given up for an ID of another.
+        // The data of one cluster are never given up for an ID of another.
         let mut answers = members.filter(|member| own.may_join(member.cluster)).map(|member| &member.answer);
         let answer = answers.find_map(|answer| match answer {
             Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
@@ -77,7 +77,7 @@ impl Applicant {
         let Start::Listed { id, nodes } = &own.start else { return None };
         // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
         let is_enough = nodes.len() >= MIN_FOUNDERS;
-        // Rule cluster.bootstrap.lowest: Only one of the listed nodes begins the cluster.
+        // Only one of the listed nodes begins the cluster.
         if !is_enough || nodes.keys().next() != Some(id) || own.knows_cluster {
             return None;
         }
@@ -153,7 +153,7 @@ impl Applicant {
             (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if is_known => {
                 Some(Problem::AwaitsId(Loss::Empty))
             }
-            (Directory::Empty(Some(_)), Start::Listed { id, .. }) => {
+            (Directory::Empty(_), Start::Listed { id, nodes }) if nodes.len() >= MIN_FOUNDERS => {
                 let missing = self.listed().filter(|other| other != id && self.founder(*other).is_none());
                 Some(Problem::AwaitsNodes(missing.collect()))
             }

@@ -97,7 +97,7 @@ impl Controller {
             self.led_at = Some(now);
         }
         self.update_contacts(node);
-        // Rule cluster.steer.current: A replica that replays old entries does not steer the groups back.
+        // A replica that replays old entries does not steer the groups back.
         if self.is_current() && !self.table().rows.is_empty() {
             self.steer(node, groups);
         }
@@ -190,7 +190,7 @@ impl Controller {
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        // Rule cluster.join.reject: Only a leader with a table that needs no correction rejects an applicant.
+        // Only a leader with a table that needs no correction rejects an applicant.
         let decides = self.table.status().role == raft::Role::Leader && self.is_current();
         if !decides || self.proposal.is_some() || self.table().rows.is_empty() {
             return None;
@@ -266,7 +266,7 @@ impl Controller {
         let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
         let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
         let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
-        // Rule cluster.removed.last: A node follows the table until it has left all other groups, which it may lead.
+        // A node follows the table until it has left all other groups, which it may lead.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
             if !self.has_left_groups(&node.groups, member.id) {
                 member.role = WantedRole::Learner;

@@ -194,7 +194,7 @@ impl Member {
         // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
         let is_durable = node.ledger.is_durable(node.ledger.epoch());
         let is_open = |session: &Session| is_durable || node.sessions.contains(session);
-        // Rule cluster.stop.mute: A node that stops handles no further message.
+        // A node that stops handles no further message.
         let is_running = node.stop.is_none();
         node.sessions =
             admitted.filter(|session| is_running && is_open(session) && !has_left(session.id)).collect();

@@ -1,0 +1,169 @@
+//! One cluster, never two.
+
+use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use quorate::ClusterId;
+use quorate::cluster::{Config, IdentityFile, Loss, Problem, Role, Start};
+
+const THREE: [u64; 3] = [1, 2, 3];
+
+#[test]
+fn cluster_begins_once_all_listed_nodes_have_met() {
+    let mut hosts = Hosts::default();
+    [1, 2].into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.run(10);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsNodes(vec![id(3)])]);
+    hosts.start(3, listed(3, &THREE));
+    hosts.settle(3, &THREE);
+    assert_eq!(THREE.map(|host| hosts.id(host)), THREE.map(Some));
+    assert_eq!(hosts.add(2, 7), Some(7));
+    assert_eq!(hosts.problems(1), []);
+}
+
+#[test]
+fn two_listed_nodes_begin_no_cluster() {
+    let mut hosts = Hosts::default();
+    for host in [1, 2] {
+        // An earlier start has listed three.
+        hosts.host(host).disk.identity = Some(IdentityFile::Empty { nonce: host });
+        hosts.start(host, listed(host, &[1, 2]));
+    }
+    hosts.run(10);
+    assert_eq!((hosts.id(1), hosts.problems(1)), (None, &[Problem::NoCluster][..]));
+}
+
+#[test]
+fn nodes_with_different_lists_begin_no_cluster() {
+    let mut hosts = Hosts::default();
+    [1, 2].into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.start(3, listed(3, &[1, 2, 3, 4]));
+    hosts.run(10);
+    assert!(hosts.problems(1).contains(&Problem::ListsDiffer { address: address(3) }));
+    assert_eq!(hosts.id(1), None);
+}
+
+#[test]
+fn nodes_with_damaged_logs_begin_no_cluster() {
+    let mut hosts = Hosts::three();
+    for host in THREE {
+        hosts.swap_disk(host, Disk { is_damaged: true, ..Disk::default() });
+    }
+    hosts.run(10);
+    assert_eq!((hosts.id(1), hosts.problems(1)), (None, &[Problem::AwaitsId(Loss::Damaged)][..]));
+}
+
+#[test]
+fn power_cut_before_the_invitations_delays_the_cluster() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.until(|hosts| hosts.id(1).is_some());
+    hosts.in_flight.clear();
+    THREE.into_iter().for_each(|host| hosts.restart(host));
+    hosts.settle(2, &THREE);
+}
+
+#[test]
+fn first_node_waits_after_a_power_cut_without_its_volume() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    [2, 3].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    hosts.settle(1, &THREE);
+    assert_eq!(hosts.add(1, 5), Some(5));
+    THREE.into_iter().for_each(|host| _ = hosts.kill(host));
+    hosts.host(1).disk = Disk::default();
+    hosts.start(1, listed(1, &[1]));
+    hosts.run(60);
+    assert_eq!((hosts.add(1, 1), hosts.problems(1)), (None, &[Problem::NoCluster][..]));
+    [2, 3].into_iter().for_each(|host| hosts.restart(host));
+    hosts.settle(2, &[2, 3, 4]);
+    assert_eq!(hosts.add(1, 1), Some(6));
+}
+
+#[test]
+fn directory_from_before_the_invitation_gets_a_new_id() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.step();
+    let empty = hosts.host(3).disk.clone();
+    hosts.settle(3, &THREE);
+    hosts.run(1);
+    hosts.swap_disk(3, empty);
+    hosts.until(|hosts| hosts.id(3).is_some());
+    assert_eq!(hosts.id(3), Some(4));
+}
+
+#[test]
+fn two_clusters_report_each_other_and_keep_their_data() {
+    let mut hosts = Hosts::three();
+    assert_eq!(hosts.add(2, 5), Some(5));
+    hosts.init(3, 7);
+    assert_eq!(hosts.add(3, 100), Some(100));
+    hosts.run(5);
+    let other = Problem::OtherCluster { address: address(3), cluster: ClusterId::new(7) };
+    assert_eq!(hosts.problems(2), [other]);
+    assert!(matches!(hosts.problems(3), [Problem::OtherCluster { .. }, Problem::OtherCluster { .. }]));
+    assert_eq!((hosts.add(2, 1), hosts.add(3, 1)), (Some(6), Some(101)));
+    // The way out.
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(2, &[1, 2, 4]);
+    assert_eq!(hosts.problems(2), []);
+}
+
+#[test]
+fn node_does_not_join_another_cluster_than_the_one_named() {
+    let mut hosts = Hosts::three();
+    let start = Start::Join { cluster: Some(ClusterId::new(7)), role: Role::Voter, replaces: None };
+    hosts.start(4, Config { start, ..joining(4, 1, Role::Voter, None) });
+    hosts.run(5);
+    assert!(matches!(hosts.problems(4), [Problem::OtherCluster { .. }, Problem::Unanswered]));
+    assert_eq!(hosts.node(1).status().nodes.len(), 3);
+}
+
+#[test]
+fn node_that_nobody_can_reach_gets_no_row() {
+    let mut hosts = Hosts::three();
+    hosts.cuts = THREE.map(|host| (host, 4)).into();
+    hosts.start(4, Config { seeds: THREE.map(address).into(), ..joining(4, 1, Role::Voter, None) });
+    hosts.run(5);
+    assert_eq!(hosts.problems(4), [Problem::Unanswered]);
+    assert_eq!(hosts.node(1).status().nodes.len(), 3);
+}
+
+#[test]
+fn greeting_that_names_another_address_is_ignored() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    for _ in 0..500 {
+        hosts.in_flight.iter_mut().filter(|packet| packet.from == 4).for_each(|packet| packet.from = 5);
+        hosts.step();
+    }
+    assert_eq!(hosts.problems(4), [Problem::Unanswered]);
+}
+
+#[test]
+fn first_voter_that_lost_its_disk_before_its_invitation_gets_a_new_id() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.until(|hosts| hosts.id(1).is_some());
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(1, &[1, 2, 4]);
+    assert_eq!([2, 3].map(|host| hosts.id(host)), [Some(2), Some(4)]);
+}
+
+#[test]
+fn node_without_entries_leaves_a_cluster_that_never_had_a_majority() {
+    let (mut hosts, mut failed) = (Hosts::three(), Hosts::default());
+    // Other random numbers.
+    failed.run(1);
+    THREE.into_iter().for_each(|host| failed.start(host, listed(host, &THREE)));
+    failed.until(|hosts| hosts.id(2).is_some());
+    hosts.swap_disk(2, failed.kill(2));
+    hosts.settle(1, &[1, 3, 4]);
+}
+
+#[test]
+fn node_with_entries_stays_in_its_cluster() {
+    let mut hosts = Hosts::three();
+    hosts.init(3, 7);
+    hosts.run(5);
+    assert_eq!([1, 2].map(|host| hosts.id(host)), [Some(1), Some(2)]);
+}

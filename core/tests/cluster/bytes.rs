@@ -1,0 +1,46 @@
+//! The encoding of messages and records.
+
+use crate::hosts::{Hosts, Node, joining};
+use quorate::DurableMachine;
+use quorate::cluster::{NODE_GROUP, Role, StoredRecord};
+use quorate::codec::Malformed;
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[test]
+fn greeting_and_node_record_have_these_bytes() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    hosts.start(2, joining(2, 1, Role::Spare, None));
+    hosts.step();
+    let record = hosts.host(1).disk.records.iter().find(|(group, _)| *group == NODE_GROUP).cloned();
+    assert_eq!(
+        [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").1)],
+        [
+            "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01010001000200010001000000",
+            "c2010701010101010a686f7374313a3735313100000101dfc48aa2120000"
+        ]
+    );
+}
+
+#[test]
+fn record_of_a_machine_without_a_cluster_is_refused() {
+    assert!(matches!(StoredRecord::decode(&[1, 0, 1, 0]), Err(Malformed::Version(_))));
+}
+
+#[test]
+fn altered_messages_cause_no_panic() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    let mut rng = quorate::Rng::new(1);
+    for _ in 0..1000 {
+        for packet in hosts.in_flight.iter_mut().filter(|packet| packet.bytes[0] == 0) {
+            let at = rng.below(4 * packet.bytes.len() as u64) as usize;
+            packet.bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 1 << rng.below(8));
+        }
+        hosts.in_flight.retain(|packet| Node::decode_message(&packet.bytes).is_ok());
+        hosts.step();
+    }
+}

@@ -1,0 +1,238 @@
+//! Nodes lose their data, and return.
+
+use crate::hosts::{Disk, Hosts, Packet, address, id, listed};
+use quorate::cluster::{Config, Digest, DiskSpace, Fact, Loss, Problem, Rejection, Request, Start, Stop};
+use quorate::{GroupId, Index};
+
+#[test]
+fn emptied_node_votes_again_as_often_as_needed() {
+    let mut hosts = Hosts::three();
+    for new in 4..=44 {
+        hosts.swap_disk(3, Disk::default());
+        hosts.settle(1, &[1, 2, new]);
+        assert_eq!(hosts.add(3, 1), Some(new - 3));
+    }
+}
+
+#[test]
+fn emptied_node_makes_no_majority_with_one_that_is_behind() {
+    let mut hosts = Hosts::three();
+    hosts.kill(2);
+    assert_eq!(hosts.add(1, 100), Some(100));
+    hosts.kill(1);
+    hosts.swap_disk(3, Disk::default());
+    hosts.restart(2);
+    assert_eq!(hosts.add(2, 0), None);
+    assert_eq!(hosts.problems(3), [Problem::AwaitsId(Loss::Empty)]);
+    hosts.restart(1);
+    hosts.settle(1, &[1, 2, 4]);
+    assert_eq!(hosts.add(3, 0), Some(100));
+}
+
+#[test]
+fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
+    let mut hosts = Hosts::three();
+    let copy = hosts.kill(3);
+    hosts.kill(2);
+    hosts.restart(3);
+    assert_eq!(hosts.add(1, 100), Some(100));
+    hosts.swap_disk(3, copy);
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Lost(Loss::Outdated { known_to: id(1) })));
+    // Node 2 has not met the later incarnation.
+    hosts.kill(1);
+    [2, 3].into_iter().for_each(|host| hosts.restart(host));
+    assert_eq!(hosts.add(2, 0), None);
+    hosts.restart(1);
+    hosts.settle(1, &[1, 2, 4]);
+    assert_eq!(hosts.add(3, 0), Some(100));
+}
+
+#[test]
+fn leader_notices_a_copy_of_a_running_node() {
+    let mut hosts = Hosts::three();
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    let follower = leader % 3 + 1;
+    let copy = hosts.host(follower).disk.clone();
+    assert_eq!(hosts.add(follower, 100), Some(100));
+    hosts.run(1);
+    hosts.swap_disk(follower, copy);
+    hosts.until(|hosts| hosts.id(follower) == Some(4));
+}
+
+#[test]
+fn node_that_knows_of_overwritten_entries_is_reported_by_all() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    let copy = hosts.host(2).disk.clone();
+    hosts.kill(3);
+    assert_eq!(hosts.add(1, 100), Some(100));
+    hosts.run(1);
+    hosts.kill(1);
+    hosts.swap_disk(2, copy);
+    hosts.restart(3);
+    assert_eq!(hosts.add(3, 1), Some(1), "nobody who runs can know");
+    hosts.restart(1);
+    hosts.until(|hosts| (1..=3).all(|host| hosts.problems(host).contains(&Problem::Diverged(id(1)))));
+}
+
+#[test]
+fn volumes_that_are_mounted_late_cost_no_member() {
+    let mut hosts = Hosts::three();
+    let volumes = [2, 3].map(|host| (host, hosts.swap_disk(host, Disk::default())));
+    hosts.run(5);
+    volumes.into_iter().for_each(|(host, volume)| _ = hosts.swap_disk(host, volume));
+    hosts.run(5);
+    hosts.settle(1, &[1, 2, 3]);
+}
+
+#[test]
+fn volume_that_returns_during_the_healing_keeps_its_id() {
+    let mut hosts = Hosts::three();
+    let volume = hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+    hosts.swap_disk(3, volume);
+    hosts.run(3);
+    hosts.settle(1, &[1, 2, 3]);
+}
+
+#[test]
+fn volume_that_returns_after_the_healing_gets_a_new_id() {
+    let mut hosts = Hosts::three();
+    let volume = hosts.swap_disk(3, Disk::default());
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.swap_disk(3, volume);
+    hosts.settle(1, &[1, 2, 5]);
+}
+
+#[test]
+fn lost_file_of_identity_is_written_again() {
+    let mut hosts = Hosts::three();
+    for host in 1..=3 {
+        let disk = hosts.kill(host);
+        hosts.swap_disk(host, Disk { identity: None, ..disk });
+    }
+    assert_eq!(hosts.add(1, 1), Some(1));
+    assert!(hosts.id(2) == Some(2) && hosts.host(2).disk.identity.is_some());
+}
+
+#[test]
+fn damaged_log_stays_until_a_majority_grants_a_new_id() {
+    let mut hosts = Hosts::three();
+    hosts.kill(2);
+    let disk = hosts.kill(3);
+    hosts.host(3).disk = Disk { is_damaged: true, ..disk };
+    hosts.start(3, Config::new(address(3), Start::Wait));
+    hosts.run(10);
+    assert!(hosts.id(3).is_none() && !hosts.host(3).disk.records.is_empty());
+    hosts.restart(2);
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
+fn only_node_with_a_damaged_log_stops() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    hosts.submit(1, Request::Fact(Fact::Damage)).expect("a fact");
+    hosts.until(|hosts| hosts.has_stopped(1, &Stop::Rejected(Rejection::Alone)));
+}
+
+#[test]
+fn node_at_a_new_address_keeps_its_id() {
+    let mut hosts = Hosts::three();
+    hosts.host(4).disk = hosts.kill(3);
+    hosts.start(4, Config::new(address(4), Start::Wait));
+    hosts.run(5);
+    hosts.kill(1);
+    assert_eq!((hosts.add(4, 1), hosts.id(4)), (Some(1), Some(3)));
+    assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));
+}
+
+#[test]
+fn copy_beside_its_original_is_rejected() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.host(4).disk = hosts.host(3).disk.clone();
+    hosts.start(4, Config::new(address(4), Start::Wait));
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(3)))));
+    assert_eq!((hosts.add(3, 1), hosts.id(3)), (Some(1), Some(3)));
+}
+
+#[test]
+fn empty_node_at_an_unknown_address_is_rejected() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, listed(4, &[1, 2, 4]));
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::UnknownAddress)));
+}
+
+#[test]
+fn peer_is_admitted_only_after_its_incarnation_is_durable() {
+    let mut hosts = Hosts::three();
+    hosts.host(1).is_disk_stuck = true;
+    hosts.restart(2);
+    hosts.run(2);
+    assert_eq!(hosts.node(1).status().admitted, [id(3)]);
+    hosts.host(1).is_disk_stuck = false;
+    hosts.until(|hosts| hosts.node(1).status().admitted.len() == 2);
+}
+
+#[test]
+fn node_is_silent_until_its_incarnation_is_durable() {
+    let mut hosts = Hosts::three();
+    hosts.host(2).is_disk_stuck = true;
+    hosts.restart(2);
+    for _ in 0..100 {
+        hosts.step();
+        assert!(hosts.in_flight.iter().all(|packet| packet.from != 2));
+    }
+}
+
+#[test]
+fn message_of_an_earlier_incarnation_is_dropped() {
+    let mut hosts = Hosts::three();
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    let follower = leader % 3 + 1;
+    let is_late = |packet: &Packet| packet.to == follower && packet.is_of_machine();
+    hosts.until(|hosts| hosts.in_flight.iter().any(is_late));
+    let late: Vec<_> = hosts.in_flight.clone().into_iter().filter(is_late).collect();
+    hosts.restart(follower);
+    for _ in 0..100 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.in_flight.extend(late.clone());
+        hosts.step();
+        assert_eq!(hosts.leader(follower), None);
+    }
+}
+
+#[test]
+fn replica_gives_way_only_to_a_majority_with_one_digest() {
+    let (mut hosts, group) = (Hosts::three(), GroupId::default());
+    hosts.run(1);
+    let report = |hosts: &mut Hosts, index, hashes: [u64; 3]| {
+        for (host, hash) in (1..).zip(hashes) {
+            let digest = Digest { group, index: Index::new(index), scheme: 1, hash };
+            hosts.submit(host, Request::Fact(Fact::Digest(digest))).expect("a fact");
+        }
+        hosts.run(1);
+    };
+    report(&mut hosts, 10, [7, 8, 9]);
+    assert_eq!(hosts.problems(3), [1, 2].map(|node| Problem::Differs { group, node: id(node) }));
+    report(&mut hosts, 20, [7, 7, 9]);
+    assert!(hosts.has_stopped(3, &Stop::Lost(Loss::Differs { group, index: Index::new(20) })));
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
+fn data_are_refused_once_the_voters_with_space_are_no_majority() {
+    let mut hosts = Hosts::three();
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    let (other, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let full = DiskSpace { total_bytes: 1 << 30, has_rejected_write: true, ..DiskSpace::default() };
+    hosts.submit(leader, Request::Fact(Fact::DiskSpace(full))).expect("a fact");
+    hosts.run(2);
+    assert!(hosts.leader(other) != Some(leader) && !hosts.node(other).status().refuses_data);
+    hosts.kill(third);
+    hosts.until(|hosts| hosts.node(other).status().refuses_data);
+    let freed = DiskSpace { free_bytes: 1 << 29, has_rejected_write: false, ..full };
+    hosts.submit(leader, Request::Fact(Fact::DiskSpace(freed))).expect("a fact");
+    hosts.until(|hosts| !hosts.node(other).status().refuses_data);
+}

@@ -1,0 +1,11 @@
+//! The life of a cluster, as scripts. `quorate-sim --machine cluster` draws such schedules at random.
+#![cfg(feature = "alloc")]
+
+mod bootstrap;
+mod bytes;
+mod healing;
+mod hosts;
+mod lineage;
+mod members;
+#[path = "../support/sum.rs"]
+mod sum;

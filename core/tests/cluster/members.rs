@@ -1,0 +1,214 @@
+//! An operator changes the members and the version.
+
+use crate::hosts::{Disk, Hosts, id, joining, listed};
+use crate::sum::SumCommand;
+use quorate::cluster::{Command, Identity, Table};
+use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
+use quorate::raft::{Member, MemberRole};
+use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
+use std::time::Duration;
+
+fn release(mut config: Config, version: u8) -> Config {
+    config.node.version = version;
+    config
+}
+
+#[test]
+fn replaced_node_stays_until_its_successor_has_the_data() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, Some(3)));
+    hosts.until(|hosts| hosts.id(4).is_some());
+    hosts.kill(4);
+    hosts.run(5);
+    assert_eq!(hosts.node(1).status().nodes[2].state, NodeState::Active);
+    hosts.restart(4);
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
+}
+
+#[test]
+fn node_that_vanishes_while_it_joins_is_withdrawn_and_may_return() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.until(|hosts| hosts.id(4).is_some());
+    hosts.kill(4);
+    hosts.run(20);
+    hosts.settle(1, &[1, 2, 3]);
+    hosts.restart(4);
+    hosts.settle(1, &[1, 2, 3, 5]);
+}
+
+#[test]
+fn removed_node_returns_only_if_it_is_told_to_join() {
+    let mut hosts = Hosts::three();
+    hosts.operate(3, Operation::Remove(id(3))).expect("it is a member");
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
+    hosts.swap_disk(3, Disk::default());
+    hosts.run(5);
+    assert!(hosts.host(3).node.is_none());
+    hosts.start(3, joining(3, 2, Role::Voter, None));
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
+fn cluster_shrinks_to_one_voter_and_no_further() {
+    let mut hosts = Hosts::three();
+    hosts.operate(1, Operation::Remove(id(2))).expect("it is a member");
+    hosts.operate(1, Operation::SetRole(id(3), Role::Learner)).expect("it is a member");
+    hosts.settle(1, &[1]);
+    assert_eq!(hosts.operate(1, Operation::Remove(id(1))), Err(Rejection::LastVoter));
+    assert_eq!(hosts.operate(1, Operation::Remove(id(2))), Err(Rejection::NotMember(id(2))));
+    hosts.kill(3);
+    assert_eq!(hosts.add(1, 1), Some(1));
+}
+
+#[test]
+fn full_cluster_takes_a_node_only_as_a_replacement() {
+    let mut hosts = Hosts::default();
+    (1..=3).for_each(|host| hosts.start(host, Config { max_members: 3, ..listed(host, &[1, 2, 3]) }));
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::TooManyMembers(3))));
+    hosts.start(4, joining(4, 1, Role::Voter, Some(2)));
+    hosts.settle(1, &[1, 3, 4]);
+}
+
+#[test]
+fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
+    let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(30));
+    (1..=3).for_each(|host| hosts.start(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
+    hosts.start(4, joining(4, 1, Role::Spare, None));
+    hosts.run(5);
+    hosts.kill(3);
+    hosts.run(28);
+    hosts.settle(1, &[1, 2, 3]);
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.restart(3);
+    hosts.until(|hosts| hosts.id(3) == Some(5));
+    hosts.run(3);
+    let last = hosts.node(1).status().nodes.last().expect("a row");
+    assert_eq!((last.row.role, last.state), (Role::Spare, NodeState::Active));
+}
+
+#[test]
+fn avoided_node_leads_only_if_no_other_can() {
+    let mut hosts = Hosts::three();
+    hosts.operate(1, Operation::SetLeadership(id(3), Leadership::Preferred)).expect("it is a member");
+    hosts.operate(1, Operation::SetLeadership(id(1), Leadership::Avoided)).expect("it is a member");
+    hosts.until(|hosts| hosts.leader(1) == Some(3));
+    hosts.submit(3, Request::Transfer(id(1))).expect("it runs");
+    hosts.until(|hosts| hosts.leader(2) == Some(1));
+    hosts.kill(3);
+    hosts.until(|hosts| hosts.leader(1) == Some(2));
+}
+
+#[test]
+fn leader_hands_over_within_a_few_round_trips() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    hosts.submit(leader, Request::HandOver).expect("it runs");
+    hosts.outcome(leader);
+    hosts.kill(leader);
+    (0..10).for_each(|_| hosts.step());
+    assert!(hosts.leader(leader % 3 + 1).is_some_and(|next| next != leader));
+}
+
+#[test]
+fn version_rises_only_when_all_nodes_can_run_it() {
+    let mut hosts = Hosts::three();
+    let upgrade = |hosts: &mut Hosts, host, version| {
+        hosts.start(host, release(listed(host, &[1, 2, 3]), version));
+        hosts.run(3);
+    };
+    let alarm = || Request::Machine(replicated::Request::Command(SumCommand::Alarm(Duration::ZERO)));
+    (1..=3).for_each(|host| upgrade(&mut hosts, host, 2));
+    assert_eq!(hosts.submit(1, alarm()), Err(Reason::Version(2)));
+    hosts.kill(3);
+    hosts.run(3);
+    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Err(Rejection::Outdated(id(3))), "it may go back");
+    upgrade(&mut hosts, 3, 1);
+    assert_eq!(hosts.add(3, 1), Some(1));
+    upgrade(&mut hosts, 3, 2);
+    let copy = hosts.host(2).disk.clone();
+    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Ok(()));
+    hosts.run(1);
+    assert_eq!(hosts.submit(1, alarm()), Ok(()));
+
+    // A node knows the version from its own data, from its peers, or from the table.
+    hosts.cuts = vec![(1, 3), (2, 3)];
+    upgrade(&mut hosts, 3, 1);
+    hosts.cuts.clear();
+    assert!(hosts.has_stopped(3, &Stop::Rejected(Rejection::TooOld(2))));
+    upgrade(&mut hosts, 3, 2);
+    hosts.host(2).disk = copy;
+    upgrade(&mut hosts, 2, 1);
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.run(3);
+    assert!([2, 4].into_iter().all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(2)))));
+    assert_eq!(hosts.node(1).status().nodes.len(), 3);
+}
+
+#[test]
+fn nodes_that_join_together_get_different_ids() {
+    let mut hosts = Hosts::three();
+    (4..=7).for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    hosts.until(|hosts| (4..=7).all(|host| hosts.id(host).is_some()));
+    let mut ids = [4, 5, 6, 7].map(|host| hosts.id(host));
+    ids.sort_unstable();
+    assert_eq!(ids, [4, 5, 6, 7].map(Some));
+    hosts.settle(7, &[1, 2, 3, 4, 5, 6, 7]);
+}
+
+#[test]
+fn invitation_does_not_reach_the_next_process_at_the_address() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.until(|hosts| hosts.id(4) == Some(4));
+    hosts.in_flight.clear();
+    hosts.swap_disk(4, Disk::default());
+    hosts.until(|hosts| hosts.id(4).is_some());
+    assert_eq!(hosts.id(4), Some(5));
+}
+
+#[test]
+fn node_votes_in_no_group_until_it_has_the_data_of_all() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    for _ in 0..500 {
+        hosts.in_flight.retain(|packet| packet.to != 4 || !packet.is_of_table());
+        hosts.step();
+    }
+    let members = hosts.node(4).machine().expect("it has an ID").members();
+    assert!(members.contains(&Member { id: id(4), role: MemberRole::Learner }));
+}
+
+#[test]
+fn removed_node_stays_while_a_group_counts_on_it() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    let run_without_the_machine_at = |hosts: &mut Hosts, lagging: &[u64]| {
+        for _ in 0..500 {
+            hosts.in_flight.retain(|packet| !packet.is_of_machine() || !lagging.contains(&packet.to));
+            hosts.step();
+        }
+    };
+    // The replica on host 3 never learns that node 4 has joined.
+    run_without_the_machine_at(&mut hosts, &[3]);
+    hosts.submit(1, Request::Operation(Operation::Remove(id(4)))).expect("it runs");
+    run_without_the_machine_at(&mut hosts, &[1, 2, 3, 4]);
+    assert_eq!(hosts.host(4).stops, []);
+    assert_eq!(hosts.node(3).status().nodes[3].state, NodeState::Leaving);
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Removed)));
+}
+
+#[test]
+fn first_voters_are_entered_once() {
+    let founders = Identity::first(ClusterId::new(7), id(1), &[(id(1), "a".into())].into(), 1, 1).founders;
+    let (mut table, entry) =
+        (Table::default(), EntryMeta { index: Index::new(1), time: Timestamp::default() });
+    let found = Command::Found(founders, 1);
+    for command in [&found, &Command::SetLeadership(id(1), Leadership::Preferred), &found] {
+        assert_eq!(table.apply(entry, command), Ok(()));
+    }
+    assert_eq!(table.rows()[0].leadership, Leadership::Preferred);
+}
