@@ -30,7 +30,10 @@ pub struct Limits {
     /// Concurrent handshakes of accepted connections. Further connections are closed. After the handshake,
     /// each peer has at most one connection.
     pub handshakes: usize,
-    /// Timeout of connecting, and of the handshake.
+    /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
+    pub connect_timeout: Duration,
+    /// Timeout of each step of the handshake: TLS, and each message of the peer. A message takes a round trip
+    /// and up to four syncs.
     pub handshake_timeout: Duration,
     /// TCP user timeout (Linux only): the connection is closed if a peer does not acknowledge bytes for this
     /// long.
@@ -51,7 +54,8 @@ impl Default for Limits {
             incoming_batches: 64,
             storage_bytes: 64 << 20,
             handshakes: 32,
-            handshake_timeout: Duration::from_secs(2),
+            connect_timeout: Duration::from_secs(2),
+            handshake_timeout: Duration::from_secs(4),
             tcp_user_timeout: Duration::from_secs(4),
             min_backoff: Duration::from_millis(50),
             max_backoff: Duration::from_secs(2),

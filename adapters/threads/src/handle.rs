@@ -126,8 +126,8 @@ impl<M: Driven> Handle<M> {
     /// ends its threads. Requests in flight get an error. Returns another reason than
     /// [`StopReason::Shutdown`] if the node had already stopped.
     ///
-    /// Waits for a running sync, and up to [`Limits::handshake_timeout`](crate::Limits::handshake_timeout)
-    /// for a connection that is being established.
+    /// Waits for a running sync, for a name that is being looked up, and up to
+    /// [`Limits::connect_timeout`](crate::Limits::connect_timeout) for each address that is being dialled.
     pub fn shutdown(&self) -> StopReason {
         // Fails if the node is already stopping.
         let _ = self.control.send(Control::Stop(StopReason::Shutdown));

@@ -25,10 +25,9 @@ use stream::ReceivedFrames;
 fn shake_hands(
     mut stream: &TcpStream,
     (mut handshake, mut step): (Handshake, HandshakeStep),
-    timeout: Duration,
+    step_timeout: Duration,
     on_connected: impl Fn(NodeId),
 ) -> Result<NodeId, HandshakeError> {
-    let deadline = Instant::now() + timeout;
     loop {
         if let Ok(Next::Connected(peer)) = step.next {
             on_connected(peer);
@@ -45,17 +44,10 @@ fn shake_hands(
             }
             Next::Read(length) => {
                 let mut bytes = vec![0; length];
-                read_exact_until(stream, &mut bytes, deadline).map_err(handshake_error)?;
+                read_exact_until(stream, &mut bytes, Instant::now() + step_timeout)?;
                 step = handshake.on_read(&bytes);
             }
         }
-    }
-}
-
-fn handshake_error(error: io::Error) -> HandshakeError {
-    match error.kind() {
-        ErrorKind::TimedOut | ErrorKind::WouldBlock => HandshakeError::TimedOut,
-        _ => HandshakeError::Io(error),
     }
 }
 

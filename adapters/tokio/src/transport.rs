@@ -9,13 +9,15 @@ pub(crate) mod dial;
 pub(crate) mod security;
 pub(crate) mod stream;
 
+use std::io;
 use std::time::Duration;
 
 use quorate::NodeId;
 use quorate_driver::handshake::{Handshake, HandshakeError, HandshakeStep, Next};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use security::Stream;
 
@@ -23,17 +25,14 @@ use security::Stream;
 async fn shake_hands(
     stream: &mut dyn Stream,
     (mut handshake, mut step): (Handshake, HandshakeStep),
+    step_timeout: Duration,
     on_connected: impl Fn(NodeId),
 ) -> Result<NodeId, HandshakeError> {
     loop {
         if let Ok(Next::Connected(peer)) = step.next {
             on_connected(peer);
         }
-        let sent = async {
-            stream.write_all(&step.send).await?;
-            stream.flush().await
-        }
-        .await;
+        let sent = within(step_timeout, send(stream, &step.send)).await;
         // An error of the handshake says more than a failed write.
         let next = step.next?;
         sent?;
@@ -41,13 +40,23 @@ async fn shake_hands(
             Next::Connected(peer) => return Ok(peer),
             Next::Read(length) => {
                 let mut bytes = vec![0; length];
-                stream.read_exact(&mut bytes).await?;
+                within(step_timeout, stream.read_exact(&mut bytes)).await?;
                 let result = spawn_blocking(move || (handshake.on_read(&bytes), handshake)).await;
                 // Fails only when the runtime shuts down.
-                (step, handshake) = result.map_err(std::io::Error::other)?;
+                (step, handshake) = result.map_err(io::Error::other)?;
             }
         }
     }
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin + ?Sized), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+/// Limits the time of one step towards a connection.
+async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, step).await?
 }
 
 /// Sets the options of a connection. Errors are ignored, because the connection also works without them.

@@ -115,7 +115,11 @@ impl From<StorageError> for HandshakeError {
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
-        Self::Io(error)
+        match error.kind() {
+            // A read timeout is `WouldBlock` on Unix.
+            io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => Self::TimedOut,
+            _ => Self::Io(error),
+        }
     }
 }
 

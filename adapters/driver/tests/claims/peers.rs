@@ -283,6 +283,24 @@ fn silent_connection_times_out() {
 }
 
 #[test]
+fn handshake_may_take_longer_than_the_timeout_of_a_step() {
+    let handshake_timeout = Duration::from_millis(500);
+    let (_node, address) = start_with_absent_peer(Limits { handshake_timeout, ..Limits::default() });
+    let steps = [
+        (hello(handshake::VERSION, CLUSTER, TWO, ONE), 33 + handshake::GREETING_BYTES),
+        (handshake::introduction().to_vec(), 1),
+    ];
+    // A busy computer may need several attempts. None would succeed if the steps shared the timeout.
+    wait_until("a slow handshake is completed", || {
+        let mut stream = connect(&address);
+        steps.iter().all(|(message, reply_bytes)| {
+            std::thread::sleep(handshake_timeout * 3 / 5);
+            stream.write_all(message).and_then(|()| stream.read_exact(&mut vec![0; *reply_bytes])).is_ok()
+        })
+    });
+}
+
+#[test]
 fn dialer_rejects_a_wrong_peer() {
     let replies = [
         (hello(99, CLUSTER, TWO, ONE), 1, (1, 0, 0)),

@@ -3,7 +3,6 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::thread::Builder;
-use std::time::Instant;
 
 use quorate::NodeId;
 use quorate_driver::handshake::HandshakeError;
@@ -12,7 +11,7 @@ use quorate_driver::{Backoff, Link, LocalNode, Notify, StopSignal};
 use tracing::info;
 
 use super::stream::Connection;
-use super::{Route, handshake_error, join_all, set_options, shake_hands};
+use super::{Route, join_all, set_options, shake_hands};
 
 /// The connection to one peer.
 pub(crate) struct Dialer {
@@ -54,8 +53,7 @@ impl Dialer {
 
     fn connect(&self) -> Result<Arc<Connection>, HandshakeError> {
         let LocalNode { limits, metrics, .. } = &self.local;
-        let deadline = Instant::now() + limits.handshake_timeout;
-        let stream = self.connect_any(deadline).map_err(handshake_error)?;
+        let stream = self.connect_by_name()?;
         set_options(&stream, limits.tcp_user_timeout);
         let connection = Arc::new(Connection::new(stream));
         *lock(&self.connection) = Some(Arc::clone(&connection));
@@ -69,14 +67,11 @@ impl Dialer {
     }
 
     /// Connects to the first address of the peer that accepts.
-    fn connect_any(&self, deadline: Instant) -> io::Result<TcpStream> {
+    fn connect_by_name(&self) -> io::Result<TcpStream> {
         let mut last = io::Error::new(ErrorKind::NotFound, "the host name has no address");
+        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server answers.
         for address in self.address.to_socket_addrs()? {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(ErrorKind::TimedOut.into());
-            }
-            match TcpStream::connect_timeout(&address, left) {
+            match TcpStream::connect_timeout(&address, self.local.limits.connect_timeout) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = error,
             }

@@ -11,13 +11,13 @@ use quorate_driver::{Connections, LinkTable, LocalNode};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::dial::ConnectionWaker;
 use super::security::{self, OptionalSecurity, Stream};
 use super::stream::{self, Connection, ReceivedFrames};
-use super::{set_options, shake_hands};
+use super::{set_options, shake_hands, within};
 
 /// Delay after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -59,9 +59,9 @@ impl AcceptContext {
         let LocalNode { limits, metrics, .. } = &self.local;
         set_options(&socket, limits.tcp_user_timeout);
         let connection = Arc::new(Connection::new(address));
-        let handshake = timeout(limits.handshake_timeout, self.handshake(socket, &connection)).await;
+        let handshake = self.handshake(socket, &connection).await;
         drop(permit);
-        let (from, mut stream) = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
+        let (from, mut stream) = match handshake {
             Ok(connected) => connected,
             Err(error) => return self.local.on_accept_error(address, &error),
         };
@@ -86,7 +86,8 @@ impl AcceptContext {
         socket: TcpStream,
         connection: &Arc<Connection>,
     ) -> Result<(NodeId, Box<dyn Stream>), HandshakeError> {
-        let (mut stream, credential) = security::accept(&self.security, socket).await?;
+        let step_timeout = self.local.limits.handshake_timeout;
+        let (mut stream, credential) = within(step_timeout, security::accept(&self.security, socket)).await?;
         let replace = |from| {
             // Before the last bytes are sent: after them, the peer may dial again, and that connection is
             // newer.
@@ -97,7 +98,7 @@ impl AcceptContext {
         let known_peers = self.links.get().keys().copied().collect();
         let (handshake, step) = self.local.accept(known_peers);
         let handshake = handshake.with_credential(credential);
-        let from = shake_hands(&mut *stream, (handshake, step), replace).await?;
+        let from = shake_hands(&mut *stream, (handshake, step), step_timeout, replace).await?;
         Ok((from, stream))
     }
 }

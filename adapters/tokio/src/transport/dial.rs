@@ -8,16 +8,16 @@ use std::sync::Arc;
 use quorate::NodeId;
 use quorate_driver::handshake::HandshakeError;
 use quorate_driver::{Backoff, Connections, Flush, Link, LinkTable, LocalNode, random_seed};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::info;
 
 use super::security::{self, OptionalSecurity, Stream};
 use super::stream::Connection;
-use super::{set_options, shake_hands};
+use super::{send, set_options, shake_hands, within};
 
 /// Wakes the task that writes to a connection.
 #[derive(Debug, Default)]
@@ -142,24 +142,33 @@ impl Dialer {
 
     async fn connect(&self, peer: NodeId) -> Result<Box<dyn Stream>, HandshakeError> {
         let limits = &self.local.limits;
-        let timed_out = |_| HandshakeError::TimedOut;
-        let socket = match timeout(limits.handshake_timeout, TcpStream::connect(&self.address)).await {
-            Ok(Ok(socket)) => socket,
-            failed => match self.accepted_address(peer) {
-                Some(address) => timeout(limits.handshake_timeout, TcpStream::connect(address)).await,
-                None => failed,
-            }
-            .map_err(timed_out)??,
+        let socket = match (self.connect_by_name().await, self.accepted_address(peer)) {
+            (Err(_), Some(address)) => self.connect_to(address).await?,
+            (by_name, _) => by_name?,
         };
         set_options(&socket, limits.tcp_user_timeout);
-        let handshake = async {
-            let mut stream = security::connect(&self.security, socket, &self.address).await?;
-            shake_hands(&mut *stream, self.local.dial(peer), |_| {}).await?;
-            Ok::<_, HandshakeError>(stream)
-        };
-        let stream = timeout(limits.handshake_timeout, handshake).await.map_err(timed_out)??;
+        let securing = security::connect(&self.security, socket, &self.address);
+        let mut stream = within(limits.handshake_timeout, securing).await?;
+        shake_hands(&mut *stream, self.local.dial(peer), limits.handshake_timeout, |_| {}).await?;
         self.local.metrics.connections.add(1);
         Ok(stream)
+    }
+
+    /// Connects to the first address of the peer that accepts.
+    async fn connect_by_name(&self) -> io::Result<TcpStream> {
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server answers.
+        for address in lookup_host(&self.address).await? {
+            match self.connect_to(address).await {
+                Ok(socket) => return Ok(socket),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        within(self.local.limits.connect_timeout, TcpStream::connect(address)).await
     }
 
     /// The address of a peer according to the connection from it. When a node comes back in another container, its name
@@ -178,12 +187,7 @@ impl Dialer {
                 while !connected.0.take_frames(&mut buffer, &self.local.metrics) {
                     connected.0.flusher().0.notified().await;
                 }
-                let written = async {
-                    write.write_all(&buffer).await?;
-                    write.flush().await
-                }
-                .await;
-                if let Err(error) = written {
+                if let Err(error) = send(&mut write, &buffer).await {
                     break error;
                 }
             }
