@@ -129,7 +129,7 @@ impl Member {
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
         let table = controller.as_mut().map(Controller::look);
         let fellows = node.peers.iter().filter_map(|(route, peer)| Some((route, node.fellow(peer)?.clone())));
-        // Rule cluster.greeting.removed: A node that has left has no say.
+        // A node that has left has no say.
         let has_left = |id| controller.as_ref().is_some_and(|controller| controller.has_left(node, id));
         for (route, theirs) in fellows.filter(|(_, theirs)| !has_left(theirs.id)).collect::<Vec<_>>() {
             node.on_fellow(route, &theirs);
@@ -274,7 +274,7 @@ impl Node {
             Some(Answer::Invitation(_)) | None => {}
         }
         self.follow_version(theirs.version);
-        let Some((_, claim)) = theirs.claim.filter(|(to, _)| *to == self.id()) else { return };
+        let Some(claim) = theirs.claim_for(self.id()) else { return };
         // Rule cluster.lineage.rival: A copy of a node does not take its place while the original runs.
         if self.rival(theirs.id, from).is_some() {
             return;
@@ -378,8 +378,7 @@ impl Node {
     /// The ID of a peer, and its claim for this node.
     fn claim_of(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
         let theirs = self.fellow(peer)?;
-        // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
-        theirs.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| (theirs.id, claim))
+        Some((theirs.id, theirs.claim_for(self.id())?))
     }
 
     /// The admitted peers that have recorded this incarnation, too.

@@ -96,6 +96,13 @@ pub(super) struct MemberGreeting {
     pub(super) answer: Option<Answer>,
 }
 
+impl MemberGreeting {
+    pub(super) fn claim_for(&self, id: NodeId) -> Option<Claim> {
+        // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
+        self.claim.filter(|(to, _)| *to == id).map(|(_, claim)| claim)
+    }
+}
+
 /// The state of a member's groups and disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Condition {

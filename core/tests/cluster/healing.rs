@@ -148,6 +148,18 @@ fn node_at_a_new_address_keeps_its_id() {
 }
 
 #[test]
+fn nodes_exchange_their_addresses_and_keep_their_ids() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    let second = hosts.kill(2);
+    let third = hosts.swap_disk(3, second);
+    hosts.swap_disk(2, third);
+    hosts.run(5);
+    assert_eq!([1, 2, 3].map(|host| hosts.id(host)), [1, 3, 2].map(Some));
+    assert_eq!(hosts.add(2, 1), Some(1));
+}
+
+#[test]
 fn copy_beside_its_original_is_rejected() {
     let mut hosts = Hosts::three();
     hosts.run(1);

@@ -184,21 +184,35 @@ fn node_votes_in_no_group_until_it_has_the_data_of_all() {
 
 #[test]
 fn removed_node_stays_while_a_group_counts_on_it() {
-    let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
     let run_without_the_machine_at = |hosts: &mut Hosts, lagging: &[u64]| {
         for _ in 0..500 {
             hosts.in_flight.retain(|packet| !packet.is_of_machine() || !lagging.contains(&packet.to));
             hosts.step();
         }
     };
-    // The replica on host 3 never learns that node 4 has joined.
-    run_without_the_machine_at(&mut hosts, &[3]);
-    hosts.submit(1, Request::Operation(Operation::Remove(id(4)))).expect("it runs");
-    run_without_the_machine_at(&mut hosts, &[1, 2, 3, 4]);
-    assert_eq!(hosts.host(4).stops, []);
-    assert_eq!(hosts.node(3).status().nodes[3].state, NodeState::Leaving);
-    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Removed)));
+    // One replica does not learn that node 4 has joined. In one of these runs, it is on the table's leader.
+    for lagging in 1..=3 {
+        let mut hosts = Hosts::three();
+        hosts.start(4, joining(4, 1, Role::Voter, None));
+        run_without_the_machine_at(&mut hosts, &[lagging]);
+        hosts.submit(1, Request::Operation(Operation::Remove(id(4)))).expect("it runs");
+        run_without_the_machine_at(&mut hosts, &[1, 2, 3, 4]);
+        assert_eq!(hosts.node(lagging).status().nodes[3].state, NodeState::Leaving);
+        assert_eq!(hosts.host(4).stops, []);
+        hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Removed)));
+    }
+}
+
+#[test]
+fn node_that_goes_back_during_an_upgrade_stops() {
+    let mut hosts = Hosts::three();
+    (1..=3).for_each(|host| hosts.start(host, release(listed(host, &[1, 2, 3]), 2)));
+    hosts.run(3);
+    hosts.kill(3);
+    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Ok(()), "it has greeted a moment ago");
+    hosts.start(3, listed(3, &[1, 2, 3]));
+    hosts.run(3);
+    assert_eq!(hosts.host(3).stops, [Stop::Rejected(Rejection::TooOld(2))]);
 }
 
 #[test]
