@@ -151,9 +151,14 @@ fn node_at_a_new_address_keeps_its_id() {
 fn nodes_exchange_their_addresses_and_keep_their_ids() {
     let mut hosts = Hosts::three();
     hosts.run(1);
+    hosts.cuts = vec![(1, 2), (1, 3)];
+    hosts.step();
     let second = hosts.kill(2);
     let third = hosts.swap_disk(3, second);
     hosts.swap_disk(2, third);
+    // Node 1 answers the new processes before it knows their IDs.
+    hosts.until(|hosts| hosts.in_flight.iter().any(|packet| packet.from == 2));
+    hosts.cuts.clear();
     hosts.run(5);
     assert_eq!([1, 2, 3].map(|host| hosts.id(host)), [1, 3, 2].map(Some));
     assert_eq!(hosts.add(2, 1), Some(1));
