@@ -197,7 +197,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.apply.durable: An entry is applied only after it is durable on this node, so a crash cannot undo
         // it.
         let (after, to) = (self.last_applied, self.commit_index.min(self.log.durable()));
-        if after < to {
+        // Rule raft.apply.term: An entry is applied only after the term is durable. Its snapshot would otherwise
+        // survive a crash in a term whose leader did not know that the entry is committed.
+        if after < to && self.ledger.is_durable(self.hard_state_epoch) {
             self.last_applied = to;
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));
         }

@@ -76,3 +76,16 @@ fn diverged_node_takes_no_entries_and_does_not_stand() {
     assert_eq!(cluster.raft(2).status().last.get(), 4);
     assert!(cluster.in_flight.iter().all(|envelope| envelope.from != node(2)));
 }
+
+#[test]
+fn entry_is_applied_only_after_the_term_that_commits_it_is_durable() {
+    let mut cluster = Cluster::new(3);
+    deliver_as(&mut cluster, 1, 3, append_entries(2, Position::ORIGIN, &[entry(2, 7)], 0));
+    cluster.sync(3);
+    cluster.unsynced.extend([node(3)]);
+    // After a crash, a snapshot of the entry would contradict a late append of term 3.
+    deliver_as(&mut cluster, 1, 3, append_entries(4, position(2, 1), &[], 1));
+    assert_eq!(cluster.values(3), []);
+    cluster.sync(3);
+    assert_eq!(cluster.values(3), [7]);
+}
