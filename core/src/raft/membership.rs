@@ -193,6 +193,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 continue;
             }
             if self.change_membership(now, change) == Err(Reason::Membership(ChangeRefusal::IsLeader)) {
+                self.resigned_until = self.resigned_until.max(now.after_micros(self.timing.timeout_micros));
                 // A leader that stops voting as well would return the leadership.
                 self.transfer_to_any(now, |id| !stops_voting(id));
             }

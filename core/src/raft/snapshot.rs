@@ -12,8 +12,9 @@
 
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
-use super::progress::ProgressState;
+use super::progress::{Progress, ProgressState};
 use super::role::RoleState;
+use super::timing::MAX_DISK_LAG_MICROS;
 use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
 use crate::durable_machine::RestoreError;
@@ -152,12 +153,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.ledger.is_durable(self.checkpoint_epoch)
     }
 
-    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers. If
-    /// the log is compacted up to there, that follower has to receive a whole snapshot, maybe once more.
+    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers and
+    /// can store them. If the log is compacted up to there, that follower has to receive a whole snapshot, maybe
+    /// once more.
     pub fn is_log_needed(&self, index: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
-        followers.any(|at| leader.progress.get(at).is_some_and(|progress| progress.next <= index))
+        let can_store = |peer: &Progress| !peer.has_lost_entries && peer.sync_micros < MAX_DISK_LAG_MICROS;
+        followers.any(|at| leader.progress.get(at).is_some_and(|peer| peer.next <= index && can_store(peer)))
     }
 
     pub(super) fn on_install_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {

@@ -29,8 +29,9 @@ const DECAY_DIVISOR: u32 = 8;
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN_MICROS: u32 = 100_000;
 
-/// The time for which a leader waits for a much slower disk before it hands over.
-const MAX_DISK_LAG_MICROS: u32 = 2_000_000;
+/// The time for which a leader waits for a much slower disk before it hands over. A follower's disk that
+/// takes as long counts as hanging.
+pub(super) const MAX_DISK_LAG_MICROS: u32 = 2_000_000;
 
 /// What a node knows about the speed of the network and of its disk.
 #[derive(Debug, Default)]

@@ -32,7 +32,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Only a leader starts a transfer, one at a time, and only to another voter that accepts its entries.
     /// Until the transfer ends, [`propose`](Self::propose) refuses commands with
     /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). The target has an election timeout to catch up,
-    /// and another one to be elected. A transfer to a node with a much slower disk does not start, or fails at once.
+    /// and another one to be elected. A transfer to a node with a much slower disk does not start, or fails at once,
+    /// unless this node [resigns](Self::resign).
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
@@ -41,8 +42,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_voter = self.quorum.has_voter(to) && !self.is_changing_members();
         let RoleState::Leader(leader) = &mut self.state else { return false };
         let Some(target) = leader.progress.get(to) else { return false };
-        // Rule raft.disk.target: A node whose disk hangs or crawls does not get the leadership by a transfer.
-        let is_slow = is_much_slower(target.sync_micros, self.timing.sync_micros(&self.ledger, self.now));
+        let may_stay = self.now >= self.resigned_until;
+        // Rule raft.disk.target: A leader that may stay does not hand over to a node whose disk hangs or crawls.
+        let is_slow =
+            may_stay && is_much_slower(target.sync_micros, self.timing.sync_micros(&self.ledger, self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
             && (!is_slow || target.matched == self.log.last().index);
         let can_start = to != self.me && is_ready && is_voter && leader.transfer == Transfer::Inactive;

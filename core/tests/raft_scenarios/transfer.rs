@@ -1,7 +1,7 @@
 //! Leadership transfer (thesis 3.10).
 
 use super::*;
-use quorate::raft::Reason;
+use quorate::raft::{Reason, WantedMember, WantedRole};
 
 /// Starts a transfer, and returns whether the leader agreed.
 fn transfer(cluster: &mut Cluster, from: u64, to: u64) -> bool {
@@ -256,4 +256,37 @@ fn refused_transfers_do_not_keep_a_leader_without_a_quorum() {
         cluster.advance(Duration::from_millis(100));
     }
     assert_ne!(cluster.raft(1).status().role, Role::Leader);
+}
+
+#[test]
+fn leader_that_has_to_leave_hands_over_to_a_slower_disk() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    let removed = [WantedMember { id: node(1), role: WantedRole::Removed }];
+    cluster.unsynced.extend([node(2), node(3)]);
+    for _ in 0..20 {
+        // Each sync of the followers takes 200 ms.
+        cluster.advance(Duration::from_millis(200));
+        [2, 3].into_iter().for_each(|id| cluster.sync(id));
+        cluster.advance(Duration::from_millis(70));
+        let now = cluster.now;
+        match cluster.raft(1).status().last.get() {
+            ..4 => _ = cluster.propose(1, 7),
+            _ => _ = cluster.host(1).raft.change_towards(now, &removed),
+        }
+        cluster.wake(1);
+    }
+    assert!(leader(&cluster).is_some_and(|id| id != 1));
+}
+
+#[test]
+fn leader_keeps_no_log_for_a_follower_whose_disk_hangs() {
+    let mut cluster = Cluster::with(3, |config| config.inflight_bytes = 1);
+    cluster.elect(1);
+    cluster.unsynced.extend([node(3)]);
+    let last = (0..4).map(|value| cluster.propose(1, value)).last().expect("four entries").index;
+    cluster.advance(Duration::from_secs(1));
+    assert!(cluster.raft(1).is_log_needed(last));
+    cluster.advance(Duration::from_secs(2));
+    assert!(!cluster.raft(1).is_log_needed(last));
 }
