@@ -65,7 +65,7 @@ impl ConsistentLog {
     fn put_append<M: FuzzMachine>(&mut self, tape: &mut Tape<'_>, record: &mut Vec<u8>) {
         self.terms.truncate(self.terms.len() - tape.below(4).min(self.terms.len()));
         record.push(1);
-        put_value(record, &self.last());
+        put_value(record, &(self.last(), self.snapshot_index));
         self.put_entries::<M>(tape, record);
     }
 
@@ -125,7 +125,7 @@ pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Ve
     record.extend([VERSION, tag]);
     match tag {
         0 => return put_value(record, &(tape.number_near(&[3]), Some(tape.number_near(&[1, 2])))),
-        1 => put_value(record, &tape.number_near(&[0, 2, 5])),
+        1 => put_value(record, &(tape.number_near(&[0, 2, 5]), tape.number_near(&[0, 2, 5]))),
         _ => {
             let snapshot = tape
                 .flag()
