@@ -1,14 +1,15 @@
-//! The current connection from each peer.
+//! The current connections from each peer.
 
 use std::collections::BTreeMap;
 
 use quorate::NodeId;
 
+use crate::lane::Lane;
 use crate::sync::{Arc, Mutex, lock};
 
-/// The newest connection from each peer. A peer that dials again has lost its older connection.
+/// The newest connection from each peer in each lane. A peer that dials again has lost its older connection.
 #[derive(Debug)]
-pub struct Connections<C>(Mutex<BTreeMap<NodeId, Arc<C>>>);
+pub struct Connections<C>(Mutex<BTreeMap<(NodeId, Lane), Arc<C>>>);
 
 impl<C> Default for Connections<C> {
     fn default() -> Self {
@@ -19,13 +20,13 @@ impl<C> Default for Connections<C> {
 impl<C> Connections<C> {
     /// Replaces the connection from a peer. Returns the previous one, which the caller must close.
     #[must_use = "the previous connection must be closed"]
-    pub fn replace(&self, from: NodeId, connection: Arc<C>) -> Option<Arc<C>> {
-        lock(&self.0).insert(from, connection)
+    pub fn replace(&self, from: NodeId, lane: Lane, connection: Arc<C>) -> Option<Arc<C>> {
+        lock(&self.0).insert((from, lane), connection)
     }
 
     /// The current connection from a peer.
-    pub fn get(&self, from: NodeId) -> Option<Arc<C>> {
-        lock(&self.0).get(&from).cloned()
+    pub fn get(&self, from: NodeId, lane: Lane) -> Option<Arc<C>> {
+        lock(&self.0).get(&(from, lane)).cloned()
     }
 
     /// Removes the connections from nodes that are no peers any more. The caller must close them.
@@ -33,16 +34,16 @@ impl<C> Connections<C> {
     pub fn take_others(&self, is_peer: impl Fn(NodeId) -> bool) -> Vec<Arc<C>> {
         let mut current = lock(&self.0);
         let (peers, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            std::mem::take(&mut *current).into_iter().partition(|(from, _)| is_peer(*from));
+            std::mem::take(&mut *current).into_iter().partition(|((from, _), _)| is_peer(*from));
         *current = peers;
         others.into_values().collect()
     }
 
     /// Removes a connection that has ended, unless it was replaced.
-    pub fn remove(&self, from: NodeId, connection: &Arc<C>) {
+    pub fn remove(&self, from: NodeId, lane: Lane, connection: &Arc<C>) {
         let mut current = lock(&self.0);
-        if current.get(&from).is_some_and(|newest| Arc::ptr_eq(newest, connection)) {
-            current.remove(&from);
+        if current.get(&(from, lane)).is_some_and(|newest| Arc::ptr_eq(newest, connection)) {
+            current.remove(&(from, lane));
         }
     }
 }
@@ -55,9 +56,9 @@ mod tests {
     fn removing_a_replaced_connection_keeps_the_newer() {
         let (connections, peer) = (Connections::default(), NodeId::new(2));
         let (old, new) = (Arc::new(1), Arc::new(2));
-        assert_eq!(connections.replace(peer, Arc::clone(&old)), None);
-        assert_eq!(connections.replace(peer, Arc::clone(&new)), Some(Arc::clone(&old)));
-        connections.remove(peer, &old);
-        assert_eq!(connections.replace(peer, old), Some(new));
+        assert_eq!(connections.replace(peer, Lane::Data, Arc::clone(&old)), None);
+        assert_eq!(connections.replace(peer, Lane::Data, Arc::clone(&new)), Some(Arc::clone(&old)));
+        connections.remove(peer, Lane::Data, &old);
+        assert_eq!(connections.replace(peer, Lane::Data, old), Some(new));
     }
 }

@@ -10,6 +10,7 @@ pub use error::HandshakeError;
 use quorate::{ClusterId, NodeId};
 
 use crate::identity::{Credential, Identity};
+use crate::lane::Lane;
 use crate::lineage::{Addresses, ClusterKey, Greeting, Incarnation, Introduction, Lineage, Membership};
 use crate::sync::Arc;
 
@@ -34,6 +35,9 @@ const GREETING_BYTES: usize = 2 * 8 + 1 + 2 * (1 + ADDRESS_BYTES);
 /// An incarnation and a greeting.
 const INTRODUCTION_BYTES: usize = 8 + GREETING_BYTES;
 
+/// The lane of the connection, which follows the introduction.
+const LANE_BYTES: usize = 1;
+
 /// One end of a handshake. Methods may block on the disk.
 #[derive(Debug)]
 pub struct Handshake {
@@ -52,9 +56,11 @@ enum HandshakeState {
     },
     Reply {
         to: NodeId,
+        lane: Lane,
     },
     Greeting {
         to: NodeId,
+        lane: Lane,
     },
     /// `remembered` is the incarnation that this end remembers of the other.
     Introduction {
@@ -64,6 +70,7 @@ enum HandshakeState {
     },
     Membership {
         to: NodeId,
+        lane: Lane,
         theirs: Greeting,
         ours: Membership,
     },
@@ -85,8 +92,8 @@ pub struct HandshakeStep {
 pub enum Next {
     /// Read exactly this many bytes and pass them to [`Handshake::on_read`].
     Read(usize),
-    /// The handshake is complete. The stream is connected to this peer.
-    Connected(NodeId),
+    /// The handshake is complete. The stream is connected to this peer, for the messages of this lane.
+    Connected(NodeId, Lane),
 }
 
 /// First message of each end.
@@ -109,14 +116,14 @@ enum Verdict {
 }
 
 impl Handshake {
-    /// Begins the handshake of a connection to `to`.
+    /// Begins the handshake of the connection to `to` for a lane.
     #[must_use]
-    pub fn dial(identity: Identity, to: NodeId, lineage: Arc<Lineage>) -> (Self, HandshakeStep) {
+    pub fn dial(identity: Identity, to: NodeId, lane: Lane, lineage: Arc<Lineage>) -> (Self, HandshakeStep) {
         let step = HandshakeStep {
             send: Hello::new(identity, to).encode().into(),
             next: Ok(Next::Read(REPLY_BYTES)),
         };
-        (Self { identity, lineage, credential: None, state: HandshakeState::Reply { to } }, step)
+        (Self { identity, lineage, credential: None, state: HandshakeState::Reply { to, lane } }, step)
     }
 
     /// Begins the handshake of an accepted connection from one of `known_peers`, or from another node that has the key of
@@ -142,12 +149,14 @@ impl Handshake {
         let mut send = Vec::new();
         let next = match std::mem::replace(&mut self.state, HandshakeState::Finished) {
             HandshakeState::Hello { known_peers } => self.on_hello(bytes, &known_peers, &mut send),
-            HandshakeState::Reply { to } => self.on_reply(bytes, to),
-            HandshakeState::Greeting { to } => self.on_greeting(bytes, to, &mut send),
+            HandshakeState::Reply { to, lane } => self.on_reply(bytes, to, lane),
+            HandshakeState::Greeting { to, lane } => self.on_greeting(bytes, to, lane, &mut send),
             HandshakeState::Introduction { from, is_known, remembered } => {
                 self.on_introduction(bytes, from, is_known, remembered, &mut send)
             }
-            HandshakeState::Membership { to, theirs, ours } => self.on_membership(bytes, to, &theirs, ours),
+            HandshakeState::Membership { to, lane, theirs, ours } => {
+                self.on_membership(bytes, to, lane, &theirs, ours)
+            }
             HandshakeState::Finished => Err(HandshakeError::NotQuorate),
         };
         HandshakeStep { send, next }
@@ -170,7 +179,7 @@ impl Handshake {
                 let greeting = self.lineage.greet(from);
                 greeting.encode(send);
                 self.state = HandshakeState::Introduction { from, is_known, remembered: greeting.remembered };
-                Ok(Next::Read(INTRODUCTION_BYTES))
+                Ok(Next::Read(INTRODUCTION_BYTES + LANE_BYTES))
             }
             Verdict::WrongVersion => Err(HandshakeError::Version(hello.version)),
             Verdict::WrongCluster => Err(hello.cluster_mismatch(self.identity)),
@@ -178,14 +187,14 @@ impl Handshake {
         }
     }
 
-    fn on_reply(&mut self, bytes: &[u8], to: NodeId) -> Result<Next, HandshakeError> {
+    fn on_reply(&mut self, bytes: &[u8], to: NodeId, lane: Lane) -> Result<Next, HandshakeError> {
         let (hello, verdict) = (Hello::decode(bytes)?, bytes.last().copied());
         match hello.check(self.identity) {
             Verdict::Accepted if hello.from != to => {
                 Err(HandshakeError::WrongNode { found: hello.from, expected: to })
             }
             Verdict::Accepted if verdict == Some(Verdict::Accepted as u8) => {
-                self.state = HandshakeState::Greeting { to };
+                self.state = HandshakeState::Greeting { to, lane };
                 Ok(Next::Read(GREETING_BYTES))
             }
             Verdict::Accepted => Err(HandshakeError::Rejected),
@@ -196,15 +205,22 @@ impl Handshake {
         }
     }
 
-    fn on_greeting(&mut self, bytes: &[u8], to: NodeId, send: &mut Vec<u8>) -> Result<Next, HandshakeError> {
+    fn on_greeting(
+        &mut self,
+        bytes: &[u8],
+        to: NodeId,
+        lane: Lane,
+        send: &mut Vec<u8>,
+    ) -> Result<Next, HandshakeError> {
         let theirs = Greeting::decode(bytes)?;
         let introduction = self.lineage.introduce(to, &theirs)?;
         introduction.encode(send);
+        send.push(lane as u8);
         let ours = introduction.greeting.membership;
         if ours == Membership::DataLost {
             return Err(self.data_lost(to, &theirs));
         }
-        self.state = HandshakeState::Membership { to, theirs, ours };
+        self.state = HandshakeState::Membership { to, lane, theirs, ours };
         Ok(Next::Read(1))
     }
 
@@ -216,6 +232,9 @@ impl Handshake {
         remembered: Option<Incarnation>,
         send: &mut Vec<u8>,
     ) -> Result<Next, HandshakeError> {
+        let (&lane, bytes) = bytes.split_last().ok_or(HandshakeError::NotQuorate)?;
+        let lane =
+            Lane::ALL.into_iter().find(|known| *known as u8 == lane).ok_or(HandshakeError::NotQuorate)?;
         let Introduction { incarnation, greeting } = Introduction::decode(bytes)?;
         let theirs = greeting.membership;
         let address = &greeting.addresses.peers;
@@ -241,7 +260,7 @@ impl Handshake {
             // Rule lineage.durable: A peer's incarnation is recorded before its first message is handled.
             (_, Membership::Joined) if self.lineage.remember(from, incarnation, remembered)? => {
                 self.lineage.note_addresses(from, &greeting.addresses);
-                Ok(Next::Connected(from))
+                Ok(Next::Connected(from, lane))
             }
             (_, Membership::Joined) => return Err(HandshakeError::PeerRestarted(from)),
             (_, Membership::ReceiverRemoved | Membership::ReceiverUnknown) => {
@@ -256,6 +275,7 @@ impl Handshake {
         &self,
         bytes: &[u8],
         to: NodeId,
+        lane: Lane,
         greeting: &Greeting,
         introduced_as: Membership,
     ) -> Result<Next, HandshakeError> {
@@ -275,7 +295,7 @@ impl Handshake {
             (_, Membership::New | Membership::Joined) if introduced_as == Membership::New => {
                 Err(HandshakeError::WaitingFor(self.lineage.waiting_for()))
             }
-            (_, Membership::New | Membership::Joined) => Ok(Next::Connected(to)),
+            (_, Membership::New | Membership::Joined) => Ok(Next::Connected(to, lane)),
         }
     }
 

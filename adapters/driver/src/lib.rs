@@ -7,8 +7,9 @@
 //! - [`Engine`] runs the steps of a machine. It never blocks.
 //! - [`Storage`] keeps records and snapshots. The [`storage_thread`] calls it, and syncs all queued records
 //!   at once.
-//! - Connections need the [`handshake`], [`frames`], an outgoing buffer ([`Link`]), the newest connection of
-//!   each peer ([`Connections`]) and delays between attempts ([`Backoff`]). None of these does I/O.
+//! - A node has a connection to each peer for each [`Lane`]. Connections need the [`handshake`], [`frames`],
+//!   outgoing buffers ([`Link`]), the newest connections of each peer ([`Connections`]) and delays between
+//!   attempts ([`Backoff`]). None of these does I/O.
 //! - Drivers without a runtime use a bounded [`mailbox()`] that wakes its receiver through [`Notify`], a
 //!   [`oneshot()`] channel for each reply, and a [`StopSignal`].
 //!
@@ -25,6 +26,7 @@ pub mod frames;
 pub mod handshake;
 mod histogram;
 mod identity;
+mod lane;
 mod limits;
 mod lineage;
 mod link;
@@ -47,6 +49,7 @@ pub use connections::Connections;
 pub use engine::{Budget, Drained, Engine, Inputs, Observer, restore};
 pub use histogram::{BUCKETS, Durations, Histogram, OperationTimer};
 pub use identity::{Credential, Identity};
+pub use lane::{Lane, PerLane};
 pub use limits::Limits;
 pub use lineage::{Addresses, ClusterKey, Lineage, LineageFile};
 pub use link::{Flush, Link, LinkTable, Peers};

@@ -19,7 +19,7 @@ pub struct Limits {
     /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that announces a
     /// longer frame is closed.
     pub frame_bytes: usize,
-    /// Bytes buffered for each peer. Messages to the peer are dropped while the buffer holds as many.
+    /// Bytes buffered for each peer and [`Lane`](crate::Lane). Messages are dropped while their buffer holds as many.
     pub outgoing_bytes: usize,
     /// Received batches that wait for the machine, each of up to 64 KiB or one larger frame. The node stops
     /// reading from its peers while there are as many.
@@ -28,7 +28,7 @@ pub struct Limits {
     /// many.
     pub storage_bytes: usize,
     /// Concurrent handshakes of accepted connections. Further connections are closed. After the handshake,
-    /// each peer has at most one connection.
+    /// each peer has at most one connection for each lane.
     pub handshakes: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
     pub connect_timeout: Duration,

@@ -8,6 +8,7 @@ use tracing::error;
 
 use crate::frames::LENGTH_BYTES;
 use crate::identity::Identity;
+use crate::lane::{Lane, PerLane};
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 use crate::request::Driven;
@@ -83,7 +84,8 @@ impl<D: Flush> Peers<D> {
             return self.metrics.dropped_unreachable.add(1);
         };
         let header = FrameHeader { cluster: self.identity.cluster, from: self.identity.id, to };
-        link.enqueue(header, &self.limits, &self.metrics, |buffer| M::encode_message(message, buffer));
+        let lane = if M::is_urgent(message) { Lane::Urgent } else { Lane::Data };
+        link.enqueue(lane, header, &self.limits, &self.metrics, |buffer| M::encode_message(message, buffer));
     }
 
     /// Sends the buffered frames of all links.
@@ -92,14 +94,14 @@ impl<D: Flush> Peers<D> {
     }
 }
 
-/// Sends the buffered frames of a link: wakes the task that writes to a connection, or passes them on
+/// Sends the buffered frames of a link: wakes the tasks that write to its connections, or passes them on
 /// directly.
 pub trait Flush: Sized + Send + Sync + 'static {
     /// Sends the frames in `link`, which may be empty.
     fn flush(&self, link: &Link<Self>);
 }
 
-/// Outgoing buffer of one peer. The machine adds frames, the connection takes all of them at once.
+/// Outgoing buffers of one peer. The machine adds frames, the connection of a lane takes all of its frames at once.
 #[derive(Debug, Default)]
 pub struct Link<D> {
     outgoing: Mutex<Outgoing>,
@@ -109,11 +111,16 @@ pub struct Link<D> {
 
 #[derive(Debug, Default)]
 struct Outgoing {
-    bytes: Vec<u8>,
-    frames: usize,
+    buffers: PerLane<Buffer>,
     connected: bool,
     /// Messages that were too long, or could not be encoded.
     oversize_count: u64,
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    bytes: Vec<u8>,
+    frames: usize,
 }
 
 impl<D: Flush> Link<D> {
@@ -128,13 +135,14 @@ impl<D: Flush> Link<D> {
         &self.flusher
     }
 
-    /// Encodes a message into the buffer.
+    /// Encodes a message into the buffer of its lane.
     ///
     /// Drops and counts the message if the peer is not connected or cut off, if the buffer is full, or if the
     /// message is too long. Machines tolerate lost messages and repeat those that still matter. A message that is
     /// too long fails each time, so it is also logged: the first one, and then ever fewer.
     pub fn enqueue(
         &self,
+        lane: Lane,
         header: FrameHeader,
         limits: &Limits,
         metrics: &Metrics,
@@ -144,21 +152,22 @@ impl<D: Flush> Link<D> {
         if !outgoing.connected || self.is_cut() {
             return metrics.dropped_unreachable.add(1);
         }
-        if outgoing.bytes.len() >= limits.outgoing_bytes {
+        let Buffer { bytes, frames } = &mut outgoing.buffers[lane];
+        if bytes.len() >= limits.outgoing_bytes {
             return metrics.dropped_full.add(1);
         }
-        let start = outgoing.bytes.len();
+        let start = bytes.len();
         let frame = start + LENGTH_BYTES;
-        outgoing.bytes.extend_from_slice(&[0; LENGTH_BYTES]);
-        let sealed = codec::encode_frame(&mut outgoing.bytes, header, body);
-        let len = outgoing.bytes.len() - frame;
+        bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+        let sealed = codec::encode_frame(bytes, header, body);
+        let len = bytes.len() - frame;
         match u32::try_from(len) {
             Ok(number) if sealed.is_ok() && len <= limits.frame_bytes => {
-                outgoing.bytes[start..frame].copy_from_slice(&number.to_le_bytes());
-                outgoing.frames += 1;
+                bytes[start..frame].copy_from_slice(&number.to_le_bytes());
+                *frames += 1;
             }
             Ok(_) | Err(_) => {
-                outgoing.bytes.truncate(start);
+                bytes.truncate(start);
                 metrics.dropped_oversize.add(1);
                 outgoing.oversize_count += 1;
                 if outgoing.oversize_count.is_power_of_two() {
@@ -178,10 +187,10 @@ impl<D: Flush> Link<D> {
         }
     }
 
-    /// Returns `true` if no frame is buffered.
+    /// Returns `true` if no frame of this lane is buffered.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        lock(&self.outgoing).bytes.is_empty()
+    pub fn is_empty(&self, lane: Lane) -> bool {
+        lock(&self.outgoing).buffers[lane].bytes.is_empty()
     }
 
     /// Sends the buffered frames.
@@ -189,16 +198,17 @@ impl<D: Flush> Link<D> {
         self.flusher.flush(self);
     }
 
-    /// Replaces the content of `buffer` with all buffered frames. Returns `false` if there are none.
-    pub fn take_frames(&self, buffer: &mut Vec<u8>, metrics: &Metrics) -> bool {
+    /// Replaces the content of `buffer` with all buffered frames of a lane. Returns `false` if there are none.
+    pub fn take_frames(&self, lane: Lane, buffer: &mut Vec<u8>, metrics: &Metrics) -> bool {
         buffer.clear();
         buffer.shrink_to(MAX_RETAINED_BYTES);
         let mut outgoing = lock(&self.outgoing);
-        if outgoing.bytes.is_empty() {
+        let Buffer { bytes, frames } = &mut outgoing.buffers[lane];
+        if bytes.is_empty() {
             return false;
         }
-        std::mem::swap(&mut outgoing.bytes, buffer);
-        metrics.frames_out.add(std::mem::take(&mut outgoing.frames));
+        std::mem::swap(bytes, buffer);
+        metrics.frames_out.add(std::mem::take(frames));
         metrics.bytes_out.add(buffer.len());
         true
     }
@@ -207,11 +217,10 @@ impl<D: Flush> Link<D> {
     pub fn set_connected(&self, connected: bool) {
         let mut outgoing = lock(&self.outgoing);
         outgoing.connected = connected;
-        outgoing.bytes.clear();
-        outgoing.frames = 0;
+        outgoing.buffers = PerLane::default();
     }
 
-    /// Returns true while there is a connection to the peer.
+    /// Returns true while both lanes have a connection to the peer.
     pub fn is_connected(&self) -> bool {
         lock(&self.outgoing).connected
     }
@@ -241,7 +250,7 @@ mod tests {
     }
 
     fn enqueue(link: &Link<()>, limits: &Limits, metrics: &Metrics, body: usize) {
-        link.enqueue(HEADER, limits, metrics, |buffer| {
+        link.enqueue(Lane::Data, HEADER, limits, metrics, |buffer| {
             buffer.resize(buffer.len() + body, 0);
             Ok(())
         });
@@ -256,7 +265,18 @@ mod tests {
             enqueue(&link, &limits, &metrics, 100);
         }
         assert_eq!(metrics.read().dropped_full, 97);
-        assert!(lock(&link.outgoing).bytes.len() < 300 + 200);
+        assert!(lock(&link.outgoing).buffers.data.bytes.len() < 300 + 200);
+    }
+
+    #[test]
+    fn urgent_message_neither_waits_for_data_nor_is_dropped_for_it() {
+        let (link, metrics) = (Link::new(()), Metrics::default());
+        let limits = Limits { outgoing_bytes: 300, ..Limits::default() };
+        link.set_connected(true);
+        enqueue(&link, &limits, &metrics, 1000);
+        link.enqueue(Lane::Urgent, HEADER, &limits, &metrics, |_| Ok(()));
+        assert!(link.take_frames(Lane::Urgent, &mut Vec::new(), &metrics));
+        assert_eq!((metrics.read().frames_out, link.is_empty(Lane::Data)), (1, false));
     }
 
     #[test]
@@ -265,16 +285,22 @@ mod tests {
         let limits = Limits { frame_bytes: 200, ..Limits::default() };
         link.set_connected(true);
         enqueue(&link, &limits, &metrics, 10);
-        let before = lock(&link.outgoing).bytes.clone();
+        let before = lock(&link.outgoing).buffers.data.bytes.clone();
         enqueue(&link, &limits, &metrics, 300);
-        assert_eq!((lock(&link.outgoing).bytes.clone(), metrics.read().dropped_oversize), (before, 1));
+        assert_eq!(
+            (lock(&link.outgoing).buffers.data.bytes.clone(), metrics.read().dropped_oversize),
+            (before, 1)
+        );
     }
 
     #[test]
     fn messages_to_a_disconnected_peer_are_dropped() {
         let (link, metrics) = (Link::new(()), Metrics::default());
         enqueue(&link, &Limits::default(), &metrics, 10);
-        assert_eq!((lock(&link.outgoing).bytes.len(), metrics.read().dropped_unreachable), (0, 1));
+        assert_eq!(
+            (lock(&link.outgoing).buffers.data.bytes.len(), metrics.read().dropped_unreachable),
+            (0, 1)
+        );
     }
 
     #[test]
@@ -282,9 +308,9 @@ mod tests {
         let (link, metrics) = (Link::new(()), Metrics::default());
         link.set_connected(true);
         enqueue(&link, &Limits::default(), &metrics, 10);
-        assert!(!lock(&link.outgoing).bytes.is_empty());
+        assert!(!lock(&link.outgoing).buffers.data.bytes.is_empty());
         link.set_connected(false);
         link.set_connected(true);
-        assert!(lock(&link.outgoing).bytes.is_empty());
+        assert!(lock(&link.outgoing).buffers.data.bytes.is_empty());
     }
 }

@@ -10,6 +10,7 @@ use tracing::{debug, warn};
 use crate::backoff::Backoff;
 use crate::handshake::{Handshake, HandshakeError, HandshakeStep};
 use crate::identity::Identity;
+use crate::lane::Lane;
 use crate::limits::Limits;
 use crate::lineage::Lineage;
 use crate::metrics::Metrics;
@@ -60,10 +61,10 @@ impl ReportedErrors {
 }
 
 impl LocalNode {
-    /// Begins the handshake of a connection to `to`.
+    /// Begins the handshake of the connection to `to` for a lane.
     #[must_use]
-    pub fn dial(&self, to: NodeId) -> (Handshake, HandshakeStep) {
-        Handshake::dial(self.identity, to, Arc::clone(&self.lineage))
+    pub fn dial(&self, to: NodeId, lane: Lane) -> (Handshake, HandshakeStep) {
+        Handshake::dial(self.identity, to, lane, Arc::clone(&self.lineage))
     }
 
     /// Begins the handshake of an accepted connection. Only `known_peers` may connect.

@@ -66,7 +66,7 @@ counters! {
     malformed_header,
     /// Connections closed because a peer announced an empty or too long frame.
     malformed_length,
-    /// Completed handshakes, in both directions.
+    /// Completed handshakes, in both directions and both lanes.
     connections,
     /// Handshakes that failed because the peer speaks another protocol or version.
     refused_protocol,

@@ -11,7 +11,7 @@ use crate::transport::stream::ReceivedFrames;
 
 /// A loopback network for the nodes of one cluster in one process. Clones refer to the same network.
 ///
-/// It delivers the same frames as sockets, in order. Messages to a node that does not run are dropped. The
+/// It delivers the same frames as sockets, in the order of each lane. Messages to a node that does not run are dropped. The
 /// [`Limits`](crate::Limits) of the nodes also bound the messages on this network.
 #[derive(Clone, Default)]
 pub struct Loopback(Arc<Mutex<BTreeMap<NodeId, Sender<ReceivedFrames>>>>);

@@ -1,7 +1,7 @@
 //! Connections to peers: over TCP, or within the process.
 //!
-//! Each node dials every peer, and sends its messages over the connection that it dialled. The peer sends
-//! nothing on it but its part of the handshake. `docs/wire.md` describes the bytes.
+//! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that it
+//! dialled. The peer sends nothing on them but its part of the handshake. `docs/wire.md` describes the bytes.
 
 pub(crate) mod accept;
 pub(crate) mod dial;
@@ -16,21 +16,21 @@ use std::time::{Duration, Instant};
 use quorate::NodeId;
 use quorate_driver::handshake::{Handshake, HandshakeError, HandshakeStep, Next};
 use quorate_driver::sync::{Arc, Mutex, lock};
-use quorate_driver::{Flush, Link, Metrics, Notify, TrySendError};
+use quorate_driver::{Flush, Lane, Link, Metrics, Notify, PerLane, TrySendError};
 
 use crate::loopback::Loopback;
 use stream::ReceivedFrames;
 
-/// Completes a handshake and returns the peer. Calls `on_connected` before it sends the last bytes.
+/// Completes a handshake and returns the peer and the lane. Calls `on_connected` before it sends the last bytes.
 fn shake_hands(
     mut stream: &TcpStream,
     (mut handshake, mut step): (Handshake, HandshakeStep),
     step_timeout: Duration,
-    on_connected: impl Fn(NodeId),
-) -> Result<NodeId, HandshakeError> {
+    on_connected: impl Fn(NodeId, Lane),
+) -> Result<(NodeId, Lane), HandshakeError> {
     loop {
-        if let Ok(Next::Connected(peer)) = step.next {
-            on_connected(peer);
+        if let Ok(Next::Connected(peer, lane)) = step.next {
+            on_connected(peer, lane);
         }
         // Does not block: the bytes fit into the send buffer of the new connection.
         let sent = stream.write_all(&step.send);
@@ -38,9 +38,9 @@ fn shake_hands(
         let next = step.next?;
         sent?;
         match next {
-            Next::Connected(peer) => {
+            Next::Connected(peer, lane) => {
                 stream.set_read_timeout(None)?;
-                return Ok(peer);
+                return Ok((peer, lane));
             }
             Next::Read(length) => {
                 let mut bytes = vec![0; length];
@@ -54,8 +54,8 @@ fn shake_hands(
 /// Sends the buffered frames of a link.
 #[derive(Debug)]
 pub(crate) enum Route {
-    /// Wakes the thread that writes to the socket.
-    Socket(Notify),
+    /// Wakes the threads that write to the sockets.
+    Socket(PerLane<Notify>),
     /// Puts the frames into the mailbox of the peer.
     Loopback(LoopbackLink),
 }
@@ -74,8 +74,11 @@ pub(crate) struct LoopbackLink {
 impl Flush for Route {
     fn flush(&self, link: &Link<Self>) {
         match self {
-            Self::Socket(_) if link.is_empty() => {}
-            Self::Socket(notify) => notify.notify(),
+            Self::Socket(writers) => {
+                for lane in Lane::ALL.into_iter().filter(|lane| !link.is_empty(*lane)) {
+                    writers[lane].notify();
+                }
+            }
             Self::Loopback(loopback_link) => loopback_link.flush(link),
         }
     }
@@ -84,16 +87,15 @@ impl Flush for Route {
 impl LoopbackLink {
     fn flush(&self, link: &Link<Route>) {
         let mut held = lock(&self.held);
-        // First the held frames, then those in the link.
-        for _ in 0..2 {
-            let mut frames = Vec::new();
-            let batch = match held.take() {
-                Some(batch) => batch,
-                None if link.take_frames(&mut frames, &self.metrics) => {
-                    ReceivedFrames { from: self.from, frames, connection: None }
-                }
-                None => return,
-            };
+        // First the held frames, then those in the link. Its lanes share a batch, so that neither starves the other.
+        let in_link = std::iter::once_with(|| {
+            let (mut frames, mut urgent) = (Vec::new(), Vec::new());
+            link.take_frames(Lane::Data, &mut frames, &self.metrics);
+            link.take_frames(Lane::Urgent, &mut urgent, &self.metrics);
+            frames.append(&mut urgent);
+            ReceivedFrames { from: self.from, frames, connection: None }
+        });
+        for batch in held.take().into_iter().chain(in_link).filter(|batch| !batch.frames.is_empty()) {
             match self.loopback.send(self.to, batch) {
                 Ok(()) => {}
                 // The next flush tries again. Until then, the limits of the link bound the buffered frames.
@@ -163,7 +165,7 @@ mod tests {
 
     fn send(link: &Link<Route>, byte: u8, metrics: &Metrics) {
         let header = FrameHeader { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2) };
-        link.enqueue(header, &Limits::default(), metrics, |buffer| {
+        link.enqueue(Lane::Data, header, &Limits::default(), metrics, |buffer| {
             buffer.push(byte);
             Ok(())
         });

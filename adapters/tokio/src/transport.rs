@@ -1,8 +1,8 @@
 //! Connections to peers over TCP.
 //!
-//! Each node dials every peer, and sends its messages over the connection that it dialled. The peer sends
-//! nothing on it but its part of the handshake. So there is one connection for each direction, and either end
-//! may drop its own at any time. `docs/wire.md` describes the bytes.
+//! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that it
+//! dialled. The peer sends nothing on them but its part of the handshake. So each direction has its own
+//! connections, and either end may drop its own at any time. `docs/wire.md` describes the bytes.
 
 pub(crate) mod accept;
 pub(crate) mod dial;
@@ -13,6 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use quorate::NodeId;
+use quorate_driver::Lane;
 use quorate_driver::handshake::{Handshake, HandshakeError, HandshakeStep, Next};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -21,23 +22,23 @@ use tokio::time::timeout;
 
 use security::Stream;
 
-/// Completes a handshake and returns the peer. Calls `on_connected` before it sends the last bytes.
+/// Completes a handshake and returns the peer and the lane. Calls `on_connected` before it sends the last bytes.
 async fn shake_hands(
     stream: &mut dyn Stream,
     (mut handshake, mut step): (Handshake, HandshakeStep),
     step_timeout: Duration,
-    on_connected: impl Fn(NodeId),
-) -> Result<NodeId, HandshakeError> {
+    on_connected: impl Fn(NodeId, Lane),
+) -> Result<(NodeId, Lane), HandshakeError> {
     loop {
-        if let Ok(Next::Connected(peer)) = step.next {
-            on_connected(peer);
+        if let Ok(Next::Connected(peer, lane)) = step.next {
+            on_connected(peer, lane);
         }
         let sent = within(step_timeout, send(stream, &step.send)).await;
         // An error of the handshake says more than a failed write.
         let next = step.next?;
         sent?;
         match next {
-            Next::Connected(peer) => return Ok(peer),
+            Next::Connected(peer, lane) => return Ok((peer, lane)),
             Next::Read(length) => {
                 let mut bytes = vec![0; length];
                 within(step_timeout, stream.read_exact(&mut bytes)).await?;

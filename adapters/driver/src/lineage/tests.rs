@@ -3,6 +3,7 @@
 use super::*;
 use crate::handshake::{Handshake, HandshakeError, Next};
 use crate::identity::Identity;
+use crate::lane::Lane;
 use crate::storage::{MemoryDisk, Storage};
 use quorate::{ClusterId, Rng};
 use std::sync::Arc;
@@ -38,7 +39,7 @@ impl Cluster {
     fn dial(&self, from: u64, to: u64) -> (Result<Next, HandshakeError>, Result<Next, HandshakeError>) {
         let (from_lineage, to_lineage) = (&self.running[&from], &self.running[&to]);
         let (from, to) = (self.identity(from), self.identity(to));
-        let (mut dialler, mut dialled) = Handshake::dial(from, to.id, Arc::clone(from_lineage));
+        let (mut dialler, mut dialled) = Handshake::dial(from, to.id, Lane::Data, Arc::clone(from_lineage));
         // Nodes that join later are not in the settings of the others.
         let known_peers = (1..=self.size).map(NodeId::new).collect();
         let (mut acceptor, mut accepted) = Handshake::accept(to, known_peers, Arc::clone(to_lineage));
@@ -75,7 +76,7 @@ impl Cluster {
 
     /// Returns `true` if node `to` handles messages of node `from`.
     fn hears(&self, to: u64, from: u64) -> bool {
-        matches!(self.dial(from, to), (Ok(Next::Connected(_)), Ok(Next::Connected(_))))
+        matches!(self.dial(from, to), (Ok(Next::Connected(..)), Ok(Next::Connected(..))))
     }
 
     fn meet_all(&self) {
@@ -202,7 +203,7 @@ fn introduction_delayed_by_a_restart_is_rejected() {
     let mut cluster = Cluster::formed(2);
     let (one, two) = (cluster.identity(1), cluster.identity(2));
     let (mut acceptor, _) = Handshake::accept(two, vec![one.id], Arc::clone(&cluster.running[&2]));
-    let (mut dialler, hello) = Handshake::dial(one, two.id, Arc::clone(&cluster.running[&1]));
+    let (mut dialler, hello) = Handshake::dial(one, two.id, Lane::Data, Arc::clone(&cluster.running[&1]));
     let reply = acceptor.on_read(&hello.send).send;
     dialler.on_read(&reply[..33]);
     let delayed = dialler.on_read(&reply[33..]).send;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate::codec::{self, FrameHeader};
 use quorate::{ClusterId, DurableMachine, NodeId};
-use quorate_driver::{Counters, Limits, MemoryDisk};
+use quorate_driver::{Counters, Limits, MemoryDisk, PerLane};
 
 use super::adder::{Adder, Message, Outcome, Request};
 use super::{
@@ -40,28 +40,38 @@ fn hello(version: u8, cluster: ClusterId, from: NodeId, to: NodeId) -> Vec<u8> {
 
 /// Dials node one as node two, and completes the handshake.
 fn dial(address: &str) -> TcpStream {
-    let mut stream = introduce(address);
+    dial_lane(address, handshake::DATA)
+}
+
+fn dial_lane(address: &str, lane: u8) -> TcpStream {
+    let mut stream = introduce(address, lane);
     stream.read_exact(&mut [0]).expect("the node sends its membership");
     stream
 }
 
 /// Dials node one as node two, up to the last message of the handshake.
-fn introduce(address: &str) -> TcpStream {
+fn introduce(address: &str, lane: u8) -> TcpStream {
     let mut stream = connect(address);
     stream.write_all(&hello(handshake::VERSION, CLUSTER, TWO, ONE)).expect("the connection is open");
     let mut reply = [0; 33];
     stream.read_exact(&mut reply).expect("the node replies");
     assert_eq!(reply[32], 0, "the hello is accepted");
     stream.read_exact(&mut [0; handshake::GREETING_BYTES]).expect("the node greets");
-    stream.write_all(&handshake::introduction()).expect("the connection is open");
+    stream.write_all(&handshake::introduction(lane)).expect("the connection is open");
     stream
 }
 
-/// Accepts a connection of node one as node two. The node joins with the first handshake, so it dials twice.
-fn accept(listener: &TcpListener) -> TcpStream {
+/// Accepts both connections of node one as node two.
+fn accept(listener: &TcpListener) -> PerLane<TcpStream> {
+    PerLane { data: accept_lane(listener, handshake::DATA), urgent: accept_lane(listener, handshake::URGENT) }
+}
+
+/// The node joins with its first handshake, and then dials again.
+fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
     loop {
         let listener = listener.try_clone().expect("a descriptor");
         let (mut stream, _) = run_with_timeout("accept", move || listener.accept()).expect("the node dials");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("the socket is open");
         stream.read_exact(&mut [0; 32]).expect("the node sends a hello");
         let reply = hello(handshake::VERSION, CLUSTER, TWO, ONE);
         stream
@@ -71,6 +81,7 @@ fn accept(listener: &TcpListener) -> TcpStream {
         stream.read_exact(&mut introduction).expect("the node introduces itself");
         stream.write_all(&[handshake::JOINED]).expect("the connection is open");
         if handshake::has_joined(&introduction) {
+            assert_eq!(introduction.last(), Some(&lane));
             return stream;
         }
     }
@@ -197,6 +208,26 @@ fn new_connection_replaces_the_old_one() {
 }
 
 #[test]
+fn urgent_frame_overtakes_an_incomplete_one() {
+    let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    let (mut data, mut urgent) = (dial(&address), dial_lane(&address, handshake::URGENT));
+    let frame = addition(2);
+    data.write_all(&frame[..10]).expect("the connection is open");
+    urgent.write_all(&addition(1)).expect("the connection is open");
+    wait_until_received(&node, 1);
+    data.write_all(&frame[10..]).expect("the connection is open");
+    wait_until_received(&node, 2);
+    assert_eq!(total(node.handle(), TWO), 2);
+}
+
+#[test]
+fn unknown_lane_is_rejected() {
+    let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    assert_closed(&mut introduce(&address, 2));
+    wait_until("the refusal is counted", || node.handle().counters().refused_protocol == 1);
+}
+
+#[test]
 fn invalid_hello_gets_a_verdict_and_is_rejected() {
     let (node, address) = start_with_absent_peer(limits_without_timeouts());
     let wrong = [
@@ -225,7 +256,7 @@ fn unknown_node_without_the_key_of_the_cluster_is_rejected() {
     let mut stream = connect(&address);
     stream.write_all(&hello(handshake::VERSION, CLUSTER, THREE, ONE)).expect("the connection is open");
     stream.read_exact(&mut [0; 33 + handshake::GREETING_BYTES]).expect("the node greets");
-    stream.write_all(&handshake::introduction()).expect("the connection is open");
+    stream.write_all(&handshake::introduction(handshake::DATA)).expect("the connection is open");
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply).expect("the node replies and closes");
     assert_eq!(reply, [handshake::RECEIVER_UNKNOWN]);
@@ -288,7 +319,7 @@ fn handshake_may_take_longer_than_the_timeout_of_a_step() {
     let (_node, address) = start_with_absent_peer(Limits { handshake_timeout, ..Limits::default() });
     let steps = [
         (hello(handshake::VERSION, CLUSTER, TWO, ONE), 33 + handshake::GREETING_BYTES),
-        (handshake::introduction().to_vec(), 1),
+        (handshake::introduction(handshake::DATA).to_vec(), 1),
     ];
     // A busy computer may need several attempts. None would succeed if the steps shared the timeout.
     wait_until("a slow handshake is completed", || {
@@ -326,15 +357,42 @@ fn dialer_rejects_a_wrong_peer() {
 }
 
 #[test]
-fn idle_connection_is_redialled_after_close() {
+fn both_connections_are_redialled_after_one_is_closed() {
     let (listener, address) = bind();
     let limits = Limits { max_backoff: Duration::from_millis(50), ..limits_without_timeouts() };
     let node = node(ONE, &[]).peers([(TWO, address)]).limits(limits);
     let node = node.start(MemoryDisk::default().open()).expect("the node starts");
-    for connections in 1..=3 {
-        let _stream = accept(&listener);
-        wait_until("the node is connected", || node.handle().counters().connections == connections);
+    for closes_urgent in [false, true, false] {
+        let PerLane { data, urgent } = accept(&listener);
+        let (closed, mut other) = if closes_urgent { (urgent, data) } else { (data, urgent) };
+        drop(closed);
+        assert_closed(&mut other);
     }
+    assert_eq!(node.handle().counters().connections, 6);
+}
+
+#[test]
+fn urgent_messages_have_their_own_connection() {
+    let ((listener, ours), (theirs, address)) = (bind(), bind());
+    let node = node(ONE, &[ONE, TWO]).peers([(TWO, address)]).listener(listener);
+    let node = node.start(MemoryDisk::default().open()).expect("the node starts");
+    let PerLane { mut data, mut urgent } = accept(&theirs);
+    // The node repeats its addition, since nobody acknowledges it.
+    let _pending = node.handle().submit(Request::Add(1)).expect("the node runs");
+    assert!(matches!(receive(&mut data), Message::Add { .. }));
+    let mut stream = dial(&ours);
+    stream.write_all(&addition(1)).expect("the connection is open");
+    assert!(matches!(receive(&mut urgent), Message::Acknowledge { sequence: 1 }));
+}
+
+/// Reads the next message to node two.
+fn receive(stream: &mut TcpStream) -> Message {
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("the node sends a frame");
+    let mut frame = vec![0; u32::from_le_bytes(length) as usize];
+    stream.read_exact(&mut frame).expect("the node sends the whole frame");
+    let (_, message) = codec::decode_frame(&frame, CLUSTER, TWO).expect("a frame");
+    Adder::decode_message(message).expect("a message")
 }
 
 #[test]
@@ -346,7 +404,7 @@ fn stalled_peer_blocks_neither_node_nor_shutdown() {
     let node = node(ONE, &[]).peers([(TWO, address)]).listener(listener).limits(limits);
     let node = node.start(MemoryDisk::default().open()).expect("the node starts");
     let _stalled = accept(&theirs);
-    wait_until("the node is connected", || node.handle().counters().connections == 1);
+    wait_until("the node is connected", || node.handle().counters().connections == 2);
     // The node acknowledges each addition. The acknowledgements fill all buffers towards the stalled peer.
     let mut stream = dial(&ours);
     let mut stalled_rounds = 0;
@@ -373,7 +431,7 @@ fn node_stops_after_the_writes_of_its_handshakes() {
     let disk = MemoryDisk::default();
     let (node, address) = start_on(&disk, limits_without_timeouts());
     disk.set_paused(true);
-    let _stream = introduce(&address);
+    let _stream = introduce(&address, handshake::DATA);
     wait_until("the incarnation of the peer is being written", || disk.paused_operations() == 1);
     let stopping = std::thread::spawn(move || node.shutdown());
     // Long enough for the node to stop; the test also passes if it is not.

@@ -318,6 +318,10 @@ impl DurableMachine for Adder {
         }
     }
 
+    fn is_urgent(message: &Message) -> bool {
+        matches!(message, Message::Acknowledge { .. })
+    }
+
     fn encode_record(record: &Record, sink: &mut impl Sink) -> Result<(), BufferFull> {
         match record {
             Record::Add { of, sequence, amount } => codec::encode(&(0_u8, of.get(), sequence, amount), sink),

@@ -6,8 +6,12 @@ pub const VERSION: u8 = quorate_driver::handshake::VERSION;
 /// Length of a greeting: what the node remembers of its peer, the key of its cluster, its membership, and two addresses.
 pub const GREETING_BYTES: usize = 2 * 8 + 1 + 2 * 256;
 
-/// Length of an introduction: an incarnation and a greeting.
-pub const INTRODUCTION_BYTES: usize = 8 + GREETING_BYTES;
+/// Length of an introduction: an incarnation, a greeting, and the lane.
+pub const INTRODUCTION_BYTES: usize = 8 + GREETING_BYTES + 1;
+
+/// The lane of entries, and that of heartbeats.
+pub const DATA: u8 = 0;
+pub const URGENT: u8 = 1;
 
 /// The membership of a node that votes.
 pub const JOINED: u8 = 1;
@@ -23,10 +27,11 @@ pub fn greeting() -> [u8; GREETING_BYTES] {
 }
 
 /// Introduces a peer in its first incarnation.
-pub fn introduction() -> [u8; INTRODUCTION_BYTES] {
+pub fn introduction(lane: u8) -> [u8; INTRODUCTION_BYTES] {
     let mut bytes = [0; INTRODUCTION_BYTES];
     bytes[4] = 1;
-    bytes[8..].copy_from_slice(&greeting());
+    bytes[8..][..GREETING_BYTES].copy_from_slice(&greeting());
+    bytes[INTRODUCTION_BYTES - 1] = lane;
     bytes
 }
 

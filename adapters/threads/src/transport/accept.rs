@@ -9,7 +9,7 @@ use quorate_driver::frames::ReceiveEnd;
 use quorate_driver::handshake::HandshakeError;
 use quorate_driver::sync::Arc;
 use quorate_driver::sync::atomic::{AtomicUsize, Ordering};
-use quorate_driver::{Connections, LocalNode, Sender, StopSignal};
+use quorate_driver::{Connections, Lane, LocalNode, Sender, StopSignal};
 use tracing::{info, warn};
 
 use super::stream::{self, Connection, ReceivedFrames};
@@ -92,7 +92,7 @@ const fn reachable(address: SocketAddr) -> SocketAddr {
 
 /// Accepts connections until the node stops. Returns those that are still open.
 fn accept(listener: &TcpListener, context: &Arc<AcceptContext>) -> Vec<ServedConnection> {
-    // Bounded by the handshakes in progress and one connection from each peer. Replaced connections end soon.
+    // Bounded by the handshakes in progress and two connections from each peer. Replaced connections end soon.
     let mut served: Vec<ServedConnection> = Vec::new();
     while context.stop.reason().is_none() {
         let accepted = listener.accept();
@@ -147,26 +147,26 @@ impl AcceptContext {
         let LocalNode { limits, metrics, .. } = &self.local;
         let handshake = self.handshake(connection);
         self.handshakes.fetch_sub(1, Ordering::Relaxed);
-        let from = match handshake {
-            Ok(from) => from,
+        let (from, lane) = match handshake {
+            Ok(connected) => connected,
             Err(error) => return self.local.on_accept_error(address, &error),
         };
         metrics.connections.add(1);
-        info!(peer = %from, %address, "accepted a connection");
+        info!(peer = %from, %address, ?lane, "accepted a connection");
         let end = stream::receive(connection, from, limits.frame_bytes, &self.frames, metrics);
         match end {
             ReceiveEnd::BadLength(_) => warn!(peer = %from, "closed a connection: {end}"),
-            ReceiveEnd::Closed | ReceiveEnd::Io(_) => info!(peer = %from, "lost a connection: {end}"),
+            ReceiveEnd::Closed | ReceiveEnd::Io(_) => info!(peer = %from, ?lane, "lost a connection: {end}"),
         }
-        self.connections.remove(from, connection);
+        self.connections.remove(from, lane, connection);
     }
 
-    /// Completes the handshake, and replaces the previous connection of the peer.
-    fn handshake(&self, connection: &Arc<Connection>) -> Result<NodeId, HandshakeError> {
-        let replace = |from| {
+    /// Completes the handshake, and replaces the previous connection of the peer in its lane.
+    fn handshake(&self, connection: &Arc<Connection>) -> Result<(NodeId, Lane), HandshakeError> {
+        let replace = |from, lane| {
             // Before the last bytes are sent: after them, the peer may dial again, and that connection is
             // newer.
-            if let Some(old) = self.connections.replace(from, Arc::clone(connection)) {
+            if let Some(old) = self.connections.replace(from, lane, Arc::clone(connection)) {
                 old.close();
                 self.frames.wake_senders();
             }

@@ -8,7 +8,7 @@ use std::thread::{Builder, JoinHandle};
 use quorate::NodeId;
 use quorate_driver::sync::atomic::AtomicUsize;
 use quorate_driver::sync::{Arc, Mutex};
-use quorate_driver::{Connections, Link, LocalNode, Notify, Sender, StartError, StopSignal, random_seed};
+use quorate_driver::{Connections, Link, LocalNode, PerLane, Sender, StartError, StopSignal, random_seed};
 
 use super::accept::{AcceptContext, Acceptor};
 use super::dial::Dialer;
@@ -94,7 +94,7 @@ impl Transport {
             loopback.register(from, frames.clone());
         }
         for peer in peers.keys() {
-            self.links.insert(*peer, Arc::new(Link::new(Route::Socket(Notify::default()))));
+            self.links.insert(*peer, Arc::new(Link::new(Route::Socket(PerLane::default()))));
         }
         if let Some(listener) = listen {
             let context = AcceptContext {
@@ -110,7 +110,7 @@ impl Transport {
         for (peer, address) in peers {
             let Some(link) = self.links.get(&peer).map(Arc::clone) else { continue };
             let (local, stop) = (local.clone(), Arc::clone(&self.stop));
-            let dialer = Arc::new(Dialer { local, peer, address, link, stop, connection: Mutex::default() });
+            let dialer = Arc::new(Dialer { local, peer, address, link, stop, connections: Mutex::default() });
             let (name, body) = (format!("quorate-to-{peer}"), Arc::clone(&dialer));
             let thread = Builder::new().name(name).spawn(move || body.run(random_seed()))?;
             self.dialers.push((dialer, thread));

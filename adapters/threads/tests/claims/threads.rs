@@ -68,7 +68,7 @@ fn reconnecting_peer_leaks_no_threads() {
         let numbers = [CLUSTER.get(), TWO.get(), id.get()];
         let hello = [b"quorate", &[handshake::VERSION][..], &numbers.map(u64::to_le_bytes).concat()].concat();
         // One write with the whole handshake and a frame of one byte.
-        let introduction = handshake::introduction();
+        let introduction = handshake::introduction(handshake::DATA);
         stream.write_all(&[&hello[..], &introduction, &[1, 0, 0, 0, 7]].concat()).expect("the node reads");
         stream.read_exact(&mut [0; 33 + handshake::GREETING_BYTES + 1]).expect("the node replies");
         wait_until("the frame is read", || node.handle().counters().bytes_in == 5 * count);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate::NodeId;
 use quorate_driver::frames::ReceiveEnd;
 use quorate_driver::handshake::HandshakeError;
-use quorate_driver::{Connections, LinkTable, LocalNode};
+use quorate_driver::{Connections, Lane, LinkTable, LocalNode};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -61,12 +61,12 @@ impl AcceptContext {
         let connection = Arc::new(Connection::new(address));
         let handshake = self.handshake(socket, &connection).await;
         drop(permit);
-        let (from, mut stream) = match handshake {
+        let (from, lane, mut stream) = match handshake {
             Ok(connected) => connected,
             Err(error) => return self.local.on_accept_error(address, &error),
         };
         metrics.connections.add(1);
-        info!(peer = %from, %address, "accepted a connection");
+        info!(peer = %from, %address, ?lane, "accepted a connection");
         let receiving =
             stream::receive(&mut stream, from, &connection, limits.frame_bytes, &self.frames, metrics);
         let end = tokio::select! {
@@ -75,30 +75,30 @@ impl AcceptContext {
         };
         match end {
             ReceiveEnd::BadLength(_) => warn!(code = "Q302", peer = %from, "closed a connection: {end}"),
-            ReceiveEnd::Closed | ReceiveEnd::Io(_) => info!(peer = %from, "lost a connection: {end}"),
+            ReceiveEnd::Closed | ReceiveEnd::Io(_) => info!(peer = %from, ?lane, "lost a connection: {end}"),
         }
-        self.connections.remove(from, &connection);
+        self.connections.remove(from, lane, &connection);
     }
 
-    /// Secures the connection, completes the handshake, and replaces the previous connection of the peer.
+    /// Secures the connection, completes the handshake, and replaces the previous connection of the peer in its lane.
     async fn handshake(
         &self,
         socket: TcpStream,
         connection: &Arc<Connection>,
-    ) -> Result<(NodeId, Box<dyn Stream>), HandshakeError> {
+    ) -> Result<(NodeId, Lane, Box<dyn Stream>), HandshakeError> {
         let step_timeout = self.local.limits.handshake_timeout;
         let (mut stream, credential) = within(step_timeout, security::accept(&self.security, socket)).await?;
-        let replace = |from| {
+        let replace = |from, lane| {
             // Before the last bytes are sent: after them, the peer may dial again, and that connection is
             // newer.
-            if let Some(old) = self.connections.replace(from, Arc::clone(connection)) {
+            if let Some(old) = self.connections.replace(from, lane, Arc::clone(connection)) {
                 old.close();
             }
         };
         let known_peers = self.links.get().keys().copied().collect();
         let (handshake, step) = self.local.accept(known_peers);
         let handshake = handshake.with_credential(credential);
-        let from = shake_hands(&mut *stream, (handshake, step), step_timeout, replace).await?;
-        Ok((from, stream))
+        let (from, lane) = shake_hands(&mut *stream, (handshake, step), step_timeout, replace).await?;
+        Ok((from, lane, stream))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate::NodeId;
 use quorate_driver::handshake::HandshakeError;
-use quorate_driver::{Backoff, Connections, Flush, Link, LinkTable, LocalNode, random_seed};
+use quorate_driver::{Backoff, Connections, Flush, Lane, Link, LinkTable, LocalNode, PerLane, random_seed};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, watch};
@@ -19,14 +19,14 @@ use super::security::{self, OptionalSecurity, Stream};
 use super::stream::Connection;
 use super::{send, set_options, shake_hands, within};
 
-/// Wakes the task that writes to a connection.
+/// Wakes the task that writes to the connections of a link.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionWaker(Notify);
+pub(crate) struct ConnectionWaker(PerLane<Notify>);
 
 impl Flush for ConnectionWaker {
     fn flush(&self, link: &Link<Self>) {
-        if !link.is_empty() {
-            self.0.notify_one();
+        for lane in Lane::ALL.into_iter().filter(|lane| !link.is_empty(*lane)) {
+            self.0[lane].notify_one();
         }
     }
 }
@@ -101,7 +101,7 @@ impl Dialers {
     }
 }
 
-/// The connection to one peer.
+/// The connections to one peer. They begin and end together, so a peer that gets heartbeats also gets entries.
 struct Dialer {
     local: LocalNode,
     security: OptionalSecurity,
@@ -117,10 +117,10 @@ impl Dialer {
         let mut backoff = Backoff::new(&self.local.limits, seed);
         loop {
             match self.connect(self.peer).await {
-                Ok(stream) => {
+                Ok(streams) => {
                     info!(peer = %self.peer, address = self.address, "connected");
                     backoff.on_connected();
-                    let error = self.send_over(stream).await;
+                    let error = self.send_over(streams).await;
                     info!(peer = %self.peer, "disconnected: {error}");
                 }
                 Err(error) => {
@@ -140,17 +140,30 @@ impl Dialer {
         }
     }
 
-    async fn connect(&self, peer: NodeId) -> Result<Box<dyn Stream>, HandshakeError> {
-        let limits = &self.local.limits;
+    async fn connect(&self, peer: NodeId) -> Result<PerLane<Box<dyn Stream>>, HandshakeError> {
         let socket = match (self.connect_by_name().await, self.accepted_address(peer)) {
             (Err(_), Some(address)) => self.connect_to(address).await?,
             (by_name, _) => by_name?,
         };
+        let address = socket.peer_addr()?;
+        let data = self.handshake(socket, peer, Lane::Data).await?;
+        let urgent = self.handshake(self.connect_to(address).await?, peer, Lane::Urgent).await?;
+        Ok(PerLane { data, urgent })
+    }
+
+    /// Secures a connection, and completes the handshake.
+    async fn handshake(
+        &self,
+        socket: TcpStream,
+        peer: NodeId,
+        lane: Lane,
+    ) -> Result<Box<dyn Stream>, HandshakeError> {
+        let LocalNode { limits, metrics, .. } = &self.local;
         set_options(&socket, limits.tcp_user_timeout);
         let securing = security::connect(&self.security, socket, &self.address);
         let mut stream = within(limits.handshake_timeout, securing).await?;
-        shake_hands(&mut *stream, self.local.dial(peer), limits.handshake_timeout, |_| {}).await?;
-        self.local.metrics.connections.add(1);
+        shake_hands(&mut *stream, self.local.dial(peer, lane), limits.handshake_timeout, |_, _| {}).await?;
+        metrics.connections.add(1);
         Ok(stream)
     }
 
@@ -175,17 +188,26 @@ impl Dialer {
     /// leads to the previous address until the entry in the DNS expires.
     fn accepted_address(&self, peer: NodeId) -> Option<SocketAddr> {
         let (_, port) = self.address.rsplit_once(':')?;
-        Some(SocketAddr::new(self.accepted.get(peer)?.address.ip(), port.parse().ok()?))
+        Some(SocketAddr::new(self.accepted.get(peer, Lane::Data)?.address.ip(), port.parse().ok()?))
     }
 
-    async fn send_over(&self, stream: Box<dyn Stream>) -> io::Error {
-        let connected = ConnectedGuard::new(&self.link);
+    /// Sends the messages for the peer until one of the connections ends.
+    async fn send_over(&self, streams: PerLane<Box<dyn Stream>>) -> io::Error {
+        let _connected = ConnectedGuard::new(&self.link);
+        tokio::select! {
+            biased;
+            error = self.send_lane(Lane::Urgent, streams.urgent) => error,
+            error = self.send_lane(Lane::Data, streams.data) => error,
+        }
+    }
+
+    async fn send_lane(&self, lane: Lane, stream: Box<dyn Stream>) -> io::Error {
         let (mut read, mut write) = tokio::io::split(stream);
         let sending = async {
             let mut buffer = Vec::new();
             loop {
-                while !connected.0.take_frames(&mut buffer, &self.local.metrics) {
-                    connected.0.flusher().0.notified().await;
+                while !self.link.take_frames(lane, &mut buffer, &self.local.metrics) {
+                    self.link.flusher().0[lane].notified().await;
                 }
                 if let Err(error) = send(&mut write, &buffer).await {
                     break error;

@@ -1,0 +1,48 @@
+//! The two classes of messages to a peer.
+
+use std::ops::{Index, IndexMut};
+
+/// A class of messages with its own buffer and its own connection to each peer. Messages keep their order within a
+/// lane, and do not wait for those of the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Lane {
+    /// Entries, snapshots, and all other messages that are not urgent.
+    Data = 0,
+    /// Heartbeats, votes, and other [urgent](quorate::DurableMachine::is_urgent) messages.
+    Urgent = 1,
+}
+
+impl Lane {
+    /// Both lanes.
+    pub const ALL: [Self; 2] = [Self::Data, Self::Urgent];
+}
+
+/// A value for each [`Lane`].
+#[derive(Debug, Default)]
+pub struct PerLane<T> {
+    /// The value for [`Lane::Data`].
+    pub data: T,
+    /// The value for [`Lane::Urgent`].
+    pub urgent: T,
+}
+
+impl<T> Index<Lane> for PerLane<T> {
+    type Output = T;
+
+    fn index(&self, lane: Lane) -> &T {
+        match lane {
+            Lane::Data => &self.data,
+            Lane::Urgent => &self.urgent,
+        }
+    }
+}
+
+impl<T> IndexMut<Lane> for PerLane<T> {
+    fn index_mut(&mut self, lane: Lane) -> &mut T {
+        match lane {
+            Lane::Data => &mut self.data,
+            Lane::Urgent => &mut self.urgent,
+        }
+    }
+}
