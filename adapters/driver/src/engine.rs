@@ -8,6 +8,7 @@ use tracing::error;
 
 use crate::clock::{Clock, random_seed};
 use crate::frames::{FrameBatch, deliver_frames};
+use crate::hand_over::HandOver;
 use crate::lineage::{ClusterKey, Lineage};
 use crate::link::{Flush, Peers};
 use crate::reason::{StartError, StopReason};
@@ -38,6 +39,7 @@ pub struct Engine<M: Driven, R, D> {
     snapshots: SnapshotTasks,
     write_batch: WriteBatch,
     storage: StorageQueue,
+    hand_over: Option<HandOver>,
 }
 
 /// Result of polling a machine.
@@ -104,7 +106,16 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
     #[must_use]
     pub fn new(machine: M, peers: Peers<D>, observer: Observer<M>, storage: StorageQueue) -> Self {
         let (snapshots, write_batch) = (SnapshotTasks::default(), WriteBatch::default());
-        Self { machine, peers, pending: HashMap::new(), observer, snapshots, write_batch, storage }
+        Self {
+            machine,
+            peers,
+            pending: HashMap::new(),
+            observer,
+            snapshots,
+            write_batch,
+            storage,
+            hand_over: None,
+        }
     }
 
     /// Passes all inputs to the machine, then polls it and carries out its outputs.
@@ -122,6 +133,7 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
         self.peers.refresh();
         // First, so that an inspection sees a machine that has reacted to all its inputs, unless it has too many outputs.
         self.handle_control(now, &mut inputs.control)?;
+        self.advance_hand_over(now)?;
         self.handle_completions(now, &mut inputs.completions)?;
         self.handle_frames(now, &mut inputs.frames);
         self.handle_requests(now, &mut inputs.requests);
@@ -175,7 +187,8 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
 
     /// Time of the next step if no input arrives before.
     pub fn deadline(&self) -> Option<Instant> {
-        self.machine.deadline()
+        let next_attempt_at = self.hand_over.as_ref().map(|hand_over| hand_over.next_attempt_at);
+        self.machine.deadline().into_iter().chain(next_attempt_at).min()
     }
 
     /// Limits of the inputs of the next step.
@@ -245,10 +258,27 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
             match control {
                 Control::Inspect(inspect) => inspect(&self.machine),
                 Control::FreeStorage => self.machine.free_storage(now),
+                Control::HandOver(on_end) => self.begin_hand_over(now).waiting.push(on_end),
+                Control::Stop(StopReason::Shutdown) => self.begin_hand_over(now).shuts_down = true,
                 Control::Stop(reason) => return Err(reason),
             }
         }
         Ok(())
+    }
+
+    fn begin_hand_over(&mut self, now: Instant) -> &mut HandOver {
+        self.hand_over.get_or_insert_with(|| HandOver::new(now, self.machine.raft_groups()))
+    }
+
+    fn advance_hand_over(&mut self, now: Instant) -> Result<(), StopReason> {
+        let ended = self.hand_over.take_if(|hand_over| {
+            let goes_on = self.machine.raft_groups().is_some_and(|groups| hand_over.advance(now, groups));
+            // The last node of a cluster to stop has nobody to wait for.
+            !goes_on || !self.peers.is_any_connected()
+        });
+        let Some(HandOver { waiting, shuts_down, .. }) = ended else { return Ok(()) };
+        waiting.into_iter().for_each(|on_end| on_end());
+        if shuts_down { Err(StopReason::Shutdown) } else { Ok(()) }
     }
 
     fn handle_requests(&mut self, now: Instant, inputs: &mut Vec<QueuedRequest<M, R>>) {

@@ -23,6 +23,7 @@ mod compression;
 mod connections;
 mod engine;
 pub mod frames;
+mod hand_over;
 pub mod handshake;
 mod histogram;
 mod identity;

@@ -88,6 +88,11 @@ impl<D: Flush> Peers<D> {
         link.enqueue(lane, header, &self.limits, &self.metrics, |buffer| M::encode_message(message, buffer));
     }
 
+    /// Returns `true` if this node is connected to a peer.
+    pub(crate) fn is_any_connected(&self) -> bool {
+        self.links.values().any(|link| link.is_connected())
+    }
+
     /// Sends the buffered frames of all links.
     pub(crate) fn flush(&self) {
         self.links.values().for_each(|link| link.flush());

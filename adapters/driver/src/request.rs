@@ -55,7 +55,10 @@ pub enum Control<M> {
     Inspect(Box<dyn FnOnce(&M) + Send>),
     /// Makes the machine free storage.
     FreeStorage,
-    /// Stops the node for this reason.
+    /// Transfers the leaderships of the node to others, as far as that is possible within four election timeouts. Then
+    /// calls a function.
+    HandOver(Box<dyn FnOnce() + Send>),
+    /// Stops the node for this reason. For [`StopReason::Shutdown`], the node hands over first.
     Stop(StopReason),
 }
 
@@ -64,6 +67,7 @@ impl<M> fmt::Debug for Control<M> {
         match self {
             Self::Inspect(_) => f.write_str("Inspect"),
             Self::FreeStorage => f.write_str("FreeStorage"),
+            Self::HandOver(_) => f.write_str("HandOver"),
             Self::Stop(reason) => write!(f, "Stop({reason:?})"),
         }
     }

@@ -46,9 +46,6 @@ use tokio::sync::mpsc;
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Time in which each peer tries to connect.
 const FOUNDING_TIME: Duration = MAX_BACKOFF.saturating_mul(2);
-/// Time in which a node that stops transfers its leaderships, and the pause between two attempts.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
-const RESIGN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Settings of a [`Replica`].
 #[derive(Debug)]
@@ -162,18 +159,10 @@ impl Replica {
         })
     }
 
-    /// Transfers the leadership of all groups to other nodes, as far as that is possible within two seconds. Call it
-    /// before the clients of a node that stops are disconnected.
+    /// Transfers the leadership of all groups to other nodes, as far as that is possible within four election timeouts.
+    /// Call it before the clients of a node that stops are disconnected.
     pub async fn resign(&self) {
-        let started = Instant::now();
-        loop {
-            let _ = self.handle().request(Request::TransferLeaderships { to: None }).await;
-            let leads = |machine: &Machine| machine.groups().iter().any(|(_, group)| group.has_successor());
-            if started.elapsed() >= RESIGN_TIMEOUT || !self.inspect(leads).await.unwrap_or(false) {
-                return;
-            }
-            tokio::time::sleep(RESIGN_INTERVAL).await;
-        }
+        self.handle().hand_over().await;
     }
 
     /// A node of a new cluster may be an earlier one that has lost its data: gives the others time to tell it.

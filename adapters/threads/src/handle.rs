@@ -120,11 +120,20 @@ impl<M: Driven> Handle<M> {
         let _ = self.control.send(Control::FreeStorage);
     }
 
+    /// Transfers the leaderships of this node to others, and waits for that, for four election timeouts at most. The
+    /// node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
+    pub fn hand_over(&self) {
+        let (send, ended) = oneshot();
+        // Each of these fails if the node is stopping.
+        let _ = self.control.send(Control::HandOver(Box::new(move || _ = send.send(()))));
+        let _ = ended.wait();
+    }
+
     /// Shuts the node down, and waits until it has stopped.
     ///
-    /// The node rejects further requests, makes queued records durable, closes its connections and files, and
-    /// ends its threads. Requests in flight get an error. Returns another reason than
-    /// [`StopReason::Shutdown`] if the node had already stopped.
+    /// A leader [hands over](Self::hand_over) first. Then the node rejects further requests, makes queued records
+    /// durable, closes its connections and files, and ends its threads. Requests in flight get an error. Returns
+    /// another reason than [`StopReason::Shutdown`] if the node had already stopped.
     ///
     /// Waits for a running sync, for a name that is being looked up, and up to
     /// [`Limits::connect_timeout`](crate::Limits::connect_timeout) for each address that is being dialled.

@@ -125,16 +125,25 @@ impl<M: Driven> Handle<M> {
         let _ = self.control.send(Control::FreeStorage).await;
     }
 
+    /// Transfers the leaderships of this node to others, and waits for that, for four election timeouts at most. The
+    /// node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
+    pub async fn hand_over(&self) {
+        let (send, ended) = oneshot::channel();
+        // Each of these fails if the node is stopping, or the future was dropped.
+        let _ = self.control.send(Control::HandOver(Box::new(move || _ = send.send(())))).await;
+        let _ = ended.await;
+    }
+
     /// Shuts the node down, and waits until it has stopped.
     ///
-    /// The node rejects further requests, makes queued records durable, and closes its connections and files.
-    /// Requests in flight get an error. Returns another reason than [`StopReason::Shutdown`] if the node had
-    /// already stopped.
+    /// A leader [hands over](Self::hand_over) first. Then the node rejects further requests, makes queued records
+    /// durable, and closes its connections and files. Requests in flight get an error. Returns another reason than
+    /// [`StopReason::Shutdown`] if the node had already stopped.
     pub async fn shutdown(&self) -> StopReason {
         self.stop(StopReason::Shutdown).await
     }
 
-    /// Stops the node because it was removed from its cluster. Otherwise as [`shutdown`](Self::shutdown).
+    /// Stops the node because it was removed from its cluster. It does not hand over.
     pub async fn retire(&self) -> StopReason {
         self.stop(StopReason::Removed).await
     }

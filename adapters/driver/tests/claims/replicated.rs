@@ -7,9 +7,10 @@ use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{Index, NodeId, Replicated};
+use quorate_driver::StopReason;
 use quorate_kv::keyspace::{Command, Keyspace, OperationReply, Query, Reply, WriteOperation};
 
-use super::{ONE, THREE, TWO, wait_for_outcome, wait_until};
+use super::{ONE, THREE, TWO, run_with_timeout, wait_for_outcome, wait_until};
 use crate::driver::{Handle, TestCluster, clusters};
 
 type Store = Replicated<Keyspace, Heap<3, 1024>>;
@@ -98,6 +99,47 @@ fn killed_leader_is_replaced_without_data_loss() {
             let seen = read(&handle);
             assert!(seen >= least, "{seen} after {least}");
         }
+    }
+}
+
+/// Settings with which a busy computer hands over in time.
+fn patient(id: NodeId, ids: &[NodeId]) -> Settings<Heap<3, 1024>> {
+    let mut settings = Settings::new(id, ids);
+    settings.raft.election_timeout = Duration::from_secs(2);
+    settings
+}
+
+#[test]
+fn leader_hands_over_before_it_shuts_down() {
+    for cluster in clusters::<Store>(3, patient) {
+        let old = leader(&cluster);
+        count(&cluster.handle(old));
+        let term = |id| cluster.handle(id).inspect(Replicated::status).expect("the node runs").term;
+        let before = term(old);
+        cluster.handle(old).shutdown();
+        // The successor has begun its election before the leader stopped.
+        assert!([ONE, TWO, THREE].into_iter().any(|id| id != old && term(id) > before));
+    }
+}
+
+#[test]
+fn leader_that_has_handed_over_goes_on_serving() {
+    for cluster in clusters::<Store>(3, patient) {
+        let old = cluster.handle(leader(&cluster));
+        let before = count(&old);
+        old.hand_over();
+        assert_ne!(old.inspect(Replicated::status).expect("the node runs").role, Role::Leader);
+        assert!(count(&old) > before);
+    }
+}
+
+#[test]
+fn leader_shuts_down_although_nobody_takes_over() {
+    for mut cluster in clusters::<Store>(3, Settings::new) {
+        let old = leader(&cluster);
+        [ONE, TWO, THREE].into_iter().for_each(|other| cluster.set_cut(old, other, true));
+        let old = cluster.handle(old);
+        assert!(matches!(run_with_timeout("shutdown", move || old.shutdown()), StopReason::Shutdown));
     }
 }
 

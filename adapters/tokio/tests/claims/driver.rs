@@ -111,6 +111,10 @@ impl<M: Driven> Handle<M> {
         self.runtime.block_on(self.handle.free_storage());
     }
 
+    pub fn hand_over(&self) {
+        self.runtime.block_on(self.handle.hand_over());
+    }
+
     pub fn shutdown(&self) -> StopReason {
         self.runtime.block_on(self.handle.shutdown())
     }
