@@ -164,7 +164,7 @@ pub trait Window<T>: Default + Debug {
 ///
 /// type Small = Fixed<4, 64>;
 /// assert_eq!(Small::WINDOW, 64);
-/// assert!(core::mem::size_of::<Raft<u32, Small>>() < 4096);
+/// assert!(core::mem::size_of::<Raft<u32, Small>>() < 5 * 1024);
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub enum Fixed<

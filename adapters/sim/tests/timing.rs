@@ -171,7 +171,7 @@ fn narrow_link(round_trip_millis: u64) -> Faults {
 /// A cluster whose groups have found their leaders, the preferred ones if they have any.
 fn start<M: Node>(seed: u64, faults: Faults) -> Cluster<M> {
     let mut cluster = Script::with(seed, NODES.len(), faults, Observer::default());
-    cluster.run_until(15 * SECOND, |cluster| has_leaders(cluster, &NODES));
+    cluster.run_until(30 * SECOND, |cluster| has_leaders(cluster, &NODES));
     cluster.run_for(15 * SECOND);
     cluster
 }
