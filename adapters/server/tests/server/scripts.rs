@@ -162,7 +162,6 @@ async fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
         ("while true do pcall(function() while true do end end) end", too_long),
         ("redis.call('SET', KEYS[1], 'lost') repeat xpcall(error, type) until false", too_long),
         ("local t = {} t[1] = t return t", "ERR the reply is nested too deeply"),
-        ("local t = {} for i = 1, 30 do t = {t, t} end return t", "ERR the reply is too large"),
         ("return string.rep('x', 2000000)", "ERR the reply is too large"),
         ("local function f() return f() + 1 end return f()", "ERR user_script:1: stack overflow"),
         ("return (''):find(('a*'):rep(100000))", "ERR pattern too complex"),
@@ -227,6 +226,10 @@ async fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
         ("local t = {3, 1, 2} table.sort(t) return t", "[1 2 3]"),
     ];
     assert_results(&mut client, &scripts).await;
+    // A billion empty tables. Which limit comes first depends on the speed of the machine.
+    client.send_parts(&["EVAL", "local t = {} for i = 1, 30 do t = {t, t} end return t", "0"]).await;
+    let reply = client.next_reply().await;
+    assert!(["ERR the reply is too large", too_long].contains(&reply.as_str()), "{reply}");
     client.send_parts(&["EVAL", "return ('x'):rep(1000):match('^(.-)(.-)(.-)(.-)(.-)y$')", "0"]).await;
     let reply = client.next_reply().await;
     // On a busy machine, the time ends before the steps.
