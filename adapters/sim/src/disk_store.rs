@@ -19,7 +19,7 @@ enum UnsyncedWrite {
 }
 
 /// A snapshot, stored next to the log.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct StoredSnapshot {
     id: SnapshotId,
     bytes: Vec<u8>,
@@ -30,7 +30,7 @@ struct StoredSnapshot {
 }
 
 /// A record of the log: its group and its bytes in the buffer.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct StoredRecord {
     group: GroupId,
     range: Range<usize>,
@@ -68,6 +68,10 @@ pub(crate) struct SimDisk {
     last_durable_write: u64,
     pending: VecDeque<(u64, Pending)>,
 }
+
+/// The log and the snapshots of a node, for a workload that replaces them. The default is an empty disk.
+#[derive(Debug, Default)]
+pub struct Disk(pub(crate) SimDisk);
 
 /// Covers the writes that are not durable, and the snapshots.
 impl Hash for SimDisk {
@@ -272,6 +276,15 @@ impl SimDisk {
         self.snapshots.iter_mut().for_each(|snapshot| snapshot.bytes.truncate(snapshot.durable_bytes));
         self.snapshots.retain(|snapshot| snapshot.durable_bytes > 0);
         lost
+    }
+
+    /// A copy of the durable part.
+    pub(crate) fn copy(&self) -> Disk {
+        let (log, records, snapshots) = (self.log.clone(), self.records.clone(), self.snapshots.clone());
+        let mut copy =
+            Self { log, records, snapshots, unsynced: VecDeque::new(), pending: VecDeque::new(), ..*self };
+        copy.crash(0);
+        Disk(copy)
     }
 
     /// Number of unsynced writes.

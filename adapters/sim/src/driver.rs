@@ -51,6 +51,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                     format!("{id} <- {from}: {}", workload.describe(TraceItem::Message(&message)))
                 });
                 workload.on_delivered(environment.at(*id), from, &message)?;
+                let from = workload.route(from);
                 machine.handle(environment.read_clock(node), Input::Message { from, message });
                 Ok(true)
             }
@@ -248,12 +249,14 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
             }
             Output::Send { to, message } => {
-                environment.trace.log(now, || {
-                    format!("{id} -> {to}: {}", workload.describe(TraceItem::Message(&message)))
-                });
-                workload.on_sent(at, to, &message)?;
-                let is_held = hold_filter.as_ref().is_some_and(|hold| hold(*id, to, &message));
-                held_frames.extend(environment.send::<M>(index, node_index(to), is_held, &message));
+                if let Some(to) = workload.recipient(*id, to) {
+                    environment.trace.log(now, || {
+                        format!("{id} -> {to}: {}", workload.describe(TraceItem::Message(&message)))
+                    });
+                    workload.on_sent(at, to, &message)?;
+                    let is_held = hold_filter.as_ref().is_some_and(|hold| hold(*id, to, &message));
+                    held_frames.extend(environment.send::<M>(index, node_index(to), is_held, &message));
+                }
             }
             Output::Event(event) => {
                 environment

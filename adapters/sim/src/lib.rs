@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod bank;
+pub mod cluster;
 pub mod commit;
 pub mod counters;
 pub mod election;
@@ -55,6 +56,7 @@ mod workload;
 mod world;
 
 pub use coverage::{Coverage, Fault};
+pub use disk_store::Disk;
 pub use faults::{DiskFaults, Faults, MicrosRange, NetworkFaults, PartsPerMillion, ProcessFault};
 use machine::machine;
 pub use machine::{Outcome, SimulatedMachine, Simulation};
@@ -84,6 +86,12 @@ pub const MACHINES: &[SimulatedMachine] = &[
     machine("bank", "Transactions between Raft groups", |run| run.workload(bank::Clients::new)),
     machine("groups", "Many Raft groups on each node", |run| {
         run.with_slowness().workload(groups::BurstClients::new)
+    }),
+    machine("cluster", "A cluster of one group, whose operator is a fault", |run| {
+        run.for_operator().workload(cluster::Site::<cluster::OneGroup>::new)
+    }),
+    machine("cluster-groups", "The same with several groups", |run| {
+        run.for_operator().workload(cluster::Site::<cluster::ManyGroups>::new)
     }),
     machine("commit", "Two-phase commit between nodes", |run| run.workload(commit::Transfers::new))
         .explored(explore::search::<commit::Machine, commit::Transactions>),

@@ -132,6 +132,13 @@ impl Simulation {
         self
     }
 
+    /// The same run with a further node and time for several changes of the members. All nodes return in the end.
+    pub(crate) fn for_operator(mut self) -> Self {
+        self.faults.duration *= 2;
+        self.faults.minority_stays_down = false;
+        self.with_more_nodes(1).with_slowness()
+    }
+
     /// Runs a world with the workload that `new` makes from the seed.
     pub fn workload<M, W>(self, new: impl FnOnce(u64) -> W) -> Outcome
     where

@@ -1,7 +1,7 @@
 //! Processes: start, crash, pause and resume.
 
 use crate::coverage::Fault;
-use crate::disk_store::SimDisk;
+use crate::disk_store::{Disk, SimDisk};
 use crate::event_queue::SimEvent;
 use crate::node::{Deferred, Pace};
 use crate::workload::{BrokenInvariant, Check, SubmitResult, SubmittedRequest, Workload};
@@ -14,6 +14,13 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let Self { nodes, environment, workload, .. } = self;
         let node = &mut nodes[index];
         let (now, at) = (environment.queue.now_micros(), environment.at(node.id));
+        let mut disk = Disk(std::mem::take(&mut node.store));
+        let starts = workload.prepare_start(at, &mut node.settings, &mut disk);
+        (node.sync_state.last_covered_write, node.store) = (disk.0.last_write(), disk.0);
+        node.restart_is_scheduled = false;
+        if !starts {
+            return Ok(());
+        }
         let (records, snapshots) = node.store.durable();
         let stored = StoredState { records, snapshots: &snapshots };
         let machine =
@@ -24,7 +31,6 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         environment.trace.log(now, || format!("{} starts", at.node));
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);
-        node.restart_is_scheduled = false;
         self.drain(index)
     }
 

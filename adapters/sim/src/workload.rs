@@ -1,6 +1,7 @@
 //! The interface between the simulator and a protocol: client requests and invariants.
 
 use crate::coverage::Coverage;
+use crate::disk_store::Disk;
 use crate::rng::SimRng;
 use quorate::{DurableMachine, Instant, Machine, NodeId, Position, SnapshotId};
 use std::any::Any;
@@ -94,6 +95,8 @@ pub struct WorkloadContext<M: Machine> {
     pub(crate) timers: Vec<(u64, u64)>,
     pub(crate) snapshots: Vec<(NodeId, Position, Vec<u8>)>,
     pub(crate) retired: Vec<NodeId>,
+    pub(crate) restarts: Vec<(NodeId, Duration)>,
+    pub(crate) copies: Vec<NodeId>,
 }
 
 impl<M: Machine> WorkloadContext<M> {
@@ -105,6 +108,8 @@ impl<M: Machine> WorkloadContext<M> {
             timers: Vec::new(),
             snapshots: Vec::new(),
             retired: Vec::new(),
+            restarts: Vec::new(),
+            copies: Vec::new(),
         }
     }
 
@@ -129,6 +134,16 @@ impl<M: Machine> WorkloadContext<M> {
     /// emptied or is outdated: its computer comes back as a new node.
     pub fn retire(&mut self, node: NodeId) {
         self.retired.push(node);
+    }
+
+    /// Crashes a node if it runs, and starts it after `delay` at the latest.
+    pub fn restart(&mut self, node: NodeId, delay: Duration) {
+        self.restarts.push((node, delay));
+    }
+
+    /// Passes the durable part of a node's disk to [`Workload::on_disk_copied`], after the current step.
+    pub fn copy_disk(&mut self, node: NodeId) {
+        self.copies.push(node);
     }
 
     /// Calls [`Workload::on_timer`] with `timer` after `delay`.
@@ -273,6 +288,30 @@ pub trait Workload<M: DurableMachine> {
     fn on_crash(&mut self, at: At, context: &mut WorkloadContext<M>) -> Check {
         let _ = (at, context);
         Ok(())
+    }
+
+    /// A node is about to start. The workload may change its settings and replace its disk, as an operator would. The
+    /// node stays down if this returns false.
+    fn prepare_start(&mut self, at: At, settings: &mut M::Settings, disk: &mut Disk) -> bool {
+        let _ = (at, settings, disk);
+        true
+    }
+
+    /// The result of [`WorkloadContext::copy_disk`].
+    fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
+        let _ = (node, copy);
+    }
+
+    /// The node that gets a message which the machine of `from` sends to `route`. `None` drops the message. Only
+    /// for machines that do not name their peers by the IDs of the world.
+    fn recipient(&self, from: NodeId, route: NodeId) -> Option<NodeId> {
+        let _ = from;
+        Some(route)
+    }
+
+    /// The name under which machines receive the messages of a node. See [`recipient`](Self::recipient).
+    fn route(&self, node: NodeId) -> NodeId {
+        node
     }
 
     /// A node started, with an empty disk or from its records.

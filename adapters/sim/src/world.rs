@@ -362,6 +362,13 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             while let Some(node) = self.context.retired.pop() {
                 self.retire(node_index(node))?;
             }
+            while let Some(node) = self.context.copies.pop() {
+                self.workload.on_disk_copied(node, self.nodes[node_index(node)].store.copy());
+            }
+            while let Some((node, delay)) = self.context.restarts.pop() {
+                self.crash(node_index(node))?;
+                self.schedule_restart(node_index(node), delay.as_micros() as u64);
+            }
             if let Some((node, call)) = self.context.calls.pop_front() {
                 self.on_call(node, &call)?;
                 continue;

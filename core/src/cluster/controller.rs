@@ -207,7 +207,7 @@ impl Controller {
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
         // Rule cluster.bootstrap.once: It does not go there again after it has been used.
-        let is_unused = |id| !node.record.lineage.knows(id) && id != own.id && !self.has_left(node, id);
+        let is_unused = |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
             return Some(Identity { id: founder.id, contacts, ..own.clone() });
         }

@@ -187,9 +187,9 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.remembered(peer) == Some(Incarnation::REJECTED)
     }
 
-    /// Returns true if this node has recorded any incarnation of a peer.
-    pub fn knows(&self, peer: NodeId) -> bool {
-        self.remembered(peer).is_some()
+    /// The incarnation of a peer that this node has recorded.
+    pub fn remembered(&self, peer: NodeId) -> Option<Incarnation> {
+        self.peers.iter().find(|(id, _)| *id == peer).map(|(_, incarnation)| *incarnation)
     }
 
     /// Returns true if this node still waits for its peers to [confirm](Self::confirm) it.
@@ -218,10 +218,6 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     fn lists(&self, remembered: Option<Incarnation>) -> bool {
         let oldest = self.own.first().map_or(0, |oldest| oldest.count());
         remembered.is_none_or(|remembered| remembered.count() < oldest || self.own.contains(&remembered))
-    }
-
-    fn remembered(&self, peer: NodeId) -> Option<Incarnation> {
-        self.peers.iter().find(|(id, _)| *id == peer).map(|(_, incarnation)| *incarnation)
     }
 
     fn record(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {

@@ -29,7 +29,8 @@ const OVERLAP: Duration = Duration::from_secs(1);
 pub struct NodeRecord {
     /// A copy of the file of identity.
     pub identity: Identity,
-    pub(super) lineage: Lineage<MAX_PEERS, LISTED_RUNS>,
+    /// The incarnations of this node and of its peers.
+    pub lineage: Lineage<MAX_PEERS, LISTED_RUNS>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
 }
