@@ -207,7 +207,8 @@ impl Controller {
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
         // Rule cluster.bootstrap.once: It does not go there again after it has been used.
-        let is_unused = |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
+        let is_unused =
+            |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
             return Some(Identity { id: founder.id, contacts, ..own.clone() });
         }
@@ -348,12 +349,17 @@ impl Controller {
         !may_vote || !groups.is_empty() && groups.iter().all(|group| group.has_left(id))
     }
 
-    /// Returns true if an applicant runs at the address of a member.
+    /// Returns true if an applicant or a successor has taken the address of a member.
     pub(super) fn is_lost(&self, node: &Node, id: NodeId) -> bool {
-        let row = self.table().row(id).filter(|_| node.condition_of(id).is_none());
-        let peer = row.and_then(|row| node.peers.get(super::route(&row.node.address)));
+        let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
+            return false;
+        };
+        let peer = node.peers.get(super::route(&row.node.address));
         let applicant = peer.filter(|peer| peer.is_live(node.now) && self.invitation(node, peer).is_none());
+        // A new ID ends no problem: a group without a majority never takes the successor in.
+        let is_successor = |new: &Row| new.replaces.contains(&id) && new.node.address == row.node.address;
         applicant.is_some_and(|peer| peer.as_applicant().is_some())
+            || self.table().members().any(is_successor)
     }
 
     fn is_silent(&self, node: &Node, id: NodeId, limit: Duration) -> bool {

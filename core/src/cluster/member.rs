@@ -12,7 +12,7 @@ use super::table::Rejection;
 use crate::durable::{Gated, Ledger};
 use crate::rng::mix;
 use crate::{Index, Instant, NodeId, Receipt, Write};
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -241,12 +241,13 @@ impl Member {
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
         problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
         let members =
-            node.groups.first().into_iter().flat_map(|group| &group.members).map(|member| member.id);
+            self.all_groups().flat_map(|group| &group.members).filter(|member| member.role.is_member());
+        let members: BTreeSet<_> = members.map(|member| member.id).collect();
         let is_lost = |id: &NodeId| {
             lineage.has_rejected(*id)
                 || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
         };
-        problems.extend(members.filter(|id| is_member(*id) && is_lost(id)).map(Problem::LostData));
+        problems.extend(members.into_iter().filter(is_lost).map(Problem::LostData));
         if lineage.is_new() {
             let silent = node.peers.iter().filter(|(_, peer)| node.claim_of(peer).is_none());
             problems.push(Problem::AwaitsNodes(silent.map(|(id, _)| id).collect()));

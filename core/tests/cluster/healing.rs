@@ -30,6 +30,20 @@ fn emptied_node_makes_no_majority_with_one_that_is_behind() {
 }
 
 #[test]
+fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    for _ in 0..500 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+    }
+    assert_eq!(hosts.id(3), Some(4));
+    assert_eq!(hosts.problems(1), [Problem::LostData(id(3))]);
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.until(|hosts| hosts.problems(1).is_empty());
+}
+
+#[test]
 fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
     let mut hosts = Hosts::three();
     let copy = hosts.kill(3);
