@@ -16,6 +16,8 @@ pub(super) struct Limit {
     /// IDs that have left all groups.
     removed: BTreeSet<NodeId>,
     pub(super) is_exceeded: bool,
+    /// An old copy was put back that some peers cannot notice.
+    pub(super) has_unnoticed_copy: bool,
 }
 
 impl Limit {

@@ -16,7 +16,13 @@ impl<M: Shape> Site<M> {
     pub(super) fn missing(&mut self, waited: Duration, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
         let missing = self.unsettled(machines)?;
         let is_reported = machines.iter().any(|(_, machine)| !machine.status().problems.is_empty());
-        if self.limit.is_exceeded && is_reported && waited >= REPORT_AFTER {
+        // An old copy that nobody notices can undo a removal. Its group then waits for a node that is gone.
+        let addresses = self.addresses();
+        let mut rows = machines.iter().flat_map(|(_, machine)| &machine.status().nodes);
+        let awaits_removed = self.limit.has_unnoticed_copy
+            && rows
+                .any(|node| node.state == NodeState::Leaving && !addresses.contains(&node.row.node.address));
+        if self.limit.is_exceeded && (is_reported || awaits_removed) && waited >= REPORT_AFTER {
             self.hit(Path::LossReported);
             return None;
         }

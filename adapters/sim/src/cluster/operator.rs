@@ -299,6 +299,7 @@ impl<M: Shape> Site<M> {
         let Some((directory, copy)) = host.backup.take() else { return };
         (host.directory, *disk) = (Directory { witnesses: Some(witnesses), ..directory }, copy);
         host.unmounted = None;
+        self.limit.has_unnoticed_copy |= !is_harmless;
         self.hit(if is_harmless { Path::OldCopy } else { Path::UnnoticedCopy });
     }
 
