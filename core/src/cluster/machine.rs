@@ -203,7 +203,8 @@ impl<M: DurableMachine> Cluster<M> {
 
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
-        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is meant for this one.
+        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is
+        // meant for this one.
         let sender = |number| {
             let mut sessions = member.node.sessions.iter();
             sessions
