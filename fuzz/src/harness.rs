@@ -60,6 +60,8 @@ pub trait FuzzMachine: DurableMachine {
 pub fn config<S: Space>() -> Config<S> {
     let ids = [1, 2, 3].map(NodeId::new);
     let mut config = Config::new(ids[0], &ids[..S::PEERS.min(3)]);
+    // The default depends on the space, and `spaces` compares machines with equal settings.
+    config.saves_idle_commit = true;
     // Small limits, so that inputs reach them.
     config.append_bytes = 200;
     config.inflight_bytes = 400;
