@@ -459,6 +459,7 @@ impl Store for Replica {
 
     async fn connect(&self, nodes: &NodeList) -> Result<(), Unavailable> {
         self.connect_to(nodes).await?;
+        self.report_divergence().await?;
         self.follow_version().await
     }
 

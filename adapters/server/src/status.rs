@@ -28,7 +28,8 @@ struct ClusterStatus {
     differing_states: BTreeSet<DifferingStates>,
 }
 
-/// Two nodes with different states after the same entry of a group.
+/// Two nodes with different states after the same entry of a group. A node that is named twice has committed
+/// entries that its leader lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct DifferingStates {
     group: u64,
@@ -91,7 +92,12 @@ async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> 
     let groups = group_leaders(&nodes);
     let leaderless: Vec<_> =
         groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
-    let exit_code = if leaderless.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(NO_LEADER_STATUS) };
+    let has_two_histories = differing_states.iter().any(|differing| differing.nodes[0] == differing.nodes[1]);
+    let exit_code = match leaderless.is_empty() {
+        false => ExitCode::from(NO_LEADER_STATUS),
+        true if has_two_histories => ExitCode::FAILURE,
+        true => ExitCode::SUCCESS,
+    };
     let lines = match output {
         Some(Output::Json) => {
             vec![serde_json::to_string(&ClusterStatus { groups, nodes, differing_states })?]
@@ -132,6 +138,14 @@ fn problems(
         lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
     }
     for DifferingStates { group, nodes: [one, other] } in differing_states {
+        if one == other {
+            lines.push(format!(
+                "\nnode {one} has acknowledged writes in group {group} that the others have lost. To keep\n\
+                 them, stop all nodes and run `quorate recover --from` with its directory. To\n\
+                 keep what the others have done since, run `quorate members remove {one}`."
+            ));
+            continue;
+        }
         lines.push(format!(
             "\nnodes {one} and {other} have different data in group {group}: the memory of one may have\n\
              failed. A node that differs from a majority replaces itself: start all nodes.\n\

@@ -63,6 +63,27 @@ impl Replica {
         Ok(())
     }
 
+    /// Reports the groups in which this node has committed entries that its leader lacks.
+    pub(super) async fn report_divergence(&self) -> Result<(), Unavailable> {
+        let diverged = |machine: &Machine| {
+            let groups = machine.groups().iter().filter(|(_, group)| group.has_diverged());
+            groups.map(|(id, _)| id).collect::<Vec<_>>()
+        };
+        for group in self.inspect(diverged).await? {
+            let mut differences = self.differences.lock().unwrap_or_else(PoisonError::into_inner);
+            if differences.insert((group, self.handle().id())) {
+                tracing::error!(
+                    code = "Q402",
+                    %group,
+                    "this node has acknowledged writes that the others have lost, and follows them no further; to keep \
+                     these writes, stop all nodes and run `quorate recover --from` with its directory; to keep what the \
+                     others have done since, run `quorate members remove` for it"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Brings the members of all groups in line with a list of nodes. Stops this node if it was removed.
     pub(super) async fn set_roles(&self, nodes: &NodeList) -> Result<(), Unavailable> {
         let own_id = self.handle().id();
