@@ -283,3 +283,17 @@ fn empty_snapshot_with_a_digest_is_invalid() {
     cluster.sync(2);
     assert_eq!((cluster.raft(2).snapshot(), cluster.raft(2).counters().invalid_messages), (None, 1));
 }
+
+#[test]
+fn follower_asks_for_nothing_while_it_writes_a_chunk() {
+    let mut cluster = Cluster::new(3);
+    deliver_as(&mut cluster, 1, 3, append_entries(1, Position::ORIGIN, &[], 0));
+    cluster.sync(3);
+    take_sent(&mut cluster, 3, 1);
+    cluster.unsynced.extend([node(3)]);
+    let (snapshot, round) = (SnapshotId::new(position(1, 5), 8), Round::default());
+    let chunk = Message::InstallSnapshot { term: term(1), round, snapshot, offset: 0, bytes: &[7; 4] };
+    deliver_as(&mut cluster, 1, 3, chunk);
+    deliver_as(&mut cluster, 1, 3, append_entries(1, position(1, 5), &[], 5));
+    assert!(take_sent(&mut cluster, 3, 1).is_empty());
+}

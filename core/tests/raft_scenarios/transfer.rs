@@ -290,3 +290,18 @@ fn leader_keeps_no_log_for_a_follower_whose_disk_hangs() {
     cluster.advance(Duration::from_secs(2));
     assert!(!cluster.raft(1).is_log_needed(last));
 }
+
+#[test]
+fn transfer_to_a_much_slower_disk_fails_at_once() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    cluster.unsynced.extend([node(3)]);
+    cluster.propose(1, 7);
+    cluster.advance(Duration::from_millis(500));
+    cluster.sync(3);
+    cluster.advance(Duration::from_millis(70));
+    cluster.unsynced.clear();
+    transfer(&mut cluster, 1, 3);
+    cluster.run();
+    assert_eq!(leader(&cluster), Some(1));
+}
