@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Twenty election timeouts. All nodes must follow the same leader for this long.
 const STABLE_FOR: Duration = Duration::from_millis(20 * 300);
 /// Ten election timeouts, and time for the effects of earlier faults, such as a stalled disk or a clock
-/// that jumped back.
-const ELECTION_LIMIT: Duration = Duration::from_millis(10 * 300 + 6_000);
+/// that jumped back. After slow times, a node first waits for up to twice the longest election timeout.
+const ELECTION_LIMIT: Duration = Duration::from_millis(10 * 300 + 6_000 + 2 * 5_000);
 /// Time after the faults in which a late duplicate may still depose a leader.
 const LAST_DUPLICATE: Duration = Duration::from_millis(4_500);
 /// A leader that all nodes have followed for this long has passed its checks of the quorum.
