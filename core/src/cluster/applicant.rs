@@ -1,7 +1,7 @@
 //! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
 
 use super::message::{Answer, ApplicantGreeting, Sender};
-use super::peers::Peers;
+use super::peers::{Peer, Peers};
 use super::settings::{Config, Founder, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
@@ -31,11 +31,14 @@ pub(super) struct Applicant {
     config: Config,
     directory: Directory,
     started_at: Instant,
+    /// This process has met a member that had entries, which may have lost them since.
+    has_met_data: bool,
 }
 
 impl Applicant {
     pub(super) fn new(config: Config, directory: Directory, run: u64, now: Instant) -> Self {
-        Self { peers: Peers::new(config.node.clone(), run), config, directory, started_at: now }
+        let peers = Peers::new(config.node.clone(), run);
+        Self { peers, config, directory, started_at: now, has_met_data: false }
     }
 
     pub(super) fn greeting(&self) -> ApplicantGreeting {
@@ -45,7 +48,8 @@ impl Applicant {
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
             // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
             nonce: if let Directory::Empty(nonce) = self.directory { nonce } else { None },
-            knows_cluster: self.peers.iter().any(|(_, peer)| peer.as_member().is_some()),
+            // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
+            knows_cluster: self.has_met_data || self.peers.members().next().is_some(),
         }
     }
 
@@ -57,9 +61,13 @@ impl Applicant {
         }
         self.peers.want(now, self.contacts());
         let own = self.greeting();
-        let members = self.peers.iter().filter_map(|(_, peer)| peer.as_member());
+        if self.last_met_at() == now {
+            self.peers.greet(|peer| peer.as_applicant().is_some() && peer.heard_at < now);
+        }
         // The data of one cluster are never given up for an ID of another.
-        let mut answers = members.filter(|member| own.may_join(member.cluster)).map(|member| &member.answer);
+        let members = || self.peers.members().map(|(_, member)| member).filter(|it| own.may_join(it.cluster));
+        self.has_met_data |= members().any(|member| member.condition.has_entries);
+        let mut answers = members().map(|member| &member.answer);
         let answer = answers.find_map(|answer| match answer {
             Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
@@ -101,8 +109,17 @@ impl Applicant {
             Some((peer, theirs, peer.greeting.as_ref()?.node.version))
         });
         let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
-        let nonce = theirs.nonce.filter(|_| !theirs.knows_cluster)?;
+        // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the other.
+        let is_still_empty = peer.heard_at >= self.last_met_at();
+        let nonce = theirs.nonce.filter(|_| is_still_empty && !theirs.knows_cluster)?;
         Some((Founder { id, address: peer.address.clone(), nonce: Some(nonce) }, version))
+    }
+
+    /// The time at which the last of the listed applicants appeared. The others have to greet again after that.
+    fn last_met_at(&self) -> Instant {
+        let is_listed = |peer: &&Peer| peer.as_applicant().and_then(|it| self.listed_id(it)).is_some();
+        let listed = self.peers.iter().map(|(_, peer)| peer).filter(is_listed);
+        listed.map(|peer| peer.met_at).max().unwrap_or_default()
     }
 
     /// The ID of an applicant that would begin the same cluster as this one.
@@ -117,10 +134,8 @@ impl Applicant {
         let own = self.greeting();
         let mut addresses: Vec<_> = self.config.first_contacts().cloned().collect();
         addresses.extend(self.identity().into_iter().flat_map(|identity| identity.contacts.clone()));
-        for (_, peer) in self.peers.iter() {
-            if let Some(member) = peer.as_member().filter(|member| own.may_join(member.cluster)) {
-                addresses.extend([&peer.address].into_iter().chain(&member.contacts).cloned());
-            }
+        for (peer, member) in self.peers.members().filter(|(_, member)| own.may_join(member.cluster)) {
+            addresses.extend([&peer.address].into_iter().chain(member.contacts()).cloned());
         }
         addresses
     }
@@ -128,29 +143,25 @@ impl Applicant {
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let (own, mut problems) = (self.greeting(), Vec::new());
-        let mut is_known = false;
         for (_, peer) in self.peers.iter() {
             let address = peer.address.clone();
             match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
-                Some(Sender::Member(member)) if own.may_join(member.cluster) => {
-                    is_known |= member.condition.has_entries;
-                }
-                Some(Sender::Member(member)) => {
+                Some(Sender::Member(member)) if !own.may_join(member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
                 Some(Sender::Applicant(theirs)) if own.nonce.and(theirs.nonce).is_some() => {
                     problems
                         .extend(self.listed_id(theirs).is_none().then_some(Problem::ListsDiffer { address }));
                 }
-                Some(Sender::Applicant(_)) | None => {}
+                Some(Sender::Member(_) | Sender::Applicant(_)) | None => {}
             }
         }
         let is_late = now >= self.started_at.after(PATIENCE);
         let wait = match (&self.directory, &own.start) {
             (Directory::Unusable(_, loss), _) => Some(Problem::AwaitsId(*loss)),
             _ if !is_late => None,
-            (Directory::Empty(_), Start::Join { .. }) if is_known => Some(Problem::AwaitsMajority),
-            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if is_known => {
+            (Directory::Empty(_), Start::Join { .. }) if self.has_met_data => Some(Problem::AwaitsMajority),
+            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if self.has_met_data => {
                 Some(Problem::AwaitsId(Loss::Empty))
             }
             (Directory::Empty(_), Start::Listed { id, nodes }) if nodes.len() >= MIN_FOUNDERS => {

@@ -294,7 +294,7 @@ impl Controller {
 
         let mut dialled: Vec<_> = known.iter().cloned().collect();
         let gossip = node.live_members().filter_map(|(_, peer)| peer.as_member());
-        dialled.extend(gossip.flat_map(|theirs| theirs.contacts.iter().take(2 * MAX_MEMBERS)).cloned());
+        dialled.extend(gossip.flat_map(|theirs| theirs.contacts()).cloned());
         let is_searching = self.led_at.is_none_or(|at| node.now >= at.after(SEARCH_AFTER));
         dialled.extend(contacts.iter().chain(self.config.first_contacts().filter(|_| is_searching)).cloned());
         if !contacts.iter().eq(stored) {

@@ -195,8 +195,9 @@ impl<M: DurableMachine> Cluster<M> {
     }
 
     fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
-        let now = self.now;
-        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) {
+        // An applicant may wait for a peer to repeat its greeting.
+        let (now, is_applicant) = (self.now, matches!(self.state, State::Applicant(_)));
+        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) || is_applicant {
             self.tick();
         }
     }

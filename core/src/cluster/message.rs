@@ -3,7 +3,7 @@
 use super::health::Digest;
 use super::lineage::Claim;
 use super::settings::{Identity, Start};
-use super::table::{Command, NodeInfo, Rejection};
+use super::table::{Command, MAX_MEMBERS, NodeInfo, Rejection};
 use crate::{ClusterId, NodeId, replicated};
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -69,7 +69,7 @@ pub(super) struct ApplicantGreeting {
     pub(super) previous: Option<(ClusterId, NodeId)>,
     /// The number in its file of identity, if it has no data at all.
     pub(super) nonce: Option<u64>,
-    /// It has met a member of a cluster.
+    /// It has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,
 }
 
@@ -97,6 +97,11 @@ pub(super) struct MemberGreeting {
 }
 
 impl MemberGreeting {
+    /// The contacts, up to the number that a cluster can have.
+    pub(super) fn contacts(&self) -> impl Iterator<Item = &String> {
+        self.contacts.iter().take(2 * MAX_MEMBERS)
+    }
+
     pub(super) fn claim_for(&self, id: NodeId) -> Option<Claim> {
         // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
         self.claim.filter(|(to, _)| *to == id).map(|(_, claim)| claim)
@@ -112,6 +117,13 @@ pub(super) struct Condition {
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
     pub(super) is_disk_almost_full: bool,
+}
+
+impl Condition {
+    /// Returns true if the peers have to follow this condition.
+    pub(super) const fn is_alarming(self) -> bool {
+        self.has_diverged || self.is_disk_almost_full
+    }
 }
 
 /// A decision about the process that a greeting answers.

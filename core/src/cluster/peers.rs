@@ -101,6 +101,11 @@ impl Peers {
         self.by_route.iter().map(|(route, peer)| (*route, peer))
     }
 
+    /// The peers whose latest greeting is that of a member, of any cluster.
+    pub(super) fn members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+        self.by_route.values().filter_map(|peer| Some((peer, peer.as_member()?)))
+    }
+
     /// Sets the addresses that this node dials of its own accord, the most important ones first.
     pub(super) fn want(&mut self, now: Instant, addresses: Vec<String>) {
         self.by_route.values_mut().for_each(|peer| peer.is_wanted = false);
