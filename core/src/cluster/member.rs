@@ -160,9 +160,13 @@ impl Member {
         }
     }
 
-    /// Schedules the periodic greetings. Fixed members have nothing to say once they have admitted each other.
+    /// Schedules the periodic greetings. Fixed members that have admitted each other have nothing to say while all
+    /// are well.
     pub(super) fn greet(&mut self) {
-        let settled = if self.controller.is_some() { Vec::new() } else { self.node.settled_peers() };
+        let is_alarming = self.node.condition.is_alarming()
+            || self.node.peers.members().any(|(_, theirs)| theirs.condition.is_alarming());
+        let is_quiet = self.controller.is_none() && !is_alarming;
+        let settled = if is_quiet { self.node.settled_peers() } else { Vec::new() };
         self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !settled.contains(&theirs.id)));
     }
 
@@ -227,16 +231,13 @@ impl Member {
         let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
-        for (_, peer) in node.peers.iter().filter(|(_, peer)| peer.is_live(node.now)) {
-            problems.extend(peer.as_member().and_then(|theirs| {
-                match theirs.cluster {
-                    cluster if cluster != identity.cluster => {
-                        Some(Problem::OtherCluster { address: peer.address.clone(), cluster })
-                    }
-                    _ => (theirs.condition.has_diverged && is_member(theirs.id))
-                        .then_some(Problem::Diverged(theirs.id)),
-                }
-            }));
+        for (peer, theirs) in node.peers.members().filter(|(peer, _)| peer.is_live(node.now)) {
+            if theirs.cluster != identity.cluster {
+                problems
+                    .push(Problem::OtherCluster { address: peer.address.clone(), cluster: theirs.cluster });
+            } else if theirs.condition.has_diverged && is_member(theirs.id) {
+                problems.push(Problem::Diverged(theirs.id));
+            }
         }
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
         problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
@@ -270,6 +271,10 @@ impl Node {
     }
 
     fn on_fellow(&mut self, from: NodeId, theirs: &MemberGreeting) {
+        // Rule cluster.lineage.rival: A copy of a node has no say while the original runs.
+        if self.rival(theirs.id, from).is_some() {
+            return;
+        }
         match &theirs.answer {
             Some(Answer::Removed) => return self.lose(Loss::Removed),
             Some(Answer::Rejected(rejection)) => return self.stop(Stop::Rejected(rejection.clone())),
@@ -277,10 +282,6 @@ impl Node {
         }
         self.follow_version(theirs.version);
         let Some(claim) = theirs.claim_for(self.id()) else { return };
-        // Rule cluster.lineage.rival: A copy of a node does not take its place while the original runs.
-        if self.rival(theirs.id, from).is_some() {
-            return;
-        }
         match self.record.lineage.on_claim(theirs.id, &claim) {
             Finding::Nothing => {}
             Finding::Recorded => self.save(),
@@ -288,17 +289,18 @@ impl Node {
         }
     }
 
-    /// Notes a version that the cluster has committed.
+    /// Notes a version that the cluster has committed. One that this node cannot run is not stored, so that a forged
+    /// one does not keep it from starting.
     pub(super) fn follow_version(&mut self, version: u8) {
         if version <= self.record.identity.version {
             return;
         }
-        self.record.identity.version = version;
-        self.save_identity();
         // Rule cluster.version.stop: A node that cannot run the version of its cluster stops.
         if version > self.peers.own.version {
-            self.stop(Stop::Rejected(Rejection::TooOld(version)));
+            return self.stop(Stop::Rejected(Rejection::TooOld(version)));
         }
+        self.record.identity.version = version;
+        self.save_identity();
     }
 
     /// The node that begins a cluster may lose its disk at once, and begin another one. A node that was invited to the
@@ -308,7 +310,7 @@ impl Node {
         let is_implicit = identity.founders.iter().any(|founder| founder.nonce.is_some());
         let is_other =
             |theirs: &MemberGreeting| theirs.cluster != identity.cluster && theirs.condition.has_entries;
-        let is_overtaken = self.peers.iter().any(|(_, peer)| peer.as_member().is_some_and(is_other));
+        let is_overtaken = self.peers.members().any(|(_, theirs)| is_other(theirs));
         // Rule cluster.bootstrap.abandon: Only a node without any entry leaves its cluster for another one.
         if is_implicit && is_overtaken && !self.condition.has_entries {
             self.stop(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
