@@ -267,7 +267,13 @@ impl Table {
             }
             Command::Update(id, ref node) => {
                 let row = self.rows.iter_mut().find(|row| row.id == id);
-                row.ok_or(Rejection::NotMember(id))?.node.clone_from(node);
+                let former = core::mem::replace(&mut row.ok_or(Rejection::NotMember(id))?.node, node.clone());
+                // A node that joins at the former address was taken for its successor by mistake.
+                let has_moved = former.address != node.address;
+                for row in self.rows.iter_mut().filter(|row| has_moved && row.node.address == former.address)
+                {
+                    row.replaces.retain(|replaced| *replaced != id);
+                }
             }
             Command::Remove(id, removal) => self.member_mut(id)?.removal = Some(removal),
             Command::SetRole(id, role) => self.member_mut(id)?.role = role,
