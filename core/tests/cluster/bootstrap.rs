@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, IdentityFile, Loss, Problem, Role, Start};
+use quorate::cluster::{Config, IdentityFile, Loss, Problem, Rejection, Role, Start, Stop};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -166,4 +166,75 @@ fn node_with_entries_stays_in_its_cluster() {
     hosts.init(3, 7);
     hosts.run(5);
     assert_eq!([1, 2].map(|host| hosts.id(host)), [Some(1), Some(2)]);
+}
+
+#[test]
+fn cluster_serves_within_a_second_of_its_start() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.run(1);
+    assert!(THREE.into_iter().all(|host| hosts.leader(host).is_some()));
+}
+
+#[test]
+fn nodes_that_are_empty_one_after_the_other_begin_no_cluster() {
+    let mut hosts = Hosts::three();
+    THREE.into_iter().for_each(|host| _ = hosts.kill(host));
+    [1, 3].into_iter().for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    hosts.run(1);
+    // The operator stops it to mount its volume.
+    hosts.kill(3);
+    hosts.swap_disk(2, Disk::default());
+    hosts.run(5);
+    assert_eq!((hosts.id(1), hosts.problems(1)), (None, &[Problem::AwaitsNodes(vec![id(3)])][..]));
+}
+
+#[test]
+fn node_that_has_met_its_cluster_begins_no_other() {
+    for first in THREE {
+        let mut hosts = Hosts::three();
+        hosts.kill(first % 3 + 1);
+        hosts.swap_disk(first, Disk::default());
+        hosts.run(1);
+        THREE
+            .into_iter()
+            .filter(|host| *host != first)
+            .for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+        hosts.run(5);
+        assert_eq!((hosts.id(1), hosts.problems(first)), (None, &[Problem::AwaitsId(Loss::Empty)][..]));
+        // The way out, if the data are gone for good.
+        hosts.restart(first);
+        hosts.settle(1, &THREE);
+    }
+}
+
+#[test]
+fn listed_nodes_begin_no_cluster_once_a_later_member_has_reached_one() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.settle(4, &[1, 2, 3, 4]);
+    THREE.into_iter().for_each(|host| _ = hosts.kill(host));
+    hosts.swap_disk(3, Disk::default());
+    hosts.run(1);
+    hosts.kill(4);
+    [1, 2].into_iter().for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    hosts.run(10);
+    assert_eq!(THREE.map(|host| hosts.id(host)), [None; 3]);
+}
+
+#[test]
+fn copies_that_have_met_each_other_stop_no_original() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.cuts = THREE.into_iter().flat_map(|original| [(4, original), (5, original)]).collect();
+    for host in [4, 5] {
+        hosts.host(host).disk = hosts.host(host - 3).disk.clone();
+        hosts.start(host, joining(host, 4, Role::Voter, None));
+    }
+    assert_eq!(hosts.add(4, 100), Some(100));
+    hosts.cuts.clear();
+    hosts.run(5);
+    assert_eq!(THREE.map(|host| hosts.host(host).stops.len()), [0; 3]);
+    assert_eq!(hosts.add(3, 1), Some(1));
+    assert!(hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(1)))));
 }

@@ -1,7 +1,9 @@
 //! Nodes lose their data, and return.
 
-use crate::hosts::{Disk, Hosts, Packet, address, id, listed};
-use quorate::cluster::{Config, Digest, DiskSpace, Fact, Loss, Problem, Rejection, Request, Start, Stop};
+use crate::hosts::{Disk, Hosts, Packet, address, id, joining};
+use quorate::cluster::{
+    Config, Digest, DiskSpace, Fact, Loss, Problem, Rejection, Request, Role, Start, Stop,
+};
 use quorate::{GroupId, Index};
 
 #[test]
@@ -130,6 +132,63 @@ fn lost_file_of_identity_is_written_again() {
 }
 
 #[test]
+fn node_that_has_joined_or_healed_keeps_its_id_without_the_file() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.settle(1, &[1, 2, 3, 4]);
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(1, &[1, 2, 4, 5]);
+    for host in [3, 4] {
+        let disk = hosts.kill(host);
+        hosts.swap_disk(host, Disk { identity: None, ..disk });
+    }
+    assert_eq!((hosts.add(3, 1), hosts.id(3), hosts.id(4)), (Some(1), Some(5), Some(4)));
+}
+
+#[test]
+fn node_whose_snapshot_is_missing_gets_a_new_id() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(3, &[1, 2, 4]);
+    let disk = hosts.kill(3);
+    assert!(!disk.snapshots.is_empty());
+    hosts.swap_disk(3, Disk { snapshots: [].into(), ..disk });
+    hosts.settle(1, &[1, 2, 5]);
+}
+
+#[test]
+fn emptied_node_heals_while_its_only_seed_cannot_write() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Spare, None));
+    hosts.until(|hosts| hosts.id(4).is_some());
+    hosts.run(2);
+    let full = DiskSpace { has_rejected_write: true, ..DiskSpace::default() };
+    hosts.submit(1, Request::Fact(Fact::DiskSpace(full))).expect("a fact");
+    hosts.host(1).is_disk_stuck = true;
+    hosts.swap_disk(4, Disk::default());
+    hosts.until(|hosts| hosts.id(4) == Some(5));
+    assert_eq!(hosts.add(4, 1), Some(1));
+}
+
+#[test]
+fn late_greetings_of_an_earlier_incarnation_hide_no_old_copy() {
+    let (mut hosts, mut late) = (Hosts::three(), Vec::new());
+    hosts.restart(3);
+    for _ in 0..100 {
+        hosts.step();
+        late.extend(hosts.in_flight.iter().filter(|packet| packet.from == 3).cloned());
+    }
+    let copy = hosts.kill(3);
+    hosts.restart(3);
+    hosts.run(1);
+    hosts.kill(3);
+    hosts.in_flight = late;
+    hosts.run(1);
+    hosts.swap_disk(3, copy);
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+}
+
+#[test]
 fn damaged_log_stays_until_a_majority_grants_a_new_id() {
     let mut hosts = Hosts::three();
     hosts.kill(2);
@@ -148,51 +207,6 @@ fn only_node_with_a_damaged_log_stops() {
     hosts.init(1, 7);
     hosts.submit(1, Request::Fact(Fact::Damage)).expect("a fact");
     hosts.until(|hosts| hosts.has_stopped(1, &Stop::Rejected(Rejection::Alone)));
-}
-
-#[test]
-fn node_at_a_new_address_keeps_its_id() {
-    let mut hosts = Hosts::three();
-    hosts.host(4).disk = hosts.kill(3);
-    hosts.start(4, Config::new(address(4), Start::Wait));
-    hosts.run(5);
-    hosts.kill(1);
-    assert_eq!((hosts.add(4, 1), hosts.id(4)), (Some(1), Some(3)));
-    assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));
-}
-
-#[test]
-fn nodes_exchange_their_addresses_and_keep_their_ids() {
-    let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.cuts = vec![(1, 2), (1, 3)];
-    hosts.step();
-    let second = hosts.kill(2);
-    let third = hosts.swap_disk(3, second);
-    hosts.swap_disk(2, third);
-    // Node 1 answers the new processes before it knows their IDs.
-    hosts.until(|hosts| hosts.in_flight.iter().any(|packet| packet.from == 2));
-    hosts.cuts.clear();
-    hosts.run(5);
-    assert_eq!([1, 2, 3].map(|host| hosts.id(host)), [1, 3, 2].map(Some));
-    assert_eq!(hosts.add(2, 1), Some(1));
-}
-
-#[test]
-fn copy_beside_its_original_is_rejected() {
-    let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.host(4).disk = hosts.host(3).disk.clone();
-    hosts.start(4, Config::new(address(4), Start::Wait));
-    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(3)))));
-    assert_eq!((hosts.add(3, 1), hosts.id(3)), (Some(1), Some(3)));
-}
-
-#[test]
-fn empty_node_at_an_unknown_address_is_rejected() {
-    let mut hosts = Hosts::three();
-    hosts.start(4, listed(4, &[1, 2, 4]));
-    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::UnknownAddress)));
 }
 
 #[test]

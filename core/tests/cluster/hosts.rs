@@ -2,8 +2,8 @@
 
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{
-    Cluster, Config, Event, Identity, IdentityFile, Message, NodeState, Operation, Outcome, Problem, Reason,
-    Refusal, Rejection, Request, Role, Settings, Start, Stop, route,
+    Cluster, Config, Event, Identity, IdentityFile, Members, Message, NodeState, Operation, Outcome, Problem,
+    Reason, Refusal, Rejection, Request, Role, Settings, Start, Stop, route,
 };
 use quorate::{
     ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Pending, RecordKind,
@@ -53,8 +53,9 @@ pub struct Host {
     pub stops: Vec<Stop>,
     /// Its writes get no receipts.
     pub is_disk_stuck: bool,
-    config: Option<Config>,
-    dialled: Vec<NodeId>,
+    /// The routes of the latest `Event::Dial`.
+    pub dialled: Vec<NodeId>,
+    members: Option<Members>,
     pending: Vec<Pending>,
     outcomes: Vec<Outcome<replicated::Outcome<Sum>>>,
 }
@@ -113,15 +114,36 @@ impl Hosts {
     }
 
     pub fn start(&mut self, host: u64, config: Config) {
-        self.host(host).config = Some(config);
+        self.host(host).members = Some(Members::Managed(config));
         self.restart(host);
+    }
+
+    /// Starts one of three nodes that never change.
+    pub fn start_fixed(&mut self, host: u64, cluster: u64) {
+        let peers = (1..=3).map(|host| (id(host), address(host))).collect();
+        self.host(host).members =
+            Some(Members::Fixed { cluster: ClusterId::new(cluster), id: id(host), peers });
+        self.restart(host);
+    }
+
+    /// Restarts the node of a host on another one, with the same directory.
+    pub fn relocate(&mut self, from: u64, to: u64) {
+        self.kill(from);
+        self.host(to).disk = std::mem::take(&mut self.host(from).disk);
+        self.start(to, Config::new(address(to), Start::Wait));
     }
 
     /// Starts a node with its last command line.
     pub fn restart(&mut self, host: u64) {
         self.starts += 1;
         let (seed, now, host) = (self.starts, self.now, self.host(host));
-        let config = host.config.clone().expect("the host has run before");
+        let settings = match host.members.clone().expect("the host has run before") {
+            Members::Managed(config) => Settings::managed(config, replicated::Settings::new(id(0), &[])),
+            Members::Fixed { cluster, id, peers } => {
+                let machine = replicated::Settings::new(id, &Vec::from_iter(peers.keys().copied()));
+                Settings::fixed(cluster, id, peers, machine)
+            }
+        };
         let settings = Settings::<App> {
             identity: host.disk.identity.clone(),
             is_log_damaged: host.disk.is_damaged,
@@ -129,7 +151,7 @@ impl Hosts {
             version_of: |request| {
                 1 + u8::from(matches!(request, replicated::Request::Command(SumCommand::Alarm(_))))
             },
-            ..Settings::managed(config, replicated::Settings::new(id(0), &[]))
+            ..settings
         };
         let readable = if host.disk.is_damaged { &Disk::default() } else { &host.disk };
         let snapshots: Vec<_> =
@@ -157,14 +179,18 @@ impl Hosts {
         let now = self.now;
         for Packet { from, to, bytes } in std::mem::take(&mut self.in_flight) {
             let message = Node::decode_message(&bytes).expect("a valid message");
-            if let Some(node) = self.hosts.get_mut(&to).and_then(|host| host.node.as_mut()) {
-                node.handle(now, Input::Message { from: route(&address(from)), message });
+            let Some(host) = self.hosts.get_mut(&to) else { continue };
+            let from = host.route_of(from);
+            if let Some(node) = &mut host.node {
+                node.handle(now, Input::Message { from, message });
             }
         }
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             let (sent, stop) = self.host(host).drive(now);
             for (to, bytes) in sent {
-                let Some(to) = (1..=16).find(|&other| route(&address(other)) == to) else { continue };
+                let Some(to) = (1..=16).find(|&other| self.hosts[&host].route_of(other) == to) else {
+                    continue;
+                };
                 self.in_flight.extend((!self.cuts.contains(&(host, to))).then_some(Packet {
                     from: host,
                     to,
@@ -176,11 +202,11 @@ impl Hosts {
                 Some(Stop::Restart(file)) => {
                     _ = self.swap_disk(host, Disk { identity: Some(file), ..Disk::default() })
                 }
-                Some(stop @ Stop::Lost(_)) => {
+                Some(stop @ Stop::Lost(_)) if !self.hosts[&host].is_fixed() => {
                     self.host(host).stops.push(stop);
                     self.restart(host);
                 }
-                Some(stop @ Stop::Rejected(_)) => {
+                Some(stop @ (Stop::Lost(_) | Stop::Rejected(_))) => {
                     self.host(host).stops.push(stop);
                     self.kill(host);
                 }
@@ -275,6 +301,15 @@ impl Hosts {
 }
 
 impl Host {
+    const fn is_fixed(&self) -> bool {
+        matches!(self.members, Some(Members::Fixed { .. }))
+    }
+
+    /// The name of another host in the messages of this one.
+    fn route_of(&self, other: u64) -> NodeId {
+        if self.is_fixed() { id(other) } else { route(&address(other)) }
+    }
+
     /// Carries out all outputs of the node. Returns its messages, and why it has stopped.
     fn drive(&mut self, now: Instant) -> (Vec<(NodeId, Vec<u8>)>, Option<Stop>) {
         let (mut sent, mut done) = (Vec::new(), Vec::new());

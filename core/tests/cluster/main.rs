@@ -1,8 +1,10 @@
 //! The life of a cluster, as scripts. `quorate-sim --machine cluster` draws such schedules at random.
 #![cfg(feature = "alloc")]
 
+mod addresses;
 mod bootstrap;
 mod bytes;
+mod fixed;
 mod healing;
 mod hosts;
 mod lineage;

@@ -1,8 +1,8 @@
 //! An operator changes the members and the version.
 
-use crate::hosts::{Disk, Hosts, id, joining, listed};
+use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Identity, Table};
+use quorate::cluster::{Command, Identity, IdentityFile, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
@@ -90,6 +90,17 @@ fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
 }
 
 #[test]
+fn promoted_spare_stays_a_voter_when_it_repeats_its_first_command() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Spare, None));
+    hosts.run(3);
+    hosts.operate(1, Operation::Replace { spare: id(4), replaced: id(3) }).expect("it has the data");
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.swap_disk(4, Disk::default());
+    hosts.settle(1, &[1, 2, 5]);
+}
+
+#[test]
 fn avoided_node_leads_only_if_no_other_can() {
     let mut hosts = Hosts::three();
     hosts.operate(1, Operation::SetLeadership(id(3), Leadership::Preferred)).expect("it is a member");
@@ -146,6 +157,30 @@ fn version_rises_only_when_all_nodes_can_run_it() {
     hosts.run(3);
     assert!([2, 4].into_iter().all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(2)))));
     assert_eq!(hosts.node(1).status().nodes.len(), 3);
+}
+
+#[test]
+fn new_cluster_uses_the_latest_version_that_all_its_nodes_can_run() {
+    let mut hosts = Hosts::default();
+    (1..)
+        .zip([3, 2, 3])
+        .for_each(|(host, version)| hosts.start(host, release(listed(host, &[1, 2, 3]), version)));
+    hosts.settle(3, &[1, 2, 3]);
+    assert_eq!(hosts.node(3).status().version, 2);
+}
+
+#[test]
+fn forged_version_does_not_outlast_a_restart() {
+    let mut hosts = Hosts::three();
+    let (cluster, _) = hosts.node(1).status().member.expect("the cluster has settled");
+    let forged =
+        Identity::first(cluster, id(9), &[1, 2, 3, 9].map(|host| (id(host), address(host))).into(), 1, 200);
+    hosts.host(9).disk.identity = Some(IdentityFile::Member(forged));
+    hosts.start(9, release(joining(9, 1, Role::Voter, None), 200));
+    hosts.until(|hosts| (1..=3).all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(200)))));
+    hosts.kill(9);
+    (1..=3).for_each(|host| hosts.restart(host));
+    assert_eq!(hosts.add(1, 1), Some(1));
 }
 
 #[test]

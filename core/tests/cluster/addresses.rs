@@ -1,0 +1,161 @@
+//! Nodes change their addresses, and addresses change their nodes.
+
+use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, route};
+
+#[test]
+fn node_at_a_new_address_keeps_its_id() {
+    let mut hosts = Hosts::three();
+    hosts.relocate(3, 4);
+    hosts.run(5);
+    hosts.kill(1);
+    assert_eq!((hosts.add(4, 1), hosts.id(4)), (Some(1), Some(3)));
+    assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));
+}
+
+#[test]
+fn nodes_exchange_their_addresses_and_keep_their_ids() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.cuts = vec![(1, 2), (1, 3)];
+    hosts.step();
+    let second = hosts.kill(2);
+    let third = hosts.swap_disk(3, second);
+    hosts.swap_disk(2, third);
+    // Node 1 answers the new processes before it knows their IDs.
+    hosts.until(|hosts| hosts.in_flight.iter().any(|packet| packet.from == 2));
+    hosts.cuts.clear();
+    hosts.run(5);
+    assert_eq!([1, 2, 3].map(|host| hosts.id(host)), [1, 3, 2].map(Some));
+    assert_eq!(hosts.add(2, 1), Some(1));
+}
+
+#[test]
+fn copy_beside_its_original_is_rejected() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.host(4).disk = hosts.host(3).disk.clone();
+    hosts.start(4, Config::new(address(4), Start::Wait));
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(3)))));
+    assert_eq!((hosts.add(3, 1), hosts.id(3)), (Some(1), Some(3)));
+}
+
+#[test]
+fn empty_node_at_an_unknown_address_is_rejected() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, listed(4, &[1, 2, 4]));
+    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::UnknownAddress)));
+}
+
+#[test]
+fn new_address_for_clients_reaches_all_nodes() {
+    let mut hosts = Hosts::three();
+    let mut config = listed(3, &[1, 2, 3]);
+    config.node.client_address = "host3:6380".into();
+    hosts.start(3, config);
+    hosts.run(2);
+    hosts.kill(3);
+    hosts.restart(1);
+    hosts.run(3);
+    assert_eq!(hosts.node(1).status().nodes[2].row.node.client_address, "host3:6380");
+}
+
+#[test]
+fn healed_node_moves_and_heals_again() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.relocate(3, 5);
+    hosts.run(2);
+    let nodes = [(id(1), address(1)), (id(2), address(2)), (id(3), address(5))].into();
+    hosts.host(5).disk = Disk::default();
+    hosts.start(5, Config::new(address(5), Start::Listed { id: id(3), nodes }));
+    hosts.settle(1, &[1, 2, 5]);
+}
+
+#[test]
+fn moved_node_finds_members_that_joined_while_it_was_down() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    [4, 5].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    hosts.settle(1, &[1, 2, 3, 4, 5]);
+    hosts.kill(1);
+    hosts.relocate(3, 6);
+    hosts.run(2);
+    hosts.kill(2);
+    assert_eq!(hosts.add(6, 1), Some(1));
+}
+
+#[test]
+fn nodes_that_have_all_moved_find_each_other_after_a_power_cut() {
+    let mut hosts = Hosts::three();
+    for host in 1..=3 {
+        hosts.relocate(host, host + 3);
+        hosts.run(2);
+    }
+    (4..=6).for_each(|host| hosts.restart(host));
+    assert_eq!(hosts.add(4, 1), Some(1));
+}
+
+#[test]
+fn nodes_that_move_together_find_each_other_by_their_lists() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(3, &[1, 2, 4]);
+    for host in 1..=3 {
+        let nodes = (1..=3).map(|host| (id(host), address(host + 3))).collect();
+        hosts.host(host + 3).disk = hosts.kill(host);
+        hosts.start(host + 3, Config::new(address(host + 3), Start::Listed { id: id(host), nodes }));
+    }
+    assert_eq!((hosts.add(6, 1), hosts.id(6)), (Some(1), Some(4)));
+}
+
+#[test]
+fn old_copy_at_the_former_address_does_not_displace_a_moved_node() {
+    let mut hosts = Hosts::three();
+    let copy = hosts.kill(3);
+    hosts.relocate(3, 4);
+    hosts.run(2);
+    hosts.swap_disk(3, copy);
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Duplicate(address(4)))));
+    hosts.kill(1);
+    assert_eq!(hosts.add(4, 1), Some(1));
+    assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));
+}
+
+#[test]
+fn new_node_at_the_former_address_of_a_member_replaces_nobody() {
+    let mut hosts = Hosts::three();
+    hosts.relocate(3, 4);
+    hosts.start(3, joining(3, 1, Role::Voter, None));
+    hosts.settle(1, &[1, 2, 3, 4]);
+}
+
+#[test]
+fn rebuilt_machine_replaces_the_node_at_its_own_address() {
+    let mut hosts = Hosts::three();
+    hosts.host(3).disk = Disk::default();
+    hosts.start(3, joining(3, 1, Role::Voter, Some(3)));
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
+fn node_that_names_the_address_of_a_running_member_does_not_replace_it() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(3, 1, Role::Voter, None));
+    for _ in 0..500 {
+        hosts.in_flight.iter_mut().filter(|packet| packet.from == 4).for_each(|packet| packet.from = 3);
+        hosts.step();
+    }
+    assert_eq!(hosts.problems(4), [Problem::Unanswered]);
+    hosts.kill(2);
+    assert_eq!((hosts.add(3, 1), hosts.node(1).status().nodes.len()), (Some(1), 3));
+}
+
+#[test]
+fn removed_node_is_no_longer_dialled() {
+    let mut hosts = Hosts::three();
+    hosts.operate(1, Operation::Remove(id(3))).expect("it is a member");
+    hosts.run(15);
+    assert_eq!(hosts.host(1).dialled, [route(&address(2))]);
+}

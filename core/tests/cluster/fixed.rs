@@ -1,0 +1,111 @@
+//! Members that never change.
+
+use crate::hosts::{Disk, Hosts, address, id};
+use quorate::ClusterId;
+use quorate::cluster::{DiskSpace, Fact, Loss, Operation, Problem, Reason, Request, Stop};
+
+fn three() -> Hosts {
+    let mut hosts = Hosts::default();
+    (1..=3).for_each(|host| hosts.start_fixed(host, 7));
+    assert_eq!(hosts.add(1, 1), Some(1));
+    hosts
+}
+
+#[test]
+fn new_nodes_wait_for_all_their_peers_once() {
+    let mut hosts = Hosts::default();
+    (1..=2).for_each(|host| hosts.start_fixed(host, 7));
+    assert_eq!(hosts.add(1, 1), None);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsNodes(vec![id(3)])]);
+    hosts.start_fixed(3, 7);
+    assert_eq!(hosts.add(3, 1), Some(1));
+    hosts.kill(3);
+    (1..=2).for_each(|host| hosts.restart(host));
+    assert_eq!(hosts.add(1, 1), Some(2));
+}
+
+#[test]
+fn nodes_that_admit_each_other_send_no_greetings() {
+    let mut hosts = three();
+    hosts.run(1);
+    for _ in 0..100 {
+        hosts.step();
+        assert!(hosts.in_flight.iter().all(|packet| packet.is_of_machine()));
+    }
+}
+
+#[test]
+fn emptied_majority_stops_for_good() {
+    let mut hosts = three();
+    hosts.kill(1);
+    (2..=3).for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    assert_eq!(hosts.add(2, 1), None);
+    hosts.restart(1);
+    hosts.run(1);
+    hosts.kill(1);
+    hosts.restart(2);
+    hosts.run(1);
+    let lost = Stop::Lost(Loss::Outdated { known_to: id(1) });
+    assert_eq!(hosts.host(2).stops, [lost.clone(), lost]);
+}
+
+#[test]
+fn old_copy_stops_and_the_original_returns() {
+    let mut hosts = three();
+    let copy = hosts.kill(3);
+    hosts.restart(3);
+    hosts.run(1);
+    let original = hosts.swap_disk(3, copy);
+    hosts.run(1);
+    assert!(matches!(hosts.host(3).stops[..], [Stop::Lost(Loss::Outdated { .. })]));
+    hosts.swap_disk(3, original);
+    hosts.kill(1);
+    assert_eq!(hosts.add(3, 1), Some(2));
+}
+
+#[test]
+fn node_of_another_cluster_is_reported() {
+    let mut hosts = three();
+    hosts.host(3).disk = Disk::default();
+    hosts.start_fixed(3, 8);
+    hosts.run(5);
+    assert_eq!(
+        hosts.problems(1),
+        [Problem::OtherCluster { address: address(3), cluster: ClusterId::new(8) }]
+    );
+    assert_eq!(hosts.add(3, 1), None);
+}
+
+#[test]
+fn changes_of_the_members_are_refused() {
+    assert_eq!(three().submit(1, Request::Operation(Operation::Remove(id(3)))), Err(Reason::Fixed));
+}
+
+#[test]
+fn data_are_refused_only_if_the_nodes_with_space_are_no_majority() {
+    let mut hosts = three();
+    let mut fill = |host| {
+        hosts.submit(host, Request::Fact(Fact::DiskSpace(DiskSpace::default()))).expect("a fact");
+        hosts.run(5);
+        [1, 2, 3].map(|host| hosts.node(host).status().refuses_data)
+    };
+    assert_eq!(fill(1), [false; 3]);
+    assert_eq!(fill(2), [true; 3]);
+}
+
+#[test]
+fn node_that_knows_of_overwritten_entries_is_reported_by_all() {
+    let mut hosts = three();
+    hosts.run(1);
+    let copy = hosts.host(2).disk.clone();
+    hosts.kill(3);
+    assert_eq!(hosts.add(1, 100), Some(101));
+    hosts.run(1);
+    hosts.kill(1);
+    hosts.swap_disk(2, copy);
+    hosts.restart(3);
+    assert_eq!(hosts.add(3, 1), Some(2), "nobody who runs can know");
+    hosts.restart(1);
+    hosts.run(5);
+    (1..=3).for_each(|host| assert_eq!(hosts.problems(host), [Problem::Diverged(id(1))]));
+}
