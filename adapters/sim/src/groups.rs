@@ -2,9 +2,7 @@
 
 pub(crate) mod checker;
 mod counter;
-mod node;
 mod workload;
 
 pub use counter::{CounterApplication, CounterCommand};
-pub use node::{GroupNode, NodeRequest};
 pub use workload::{BurstClients, Machine, Path};

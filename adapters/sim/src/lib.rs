@@ -45,7 +45,6 @@ mod machine;
 mod nemesis;
 mod network;
 mod node;
-mod node_list;
 mod process;
 mod replicated;
 mod rng;

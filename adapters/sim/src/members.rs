@@ -7,7 +7,6 @@ use crate::coverage::Coverage;
 use crate::explore::{ExploredWorkload, RequestKind};
 use crate::groups::checker::CounterChecker;
 use crate::groups::{CounterApplication, CounterCommand};
-use crate::node_list::first_voters;
 use crate::raft::{Configuration, History, explored_config, is_obsolete};
 use crate::replicated::random_settings;
 use crate::rng::SimRng;
@@ -156,7 +155,7 @@ impl Operators {
 
     /// The nodes that start the cluster.
     fn choose_first_voters<'n>(&self, nodes: &'n [NodeId]) -> &'n [NodeId] {
-        let Some(seed) = self.seed else { return first_voters(nodes) };
+        let Some(seed) = self.seed else { return &nodes[..nodes.len().div_ceil(2)] };
         let count = [1, 2, 3, 3, 3, 4, 4, 5, PEERS][Rng::new(seed ^ 0xF125).below(9) as usize];
         &nodes[..count.min(nodes.len())]
     }

@@ -6,7 +6,7 @@ mod time;
 
 pub(crate) use reference::{Model, Reference, agree};
 
-use crate::raft::{Configuration, History};
+use crate::raft::History;
 use crate::workload::{At, BrokenInvariant, Check};
 use quorate::multi_raft::WithGroup;
 use quorate::raft::{CommitPropagation, Config, Message, Record, Status};
@@ -69,15 +69,6 @@ pub(crate) struct GroupHistories {
 impl GroupHistories {
     pub(crate) fn of(all: impl IntoIterator<Item = History>) -> Self {
         Self { groups: all.into_iter().collect(), unsynced: BTreeMap::new(), target: 0 }
-    }
-
-    pub(crate) fn get(&self, group: GroupId) -> &History {
-        &self.groups[group.get() as usize]
-    }
-
-    /// The members that the latest leader of each group uses.
-    pub(crate) fn members(&self) -> impl Iterator<Item = Configuration> {
-        self.groups.iter().map(History::latest_members)
     }
 
     pub(crate) fn group(&mut self, group: GroupId) -> &mut History {

@@ -38,8 +38,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const OPERATOR_TAGS: u64 = 1 << 40;
 /// The timer of the operator.
 const OPERATOR_TIMER: u64 = 1_000;
-/// The tags of requests that take effect at once, and of those that must be refused.
-const IMMEDIATE_TAG: u64 = 0;
+/// The tag of requests that must be refused.
 const INVALID_TAG: u64 = u64::MAX;
 /// A transaction waits this long for its locks.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -228,7 +227,11 @@ impl Clients {
         match context.rng.below(200) {
             0 => {
                 let to = Some(context.rng.choose(&self.nodes)).filter(|_| context.rng.below(2) == 0);
-                context.submit(anywhere, IMMEDIATE_TAG, Request::TransferLeaderships { to });
+                context.call(anywhere, move |machine, now| {
+                    quorate::DurableMachine::raft_groups(machine)
+                        .into_iter()
+                        .for_each(|groups| groups.hand_over(now, to));
+                });
             }
             1 => {
                 let request = self.layout.invalid_request(&mut context.rng);

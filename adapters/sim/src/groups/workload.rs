@@ -3,10 +3,8 @@
 
 use super::checker::CounterChecker;
 use super::counter::{CounterApplication, CounterCommand};
-use super::node::{GroupNode, NodeRequest};
 use crate::coverage::Coverage;
-use crate::node_list::{NodeList, config_of, first_voters};
-use crate::raft::{Configuration, History};
+use crate::raft::History;
 use crate::replicated::{GroupHistories, random_settings};
 use crate::rng::SimRng;
 use crate::timeouts::{Timeouts, check_deadline};
@@ -14,7 +12,7 @@ use crate::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
 use quorate::codec::ByteCounter;
-use quorate::multi_raft::{Message, Refusal, Request, Settings, WithGroup};
+use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
 use quorate::replicated::{self, Event, Outcome, Reason, StampedOperation};
 use quorate::space::Heap;
@@ -25,16 +23,12 @@ use std::time::Duration;
 type Space = Heap<16, 64, 64>;
 type ReplicatedCounter = Replicated<CounterApplication, Space, 10, 8>;
 /// Some groups on each node.
-pub type Machine = GroupNode<ReplicatedCounter>;
+pub type Machine = MultiRaft<ReplicatedCounter>;
 type GroupTicket = (GroupId, replicated::Ticket);
 type GroupRecord<'r> = WithGroup<raft::Record<'r, StampedOperation<CounterCommand>>>;
 
 /// The timer of the clients of a group is its number.
 const MAX_GROUPS: u64 = 4;
-/// The timer of the operator who changes the members.
-const MEMBERS_TIMER: u64 = MAX_GROUPS;
-/// The tag of requests to a whole node. They have no outcome.
-const NODE_REQUEST: u64 = 0;
 /// A group that no node hosts.
 const UNHOSTED_GROUP: GroupId = GroupId::new(77);
 /// The `append_bytes` of most nodes. Every third node has half of it.
@@ -83,14 +77,6 @@ crate::paths! {
         Loaded = "groups: snapshot loaded",
         /// The outcome of a request is unknown.
         Unconfirmed = "groups: outcome unknown",
-        /// A node that joined later led a group.
-        NewLeader = "groups: led by a node that joined",
-        /// A node was removed from the list.
-        Removed = "groups: node removed",
-        /// The disk of a node was emptied, and a new node replaced it.
-        DiskLost = "groups: node with an emptied disk replaced",
-        /// All groups have changed to the final list.
-        MembersAgreed = "groups: members changed and agreed",
     }
 }
 
@@ -128,10 +114,6 @@ pub struct BurstClients {
     request_timeout: Duration,
     liveness_timeout: Duration,
     last_id: u64,
-    /// Nodes whose disks were emptied.
-    lost: Vec<NodeId>,
-    /// The nodes that should be members, if the members of this seed change.
-    node_list: Option<NodeList>,
     liveness: Option<LivenessPhase>,
     coverage: Coverage,
 }
@@ -157,9 +139,7 @@ impl BurstClients {
             timeouts: Timeouts::default(),
             request_timeout: Duration::from_millis(500 + SimRng::seeded(seed ^ 0x71E0).below(5_000)),
             liveness_timeout: Duration::ZERO,
-            last_id: NODE_REQUEST,
-            lost: Vec::new(),
-            node_list: None,
+            last_id: 0,
             liveness: None,
             coverage: Coverage::of(Path::NAMES),
         }
@@ -169,18 +149,13 @@ impl BurstClients {
         self.coverage.hit(path as usize);
     }
 
-    /// Returns true if nodes join and leave. Then all nodes host all groups.
-    fn members_change(&self) -> bool {
-        SimRng::seeded(self.seed ^ 0x3E3B).below(2) == 0
-    }
-
     /// The groups of a seed, each with its nodes and its preferred leader. The first group is on all nodes.
     fn layout(&self, nodes: &[NodeId]) -> Vec<(GroupId, Vec<NodeId>, Option<NodeId>)> {
         let mut rng = SimRng::seeded(self.seed ^ 0x6C0B);
         let count = 1 + rng.below(MAX_GROUPS);
         let group = |number| {
             let mut nodes = nodes.to_vec();
-            if number > 0 && nodes.len() > 3 && rng.below(2) == 0 && !self.members_change() {
+            if number > 0 && nodes.len() > 3 && rng.below(2) == 0 {
                 while nodes.len() > 3 {
                     nodes.remove(rng.below(nodes.len() as u64) as usize);
                 }
@@ -193,31 +168,6 @@ impl BurstClients {
 
     fn group(&mut self, group: GroupId) -> &mut GroupState {
         &mut self.groups[group.get() as usize]
-    }
-
-    /// Changes the list of nodes at random, and tells each node a version of it.
-    fn change_members(&mut self, context: &mut WorkloadContext<Machine>) {
-        let Some(list) = &mut self.node_list else { return };
-        let is_final = self.liveness.is_some();
-        let next = if is_final { 200_000 } else { 20_000 + context.rng.below(500_000) };
-        context.set_timer(Duration::from_micros(next), MEMBERS_TIMER);
-        let removed =
-            if !is_final && context.rng.below(3) == 0 { list.change(&mut context.rng) } else { None };
-        for &node in &self.nodes {
-            let wanted = if is_final { list.latest() } else { list.some_version(&mut context.rng) };
-            context.submit(node, NODE_REQUEST, NodeRequest::SetMembers(wanted));
-        }
-        let Some(removed) = removed else { return };
-        self.hit(Path::Removed);
-        // A group without a quorum of disks is lost, so another disk is lost only after all groups have replaced the last
-        // one.
-        let is_replaced = |lost: &NodeId| self.histories.members().all(|members| !members.has_voter(*lost));
-        let has_spare = self.histories.members().all(|members| members.survives_loss());
-        if has_spare && self.lost.iter().all(is_replaced) && context.rng.below(2) == 0 {
-            self.lost.push(removed);
-            context.retire(removed);
-            self.hit(Path::DiskLost);
-        }
     }
 
     /// Sends a request to a node of a group, and sometimes to one that does not host it.
@@ -246,7 +196,7 @@ impl BurstClients {
         };
         let group = &mut self.groups[at];
         group.checker.on_request(id, adds);
-        context.submit(node, id, NodeRequest::Group(Request { group: of, request }));
+        context.submit(node, id, Request { group: of, request });
         id
     }
 
@@ -254,7 +204,7 @@ impl BurstClients {
     fn resign(&self, context: &mut WorkloadContext<Machine>) {
         for &node in &self.nodes {
             if context.rng.below(2) == 0 {
-                context.submit(node, NODE_REQUEST, NodeRequest::Resign);
+                context.call(node, |groups, now| groups.transfer_leaderships(now, None));
             }
         }
     }
@@ -300,7 +250,7 @@ impl BurstClients {
         let before = seen.quiescent.get(&at.node).copied();
         let quiesce_received = seen.quiesce_received.iter().position(|node| *node == at.node);
         let was_received = quiesce_received.map(|at| seen.quiesce_received.swap_remove(at)).is_some();
-        if !machine.groups().is_quiescent(seen.id) {
+        if !machine.is_quiescent(seen.id) {
             seen.quiescent.remove(&at.node);
             if before.is_some_and(|before| before.term < status.term) {
                 self.hit(Path::NewTerm);
@@ -332,15 +282,8 @@ impl BurstClients {
         let here: Vec<_> = machines
             .iter()
             .filter(|(node, _)| seen.nodes.contains(node))
-            .filter_map(|(node, machine)| {
-                let groups = machine.groups();
-                Some((*node, groups.is_quiescent(seen.id), groups.get(seen.id)?))
-            })
+            .filter_map(|(node, groups)| Some((*node, groups.is_quiescent(seen.id), groups.get(seen.id)?)))
             .collect();
-        let up: Vec<_> = machines.iter().map(|(node, _)| *node).collect();
-        if self.node_list.is_some() && !self.histories.get(seen.id).can_elect(&up) {
-            return None;
-        }
         // A group without a quorum cannot answer.
         if here.len() * 2 <= seen.nodes.len() {
             return None;
@@ -357,13 +300,7 @@ impl BurstClients {
         let sound = (seen.checker.min_total()..=seen.checker.additions).contains(&total);
         let quiet = now.as_micros().saturating_sub(seen.last_sent_micros);
         let answered = seen.probes_answered > *round;
-        let wanted = Configuration::of_voters(seen.nodes.iter().copied());
-        let has_wanted = |(_, _, member): &(NodeId, bool, &ReplicatedCounter)| {
-            Configuration::of_members(member.members()) == wanted
-        };
-        let same_members = self.node_list.is_none() || here.iter().all(has_wanted);
         let done = leaders == 1
-            && same_members
             && !not_at_preferred_leader
             && quiescent == here.len()
             && alike
@@ -372,37 +309,13 @@ impl BurstClients {
             && quiet >= QUIET_MICROS;
         (!done).then(|| {
             format!(
-                "{} in round {round}: {leaders} leaders, with the wanted members: {same_members}, not at the preferred leader: \
+                "{} in round {round}: {leaders} leaders, not at the preferred leader: \
                  {not_at_preferred_leader}, {quiescent} of {} quiescent, no message for {quiet} us, \
                  equal: {alike}, correct: {sound}, answered: {answered}",
                 seen.id,
                 here.len()
             )
         })
-    }
-
-    /// Stops the nodes that know of their removal, as drivers do. Returns the others: they ask for votes, and the leader tells
-    /// them. Learners and nodes that do not know the leader as a voter are stopped as well; an operator has to do that.
-    fn retire_removed(
-        &self,
-        machines: &[(NodeId, &Machine)],
-        context: &mut WorkloadContext<Machine>,
-    ) -> Option<String> {
-        let members = self.node_list.as_ref()?.members();
-        let up: Vec<_> = machines.iter().map(|(node, _)| *node).collect();
-        let has_to_learn = |node: NodeId, machine: &Machine| {
-            machine.groups().iter().any(|(id, member)| {
-                let (history, known) = (self.histories.get(id), Configuration::of_members(member.members()));
-                let knows_leader = history.leader().is_some_and(|leader| known.has_voter(leader));
-                known.has_voter(node) && knows_leader && history.can_elect(&up)
-            })
-        };
-        let removed = machines.iter().filter(|(node, _)| !members.contains(node));
-        let (unaware, retired): (Vec<_>, Vec<_>) =
-            removed.partition(|(node, machine)| has_to_learn(*node, machine));
-        retired.iter().for_each(|(node, _)| context.retire(*node));
-        let unaware: Vec<_> = unaware.iter().map(|(node, _)| *node).collect();
-        (!unaware.is_empty()).then(|| format!("{unaware:?} do not know that they were removed"))
     }
 
     /// Sends one request in each round of the liveness phase.
@@ -423,8 +336,7 @@ impl Workload<Machine> for BurstClients {
         let (mut groups, mut preferred_leaders) = (Vec::new(), Vec::new());
         for (group, nodes, preferred_leader) in self.layout(nodes) {
             preferred_leaders.extend(preferred_leader.map(|node| (group, node)));
-            let mut config =
-                if self.members_change() { config_of(node, &nodes) } else { Config::new(node, &nodes) };
+            let mut config = Config::new(node, &nodes);
             // One node has the shortest election timeout, so that it is usually elected.
             if rng.below(2) == 0 && node != nodes[group.get() as usize % nodes.len()] {
                 config.election_timeout *= 2;
@@ -453,12 +365,7 @@ impl Workload<Machine> for BurstClients {
         self.nodes = nodes.to_vec();
         self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
         let layout = self.layout(nodes);
-        let members_change = self.members_change();
-        self.node_list = members_change.then(|| NodeList::of(nodes));
-        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| match members_change {
-            true => History::of(nodes).with_first_voters(first_voters(nodes)),
-            false => History::of(nodes).among(group.len()),
-        };
+        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| History::of(nodes).among(group.len());
         self.histories = GroupHistories::of(layout.iter().map(history));
         let seen = |(id, group, preferred_leader): (GroupId, Vec<NodeId>, _)| GroupState {
             preferred_leader,
@@ -477,14 +384,9 @@ impl Workload<Machine> for BurstClients {
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         (0..self.groups.len() as u64).for_each(|group| context.set_timer(Duration::from_millis(100), group));
-        self.change_members(context);
     }
 
     fn on_timer(&mut self, _: Instant, group: u64, context: &mut WorkloadContext<Machine>) -> Check {
-        if group == MEMBERS_TIMER {
-            self.change_members(context);
-            return Ok(());
-        }
         // Pauses between the bursts are long enough for most groups to become quiescent.
         let next = if context.rng.below(8) == 0 {
             500_000 + context.rng.below(2_500_000)
@@ -511,8 +413,7 @@ impl Workload<Machine> for BurstClients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         match answer {
-            SubmitResult::Accepted(None) => {}
-            SubmitResult::Accepted(Some(ticket)) => {
+            SubmitResult::Accepted(ticket) => {
                 if self.group(ticket.0).quiescent.contains_key(&at.node) {
                     self.hit(Path::Woken);
                 }
@@ -548,10 +449,7 @@ impl Workload<Machine> for BurstClients {
             format!("{} sends {} bytes to {to}", at.node, size.0)
         })?;
         let Message::Group { group, message } = message else { return Ok(()) };
-        // A removed node that finds no member asks for votes for ever.
-        if self.group(*group).nodes.contains(&at.node) {
-            self.group(*group).last_sent_micros = at.now.as_micros();
-        }
+        self.group(*group).last_sent_micros = at.now.as_micros();
         let replicated::Message::Raft(message) = message else { return Ok(()) };
         match message {
             raft::Message::TimeoutNow { .. } => {
@@ -568,9 +466,6 @@ impl Workload<Machine> for BurstClients {
         }
         if self.histories.on_sent(at, to, *group, message)? {
             self.hit(Path::LeaderChanged);
-            if self.node_list.is_some() && !first_voters(&self.nodes).contains(&at.node) {
-                self.hit(Path::NewLeader);
-            }
             if self.group(*group).transfer_target.take() == Some(at.node) {
                 self.hit(Path::TransferCompleted);
             }
@@ -661,21 +556,20 @@ impl Workload<Machine> for BurstClients {
 
     fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
         self.up.push(at.node);
-        self.histories
-            .on_restored(at, machine.groups().iter().map(|(group, member)| (group, member.status())))
+        self.histories.on_restored(at, machine.iter().map(|(group, member)| (group, member.status())))
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let deadline = quorate::Machine::deadline(machine);
         self.timeouts.after_step(at, deadline, self.request_timeout)?;
-        for (group, member) in machine.groups().iter() {
+        for (group, member) in machine.iter() {
             let status = member.status();
             let history = self.histories.group(group);
             crate::raft::History::check_one_history(at, member.has_diverged())?;
             history.after_step(at, &status)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
-            if status.role == Role::Follower && machine.groups().is_quiescent(group) {
+            if status.role == Role::Follower && machine.is_quiescent(group) {
                 check_deadline(at, deadline, self.liveness_timeout, "check of a quiescent leader")?;
             }
         }
@@ -692,15 +586,6 @@ impl Workload<Machine> for BurstClients {
 
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.liveness = Some(LivenessPhase { healthy: healthy.to_vec(), round: 0 });
-        if let Some(list) = &mut self.node_list {
-            let members = list.keep(healthy);
-            for (at, seen) in self.groups.iter_mut().enumerate() {
-                // As in `MultiRaft::set_wanted_members`.
-                seen.preferred_leader =
-                    seen.preferred_leader.and_then(|_| members.iter().cycle().nth(at).copied());
-                seen.nodes.clone_from(&members);
-            }
-        }
         for seen in &mut self.groups {
             seen.probes_answered = 0;
         }
@@ -712,21 +597,12 @@ impl Workload<Machine> for BurstClients {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if self.groups.iter().all(|seen| seen.nodes.is_empty()) {
-            return Ok(None);
-        }
         let missing = self.groups.iter().find_map(|seen| self.unfinished(now, seen, machines));
-        let missing = missing.or(self.retire_removed(machines, context));
         if missing.is_some() {
             return Ok(missing);
         }
         // All groups are quiescent. A second request wakes them up, and they become quiescent again.
         let Some(liveness) = self.liveness.as_mut().filter(|liveness| liveness.round == 0) else {
-            let has_changed =
-                |seen: &GroupState| seen.probes_answered > 0 && seen.nodes != first_voters(&self.nodes);
-            if self.node_list.is_some() && self.groups.iter().all(has_changed) {
-                self.hit(Path::MembersAgreed);
-            }
             return Ok(None);
         };
         liveness.round = 1;

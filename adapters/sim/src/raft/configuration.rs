@@ -68,11 +68,6 @@ impl Configuration {
         self.old_voters != 0
     }
 
-    /// Returns true if the members still have a quorum after any one of them is lost.
-    pub(crate) const fn survives_loss(self) -> bool {
-        self.voters.count_ones() > 2 && (self.old_voters == 0 || self.old_voters.count_ones() > 2)
-    }
-
     const fn is_quorum(self, nodes: u64) -> bool {
         has_majority(self.voters, nodes) && (self.old_voters == 0 || has_majority(self.old_voters, nodes))
     }
@@ -148,11 +143,6 @@ impl History {
     pub(crate) fn members_of(&self, node: NodeId) -> Configuration {
         let newest = self.changes_before(self.last_log(node)).next();
         newest.map(|newest| newest.members).unwrap_or_default()
-    }
-
-    /// The members that the latest leader uses, or the first ones.
-    pub(crate) fn latest_members(&self) -> Configuration {
-        self.leader().map_or(self.first_members.unwrap_or_default(), |leader| self.members_of(leader))
     }
 
     /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log, all with logs
