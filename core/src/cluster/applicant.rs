@@ -42,12 +42,15 @@ impl Applicant {
     }
 
     pub(super) fn greeting(&self) -> ApplicantGreeting {
+        // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
+        let stored = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
+        let id = if let Start::Listed { id, .. } = self.config.start { Some(id.get()) } else { None };
         ApplicantGreeting {
             start: self.config.start.clone(),
             groups: self.config.groups,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
-            // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
-            nonce: if let Directory::Empty(nonce) = self.directory { nonce } else { None },
+            // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
+            nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
             // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
             knows_cluster: self.has_met_data || self.peers.members().next().is_some(),
         }

@@ -67,7 +67,7 @@ pub(super) struct ApplicantGreeting {
     pub(super) groups: u64,
     /// The cluster and the ID of its unusable data.
     pub(super) previous: Option<(ClusterId, NodeId)>,
-    /// The number in its file of identity, if it has no data at all.
+    /// Derived from the number in its file of identity and from its listed ID, if it has no data at all.
     pub(super) nonce: Option<u64>,
     /// It has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,

@@ -207,7 +207,7 @@ pub struct Founder {
     pub id: NodeId,
     /// Its address at that time.
     pub address: String,
-    /// The number in its [`IdentityFile::Empty`]. `None` if the cluster began by an explicit act.
+    /// Derived from its ID and its [`IdentityFile::Empty`]. `None` if the cluster began by an explicit act.
     pub nonce: Option<u64>,
 }
 

@@ -238,3 +238,15 @@ fn copies_that_have_met_each_other_stop_no_original() {
     assert_eq!(hosts.add(3, 1), Some(1));
     assert!(hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(1)))));
 }
+
+#[test]
+fn copies_of_one_empty_directory_get_different_ids() {
+    let mut hosts = Hosts::default();
+    for host in THREE {
+        // The image of the machines was made after a first start.
+        hosts.host(host).disk.identity = Some(IdentityFile::Empty { nonce: 7 });
+        hosts.start(host, listed(host, &THREE));
+    }
+    hosts.until(|hosts| THREE.into_iter().all(|host| hosts.id(host).is_some()));
+    assert_eq!(THREE.map(|host| hosts.id(host)), THREE.map(Some));
+}
