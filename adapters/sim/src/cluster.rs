@@ -4,7 +4,8 @@
 //! all three. The IDs of the world name hosts; the cluster gives its own IDs to directories.
 //!
 //! Most runs stay within the limit of the protocol: the voters that have lost data are a minority, and all peers of an
-//! old copy remember a later incarnation. Beyond it, there is still one cluster, which heals or reports a problem.
+//! old copy remember a later incarnation. Beyond it, there is still one cluster, which heals or reports a problem. In one
+//! run of ten, the members are fixed.
 
 mod application;
 mod host;

@@ -235,7 +235,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Carries out the next output of the machine.
     fn perform_next_output(&mut self, index: usize) -> Result<PollResult, BrokenInvariant> {
         let Self { nodes, environment, workload, context, hold_filter, held_frames, .. } = self;
-        let SimNode { id, machine, store, crash_points, jobs, incarnation, .. } = &mut nodes[index];
+        let SimNode { id, machine, store, sync_state, crash_points, jobs, incarnation, .. } =
+            &mut nodes[index];
         let (now, at) = (environment.queue.now_micros(), environment.at(*id));
         let Some(output) = machine.as_mut().and_then(M::poll) else { return Ok(PollResult::Nothing) };
         match output {
@@ -269,6 +270,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                         // one open request, which limits the jobs.
                         SnapshotRequest::Write { group, .. }
                             if is_full
+                                || now < sync_state.full_until_micros
                                 || environment.happens(environment.faults.disk.snapshot_failure)
                                 || jobs.iter().any(|job| job.writes_another_group(group))
                                     && environment.rng.below(2) == 0 =>

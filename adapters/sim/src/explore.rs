@@ -27,8 +27,10 @@
 //! The search is breadth-first, so the first violation has a schedule of minimal length.
 //!
 //! Each file can be read alone: `node` takes a step, `fingerprint` and `visited` compare states, `search` connects them,
-//! `setup` chooses the first state, and `counterexample` prints the schedule of a violation.
+//! `setup` chooses the first state, and `counterexample` prints the schedule of a violation. `bootstrap` is a search
+//! of its own, for a machine whose nodes change their IDs.
 
+mod bootstrap;
 mod counterexample;
 mod fingerprint;
 mod node;
@@ -36,6 +38,7 @@ mod search;
 mod setup;
 mod visited;
 
+pub use bootstrap::search_bootstrap;
 pub use counterexample::Counterexample;
 pub use search::search;
 
@@ -107,6 +110,8 @@ pub enum RequestKind {
     Replace,
     /// The node that receives the request transfers its leadership to the next one.
     Transfer,
+    /// A node of `cluster` restarts with an empty disk.
+    LoseDisk,
 }
 
 /// Bounds of a search.

@@ -88,7 +88,8 @@ pub const MACHINES: &[SimulatedMachine] = &[
     }),
     machine("cluster", "A cluster of one group, whose operator is a fault", |run| {
         run.for_operator().workload(cluster::Site::<cluster::OneGroup>::new)
-    }),
+    })
+    .explored(explore::search_bootstrap),
     machine("cluster-groups", "The same with several groups", |run| {
         run.for_operator().workload(cluster::Site::<cluster::ManyGroups>::new)
     }),

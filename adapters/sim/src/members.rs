@@ -483,7 +483,7 @@ impl ExploredWorkload<Machine> for Operators {
                 context.call(node, move |machine, now| _ = machine.transfer_leadership(now, next));
                 return true;
             }
-            RequestKind::Snapshot => None,
+            RequestKind::Snapshot | RequestKind::LoseDisk => None,
             RequestKind::Join => new.map(MembershipChange::AddLearner),
             RequestKind::Promote => new.map(MembershipChange::AddVoter),
             RequestKind::Remove => other.map(MembershipChange::RemoveVoter),

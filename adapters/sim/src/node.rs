@@ -72,6 +72,8 @@ pub(crate) struct SyncState {
     pub(crate) running: u32,
     /// No sync completes before this time.
     pub(crate) stalled_until_micros: u64,
+    /// The disk has no space before this time. Unlike a stall, this outlasts a crash.
+    pub(crate) full_until_micros: u64,
     /// Each sync takes this much longer than on other disks.
     pub(crate) crawl_micros: u64,
     /// A script holds back all syncs.
@@ -145,6 +147,7 @@ impl<M: DurableMachine> SimNode<M> {
         self.incarnation += 1;
         self.sync_state = SyncState {
             is_paused: self.sync_state.is_paused,
+            full_until_micros: self.sync_state.full_until_micros,
             last_covered_write: self.store.last_write(),
             ..SyncState::default()
         };

@@ -97,6 +97,7 @@ pub struct WorkloadContext<M: Machine> {
     pub(crate) retired: Vec<NodeId>,
     pub(crate) restarts: Vec<(NodeId, Duration)>,
     pub(crate) copies: Vec<NodeId>,
+    pub(crate) full_disks: Vec<(NodeId, Duration)>,
 }
 
 impl<M: Machine> WorkloadContext<M> {
@@ -110,6 +111,7 @@ impl<M: Machine> WorkloadContext<M> {
             retired: Vec::new(),
             restarts: Vec::new(),
             copies: Vec::new(),
+            full_disks: Vec::new(),
         }
     }
 
@@ -144,6 +146,11 @@ impl<M: Machine> WorkloadContext<M> {
     /// Passes the durable part of a node's disk to [`Workload::on_disk_copied`], after the current step.
     pub fn copy_disk(&mut self, node: NodeId) {
         self.copies.push(node);
+    }
+
+    /// Fills the disk of a node for a while, also across restarts. Its new records wait for space, and its snapshots fail.
+    pub fn fill_disk(&mut self, node: NodeId, duration: Duration) {
+        self.full_disks.push((node, duration));
     }
 
     /// Calls [`Workload::on_timer`] with `timer` after `delay`.

@@ -365,6 +365,10 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             while let Some(node) = self.context.copies.pop() {
                 self.workload.on_disk_copied(node, self.nodes[node_index(node)].store.copy());
             }
+            while let Some((node, duration)) = self.context.full_disks.pop() {
+                let until = &mut self.nodes[node_index(node)].sync_state.full_until_micros;
+                *until = (self.environment.queue.now_micros() + duration.as_micros() as u64).max(*until);
+            }
             while let Some((node, delay)) = self.context.restarts.pop() {
                 self.crash(node_index(node))?;
                 self.schedule_restart(node_index(node), delay.as_micros() as u64);

@@ -105,10 +105,14 @@ impl Shape for OneGroup {
 impl Shape for ManyGroups {
     fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
         let count = 2 + rng.below(2);
-        (
-            count,
-            multi_raft::Settings::new((0..count).map(|group| (GroupId::new(group), OneGroup::draw(rng).1))),
-        )
+        let groups = (0..count).map(GroupId::new);
+        let mut settings =
+            multi_raft::Settings::new(groups.clone().map(|group| (group, OneGroup::draw(rng).1)));
+        if rng.below(2) == 0 {
+            // The cluster spreads these over its voters.
+            settings.preferred_leaders = groups.map(|group| (group, NodeId::new(1))).collect();
+        }
+        (count, settings)
     }
 
     fn to_group(group: GroupId, request: replicated::Request<Chain>) -> Self::Request {

@@ -2,9 +2,12 @@
 
 use super::operator::Mishap;
 use crate::Disk;
-use quorate::NodeId;
 use quorate::cluster::{Config, IdentityFile, NodeRecord, Rejection, Role, Start, route};
+use quorate::{Instant, NodeId};
 use std::collections::{BTreeSet, VecDeque};
+
+/// The number of steps that a driver takes after a `Stop::Restart`.
+pub(super) const RESTART_STEPS: u64 = 4;
 
 /// What is known of a data directory. The world has its log and its snapshots.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +24,21 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Takes the first `steps` of the four that follow a `Stop::Restart`.
+    pub(super) fn replace(&mut self, disk: &mut Disk, file: IdentityFile, steps: u64) {
+        if steps >= 1 {
+            self.file.take_if(|file| matches!(file, IdentityFile::Member(_)));
+            self.lacks_log = false;
+        }
+        if steps >= 2 {
+            (*self, *disk) = (Self { file: self.file.take(), ..Self::default() }, Disk::default());
+        }
+        // The third step creates an empty log, which a node cannot tell from none.
+        if steps >= RESTART_STEPS {
+            self.file = Some(file);
+        }
+    }
+
     pub(super) fn id(&self) -> Option<NodeId> {
         match &self.file {
             Some(IdentityFile::Member(identity)) => Some(identity.id),
@@ -51,6 +69,10 @@ pub(super) struct Host {
     pub(super) is_in_use: bool,
     /// It stays down until the operator has dealt with this.
     pub(super) rejection: Option<Rejection>,
+    /// Its members are fixed and it has lost data, so it stays down until its directory changes.
+    pub(super) is_lost: bool,
+    /// The time at which its disk has space again.
+    pub(super) full_until: Option<Instant>,
     /// The role that it must have in the end, unless a change was requested that may or may not happen.
     pub(super) role: Option<Role>,
     /// The operator has asked for the removal of one of its IDs.
@@ -78,6 +100,8 @@ impl Host {
             config,
             is_in_use: false,
             rejection: None,
+            is_lost: false,
+            full_until: None,
             role: None,
             is_dismissed: false,
             has_moved: false,
@@ -92,7 +116,7 @@ impl Host {
     }
 
     pub(super) const fn should_run(&self) -> bool {
-        self.is_in_use && self.rejection.is_none()
+        self.is_in_use && self.rejection.is_none() && !self.is_lost
     }
 
     /// The ID of its directory, or the one that a new cluster may have reserved for it.

@@ -1,6 +1,7 @@
 //! The end of a run: each change of the members is complete, and each host has its role and serves commands.
 
 use super::application::Shape;
+use super::host::Host;
 use super::workload::{Context, Path, Site};
 use crate::driver::node_id;
 use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start};
@@ -14,7 +15,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(8);
 impl<M: Shape> Site<M> {
     /// What the cluster has not achieved, `waited` after the end of the faults.
     pub(super) fn missing(&mut self, waited: Duration, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
-        let missing = self.unsettled(machines)?;
+        let missing = if self.is_fixed { self.unserved() } else { self.unsettled(machines) }?;
         let is_reported = machines.iter().any(|(_, machine)| !machine.status().problems.is_empty());
         // An old copy that nobody notices can undo a removal. Its group then waits for a node that is gone.
         let addresses = self.addresses();
@@ -35,6 +36,13 @@ impl<M: Shape> Site<M> {
             format!("\n    host {node}: {:?}, {:?}, {rows:?}, {replicas:?}", status.member, status.problems)
         });
         Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
+    }
+
+    /// With fixed members, each host serves all groups or has stopped after a loss.
+    fn unserved(&self) -> Option<String> {
+        let is_waiting = |host: &Host| host.should_run() && host.served.len() < self.chains.len();
+        let index = self.hosts.iter().position(is_waiting)?;
+        Some(format!("host {} does not serve all groups", node_id(index)))
     }
 
     fn unsettled(&self, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {

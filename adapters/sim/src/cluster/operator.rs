@@ -5,10 +5,10 @@ use super::host::{Directory, Host};
 use super::workload::{Context, Path, Site};
 use crate::Disk;
 use crate::driver::{node_id, node_index};
-use quorate::NodeId;
 use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, route};
+use quorate::{Instant, NodeId};
 use std::collections::BTreeSet;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::Duration;
 
 /// Happens to a data directory while its host is down.
@@ -69,13 +69,20 @@ impl Act {
         Self::Miscompute,
         Self::HandOver,
     ];
+
+    /// Returns true if the act is possible with fixed members, which have no table and no file of identity.
+    pub(super) const fn suits_fixed_members(self) -> bool {
+        use Mishap::{Emptied, MountToggled, OldCopy};
+        matches!(self, Self::Mishap(Emptied | MountToggled | OldCopy) | Self::PowerCut | Self::Backup)
+            || matches!(self, Self::FillDisk | Self::Miscompute | Self::HandOver)
+    }
 }
 
 /// The latest version of the application. Clusters may begin with the one before.
 pub(super) const LATEST_VERSION: u8 = 2;
 
 impl<M: Shape> Site<M> {
-    pub(super) fn act(&mut self, context: &mut Context<M>) {
+    pub(super) fn act(&mut self, now: Instant, context: &mut Context<M>) {
         let act = context.rng.choose(&self.acts);
         let (mut node, asked) = (self.any_host(context), self.any_host(context));
         // The operator often returns to the same host.
@@ -116,10 +123,13 @@ impl<M: Shape> Site<M> {
                 host.config.node.version = LATEST_VERSION - 1;
                 context.restart(node, down);
             }
+            Act::FillDisk if context.rng.below(2) == 0 => {
+                context.submit(node, 0, Request::Fact(Fact::DiskSpace(DiskSpace::default())));
+            }
             Act::FillDisk => {
-                let space =
-                    DiskSpace { has_rejected_write: context.rng.below(2) == 0, ..DiskSpace::default() };
-                context.submit(node, 0, Request::Fact(Fact::DiskSpace(space)));
+                let duration = Duration::from_millis(context.rng.choose(&[100, 1_000, 4_000]));
+                host.full_until = host.full_until.max(Some(now.after(duration)));
+                context.fill_disk(node, duration);
             }
             Act::Miscompute => host.process.miscomputes = true,
             Act::HandOver => context.submit(node, 0, Request::HandOver),
@@ -201,6 +211,16 @@ impl<M: Shape> Site<M> {
         self.hosts.iter().filter(|host| host.is_in_use).map(|host| host.config.node.address.clone()).collect()
     }
 
+    /// Reports each disk that is full, or has been until now, as a driver does.
+    pub(super) fn measure_disks(&mut self, now: Instant, context: &mut Context<M>) {
+        for (index, host) in self.hosts.iter_mut().enumerate().filter(|(_, host)| host.full_until.is_some()) {
+            let has_rejected_write = host.full_until.take_if(|until| *until <= now).is_none();
+            let free_bytes = if has_rejected_write { 0 } else { u64::MAX };
+            let space = DiskSpace { free_bytes, has_rejected_write, ..DiskSpace::default() };
+            context.submit(node_id(index), 0, Request::Fact(Fact::DiskSpace(space)));
+        }
+    }
+
     /// Follows the advice of each rejection.
     pub(super) fn attend(&mut self, context: &mut Context<M>) {
         for node in (0..self.hosts.len()).map(node_id) {
@@ -248,8 +268,14 @@ impl<M: Shape> Site<M> {
                 if !self.try_lose(node) {
                     return;
                 }
+                // With fixed members, an emptied directory is an old copy that all peers notice.
+                let witnesses =
+                    self.is_fixed.then(|| self.hosts.iter().filter_map(Host::claimed_id).collect());
                 let host = self.host(node);
-                let removed = (take(&mut host.directory), take(disk));
+                let removed = (
+                    replace(&mut host.directory, Directory { witnesses, ..Directory::default() }),
+                    take(disk),
+                );
                 match (mishap, host.unmounted.take()) {
                     (Mishap::MountToggled, None) => return host.unmounted = Some(removed),
                     (Mishap::MountToggled, Some(real)) => {
@@ -305,6 +331,9 @@ impl<M: Shape> Site<M> {
 
     /// Returns true if the directory of a host may be lost, and notes that it is.
     pub(super) fn try_lose(&mut self, node: NodeId) -> bool {
+        if self.is_fixed && !self.have_all_met {
+            return false;
+        }
         let is_kept = self.limit.is_exceeded && self.keeper == Some(node);
         !is_kept && self.host(node).claimed_id().is_none_or(|id| self.limit.try_lose(id))
             || self.exceed_limit(node)

@@ -1,15 +1,15 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
 use super::application::{GroupEvent, Link, Shape};
-use super::host::{Directory, Host, Process};
+use super::host::{Directory, Host, Process, RESTART_STEPS};
 use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION};
 use crate::driver::{node_id, node_index};
 use crate::workload::{At, BrokenInvariant, Check, TraceItem, Workload, WorkloadContext, ensure};
 use crate::{Coverage, Disk, SimRng};
 use quorate::cluster::{
-    Cluster, Config, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
-    Problem, Record, Rejection, Removal, Request, Role, Settings, Start, Status, Stop,
+    Cluster, Config, Configure, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss,
+    Message, NodeRecord, Problem, Record, Rejection, Removal, Request, Role, Settings, Start, Status, Stop,
 };
 use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, replicated};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +58,10 @@ crate::paths! {
         TooOld = "cluster: node too old",
         /// A node had a full disk.
         DiskFull = "cluster: disk full",
+        /// A host crashed while it stored a new identity.
+        RestartInterrupted = "cluster: crash while a new identity is stored",
+        /// A node whose members are fixed stopped for good.
+        FixedLost = "cluster: fixed member stopped after a loss",
         /// A run beyond the limit ended with a problem in the status.
         LossReported = "cluster: loss beyond the limit reported",
     }
@@ -89,6 +93,10 @@ pub struct Site<M: Shape> {
     act_interval_micros: u64,
     pub(super) last_victim: Option<NodeId>,
     pub(super) has_spares: bool,
+    /// The members are fixed.
+    pub(super) is_fixed: bool,
+    /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
+    pub(super) have_all_met: bool,
     critical_node: Option<NodeId>,
     healed_at: Option<Instant>,
     coverage: Coverage,
@@ -103,6 +111,8 @@ impl<M: Shape> Site<M> {
         let share = rng.choose(&[2, 4, 8]);
         let mut acts: Vec<_> = Act::ALL.into_iter().filter(|_| rng.below(8) < share).collect();
         acts.push(Act::ALL[0]);
+        let is_fixed = rng.below(10) == 0;
+        acts.retain(|act| !is_fixed || act.suits_fixed_members());
         Self {
             machine,
             hosts: Vec::new(),
@@ -115,11 +125,35 @@ impl<M: Shape> Site<M> {
             act_interval_micros: rng.choose(&[200_000, 600_000, 2_000_000]),
             last_victim: None,
             has_spares: false,
+            is_fixed,
+            have_all_met: false,
             critical_node: None,
             healed_at: None,
             coverage: Coverage::of(Path::NAMES),
             rng,
         }
+    }
+
+    /// Listed nodes without an operator. They start from these files of identity, and have no entries yet. `lost` has
+    /// the files of the disks that were lost before.
+    pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self {
+        let mut site = Self { acts: Vec::new(), is_fixed: false, ..Self::new(0) };
+        site.limit = Limit::new(&Vec::from_iter((0..nodes.len()).map(node_id)));
+        for file in nodes.iter().filter_map(|(_, file)| file.as_ref()).chain(lost) {
+            if let IdentityFile::Member(identity) = file {
+                site.given_ids.insert((identity.cluster, identity.id));
+            }
+        }
+        for (config, file) in nodes {
+            let directory = Directory { file, ..Directory::default() };
+            site.hosts.push(Host {
+                is_in_use: true,
+                role: Some(Role::Voter),
+                directory,
+                ..Host::new(config)
+            });
+        }
+        site
     }
 
     pub(super) fn hit(&mut self, path: Path) {
@@ -227,6 +261,10 @@ impl<M: Shape> Site<M> {
             }
         };
         path.into_iter().for_each(|path| self.hit(path));
+        if self.is_fixed {
+            self.host(at.node).is_lost = true;
+            self.hit(Path::FixedLost);
+        }
         self.ensure_within_limit(has_reason, "a node stops only with a reason", || {
             format!("host {}: {stop:?}", at.node)
         })
@@ -235,11 +273,42 @@ impl<M: Shape> Site<M> {
     fn on_id_given(&mut self, at: At, identity: &Identity) -> Check {
         self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
         self.critical_node = Some(at.node);
-        self.limit.on_found(identity.id, false);
         let is_new = self.given_ids.insert((identity.cluster, identity.id));
         self.ensure_within_limit(is_new, "no ID is given to two directories", || {
             format!("host {} gets {} again", at.node, identity.id)
         })
+    }
+
+    /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.
+    fn store_identity(&mut self, node: NodeId, file: IdentityFile, disk: &mut Disk) {
+        let may_crash = self.healed_at.is_none() && !self.acts.is_empty() && self.keeper != Some(node);
+        let crashes = may_crash && self.rng.below(6) == 0;
+        let steps = if crashes { self.rng.below(RESTART_STEPS) } else { RESTART_STEPS };
+        match &file {
+            // The directory keeps its nonce, so it may be invited again.
+            IdentityFile::Member(new) if crashes && !new.founders.is_empty() => {
+                self.given_ids.remove(&(new.cluster, new.id));
+            }
+            IdentityFile::Member(new) if !crashes => self.limit.on_found(new.id, false),
+            IdentityFile::Member(_) | IdentityFile::Empty { .. } => {}
+        }
+        if crashes {
+            self.hit(Path::RestartInterrupted);
+        }
+        self.host(node).directory.replace(disk, file, steps);
+    }
+
+    /// The settings of a host for its next start.
+    fn settings_of(&self, host: &Host) -> Settings<M> {
+        if let (true, Start::Listed { id, nodes }) = (self.is_fixed, &host.config.start) {
+            let identity = Identity::first(ClusterId::new(1), *id, nodes, host.config.groups, LATEST_VERSION);
+            return Settings::fixed(identity.cluster, *id, nodes.clone(), self.machine.for_node(&identity));
+        }
+        Settings {
+            identity: host.directory.file.clone(),
+            is_log_damaged: host.directory.lacks_log,
+            ..Settings::managed(host.config.clone(), self.machine.clone())
+        }
     }
 }
 
@@ -261,18 +330,24 @@ where
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
+        if !self.hosts.is_empty() {
+            return;
+        }
         let rng = &mut self.rng;
         let any_count = 1 + rng.below(nodes.len() as u64) as usize;
         let first = &nodes[..rng.choose(&[3, 3, 5, any_count]).min(nodes.len() - 1).max(1)];
         let address = |node: NodeId| format!("host{}", node.get());
         let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
-        let is_explicit = first.len() < 3 || rng.below(4) == 0;
+        let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(4) == 0);
         let (groups, replace_after) =
             (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 1, 600])));
         for &id in nodes {
             let start = Start::Listed { id, nodes: listed.clone() };
             let mut host = Host::new(Config { groups, replace_after, ..Config::new(address(id), start) });
             host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
+            if self.is_fixed {
+                host.route = id;
+            }
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
                 let identity = Identity::first(ClusterId::new(1), id, &listed, groups, LATEST_VERSION - 1);
@@ -282,27 +357,30 @@ where
             self.hosts.push(host);
         }
         self.limit = Limit::new(first);
-        self.keeper = (rng.below(6) == 0).then(|| rng.choose(first));
+        self.keeper = (rng.below(6) == 0 && !self.is_fixed).then(|| rng.choose(first));
     }
 
     fn on_clients_start(&mut self, context: &mut Context<M>) {
         context.set_timer(Duration::ZERO, CLIENT_TIMER);
         let delay = context.rng.choose(&[20_000, 1_500_000]);
         let delay = Duration::from_micros(context.rng.below(delay));
-        context.set_timer(delay, OPERATOR_TIMER);
+        if !self.acts.is_empty() {
+            context.set_timer(delay, OPERATOR_TIMER);
+        }
     }
 
-    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut Context<M>) -> Check {
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<M>) -> Check {
         if self.healed_at.is_some() {
             return Ok(());
         }
         let longest_micros = if timer == CLIENT_TIMER {
+            self.measure_disks(now, context);
             let (node, group) = (self.any_host(context), context.rng.below(self.chains.len() as u64));
             self.submit_command(node, GroupId::new(group), context);
             context.rng.choose(&[20_000, 300_000])
         } else {
             self.attend(context);
-            self.act(context);
+            self.act(now, context);
             self.act_interval_micros
         };
         let delay = Duration::from_micros(context.rng.below(longest_micros));
@@ -313,17 +391,18 @@ where
     fn prepare_start(&mut self, at: At, settings: &mut Settings<M>, disk: &mut Disk) -> bool {
         let host = self.host(at.node);
         // The directory of a host that is out of use belongs to a removed node, and is emptied.
-        if host.new_file.is_some() || !host.is_in_use {
-            (host.directory, *disk) =
-                (Directory { file: host.new_file.take(), ..Directory::default() }, Disk::default());
+        if !host.is_in_use {
+            (host.directory, *disk) = Default::default();
         }
-        if let Some(mishap) = host.mishap.take() {
+        if let Some(file) = host.new_file.take() {
+            self.store_identity(at.node, file, disk);
+        }
+        if let Some(mishap) = self.host(at.node).mishap.take() {
+            self.host(at.node).is_lost = false;
             self.inflict(at.node, mishap, disk);
         }
         let host = &self.hosts[node_index(at.node)];
-        *settings = Settings::managed(host.config.clone(), self.machine.clone());
-        (settings.identity, settings.is_log_damaged) =
-            (host.directory.file.clone(), host.directory.lacks_log);
+        *settings = self.settings_of(host);
         host.should_run()
     }
 
@@ -370,6 +449,13 @@ where
         let Host { process, directory, .. } = self.host(at.node);
         if let Some(record) = process.unsynced.drain(..count).flatten().last() {
             (directory.record, process.is_incarnation_durable) = (Some(record), true);
+            let ids = || self.hosts.iter().filter(|host| host.is_in_use).filter_map(Host::claimed_id);
+            let has_met_all = |record: &NodeRecord| {
+                let is_known = |id| id == record.identity.id || record.lineage.remembered(id).is_some();
+                !record.lineage.is_new() && ids().all(is_known)
+            };
+            let mut used = self.hosts.iter().filter(|host| host.is_in_use);
+            self.have_all_met |= used.all(|host| host.directory.record.as_ref().is_some_and(has_met_all));
         }
         Ok(())
     }

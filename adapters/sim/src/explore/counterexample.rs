@@ -13,6 +13,18 @@ use std::fmt;
 pub struct Counterexample {
     /// The violated invariant.
     pub broken: BrokenInvariant,
+    schedule: Schedule,
+}
+
+#[derive(Debug)]
+enum Schedule {
+    Script(ScriptSteps),
+    /// One sentence for each step of a search that no script can repeat.
+    Text(Vec<String>),
+}
+
+#[derive(Debug)]
+struct ScriptSteps {
     nodes: usize,
     /// Name of the workload.
     workload: &'static str,
@@ -71,21 +83,30 @@ impl Counterexample {
         let steps = steps.skip(search.ids.len()).collect();
         let name = std::any::type_name::<S>();
         let workload = name.rsplit("::").next().unwrap_or(name);
-        Self { broken, nodes: search.ids.len(), workload, pre_vote: search.bounds.pre_vote, steps }
+        let script =
+            ScriptSteps { nodes: search.ids.len(), workload, pre_vote: search.bounds.pre_vote, steps };
+        Self { broken, schedule: Schedule::Script(script) }
+    }
+
+    pub(super) const fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
+        Self { broken, schedule: Schedule::Text(steps) }
     }
 
     /// Repeats the schedule in the simulator.
     ///
     /// # Panics
-    /// With the violated invariant.
+    /// With the violated invariant, or if the schedule is one of [`search_bootstrap`](super::search_bootstrap).
     pub fn replay<M, S>(&self)
     where
         M: DurableMachine + 'static,
         S: ExploredWorkload<M>,
     {
-        let ids: Vec<NodeId> = (1..=self.nodes as u64).map(NodeId::new).collect();
-        let mut script = Script::<M, S>::by_step(self.nodes, super::workload(self.pre_vote));
-        for (Step { node, action }, delivery) in &self.steps {
+        let Schedule::Script(ScriptSteps { nodes, pre_vote, steps, .. }) = &self.schedule else {
+            panic!("no script repeats this schedule:\n{self}");
+        };
+        let ids: Vec<NodeId> = (1..=*nodes as u64).map(NodeId::new).collect();
+        let mut script = Script::<M, S>::by_step(*nodes, super::workload(*pre_vote));
+        for (Step { node, action }, delivery) in steps {
             let node = ids[usize::from(*node)];
             match (*action, delivery) {
                 (_, Some(Delivery { from, number, .. })) => script.deliver(*from, node, *number),
@@ -105,10 +126,19 @@ impl Counterexample {
 
 impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { broken, nodes, workload, pre_vote, steps } = self;
+        writeln!(f, "violated: {}\n  seen: {}", self.broken.invariant, self.broken.detail)?;
+        match &self.schedule {
+            Schedule::Script(script) => script.fmt(f),
+            Schedule::Text(steps) => writeln!(f, "after {} steps:\n\n{}", steps.len(), steps.join("\n")),
+        }
+    }
+}
+
+impl fmt::Display for ScriptSteps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { nodes, workload, pre_vote, steps } = self;
         let names = ["a", "b", "c", "d", "e"];
         let ids: Vec<String> = (1..=*nodes).map(|id| id.to_string()).collect();
-        writeln!(f, "violated: {}\n  seen: {}", broken.invariant, broken.detail)?;
         writeln!(f, "after {} steps. This script repeats them:\n", steps.len())?;
         writeln!(f, "let [{}] = [{}].map(NodeId::new);", names[..*nodes].join(", "), ids.join(", "))?;
         let options = if *pre_vote { ".with_pre_vote()" } else { "" };

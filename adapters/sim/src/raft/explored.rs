@@ -100,7 +100,11 @@ impl ExploredWorkload<Machine> for Proposals {
                 let next = NodeId::new(node.get() % self.nodes.len() as u64 + 1);
                 context.call(node, move |raft, now| _ = raft.transfer_leadership(now, next));
             }
-            RequestKind::Join | RequestKind::Promote | RequestKind::Remove | RequestKind::Replace => {
+            RequestKind::Join
+            | RequestKind::Promote
+            | RequestKind::Remove
+            | RequestKind::Replace
+            | RequestKind::LoseDisk => {
                 return false;
             }
         }

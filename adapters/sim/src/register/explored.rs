@@ -189,7 +189,8 @@ impl ExploredWorkload<ExploredMachine> for Changes {
             | RequestKind::Promote
             | RequestKind::Remove
             | RequestKind::Replace
-            | RequestKind::Transfer => {
+            | RequestKind::Transfer
+            | RequestKind::LoseDisk => {
                 return false;
             }
         };
