@@ -357,7 +357,9 @@ impl Controller {
         let peer = node.peers.get(super::route(&row.node.address));
         let applicant = peer.filter(|peer| peer.is_live(node.now) && self.invitation(node, peer).is_none());
         // A new ID ends no problem: a group without a majority never takes the successor in.
-        let is_successor = |new: &Row| new.replaces.contains(&id) && new.node.address == row.node.address;
+        let is_successor = |new: &Row| {
+            new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
+        };
         applicant.is_some_and(|peer| peer.as_applicant().is_some())
             || self.table().members().any(is_successor)
     }

@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, Packet, address, id, joining};
 use quorate::cluster::{
-    Config, Digest, DiskSpace, Fact, Loss, Problem, Rejection, Request, Role, Start, Stop,
+    Config, Digest, DiskSpace, Fact, Loss, Operation, Problem, Rejection, Request, Role, Start, Stop,
 };
 use quorate::{GroupId, Index};
 
@@ -43,6 +43,23 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
     assert_eq!(hosts.problems(1), [Problem::LostData(id(3))]);
     hosts.settle(1, &[1, 2, 4]);
     hosts.until(|hosts| hosts.problems(1).is_empty());
+}
+
+#[test]
+fn loss_of_a_removed_node_is_reported_while_a_group_counts_on_it() {
+    let run_without_the_machine = |hosts: &mut Hosts| {
+        for _ in 0..500 {
+            hosts.in_flight.retain(|packet| !packet.is_of_machine());
+            hosts.step();
+        }
+    };
+    let mut hosts = Hosts::three();
+    hosts.submit(1, Request::Operation(Operation::Remove(id(3)))).expect("it runs");
+    run_without_the_machine(&mut hosts);
+    hosts.host(3).disk = Disk::default();
+    hosts.start(3, joining(3, 1, Role::Voter, None));
+    run_without_the_machine(&mut hosts);
+    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(4), &[Problem::LostData(id(3))][..]));
 }
 
 #[test]
