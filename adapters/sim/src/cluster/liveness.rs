@@ -2,6 +2,7 @@
 
 use super::application::Shape;
 use super::host::Host;
+use super::operator::Mishap;
 use super::workload::{Context, Path, Site};
 use crate::driver::node_id;
 use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start};
@@ -95,7 +96,13 @@ impl<M: Shape> Site<M> {
         let addresses = self.addresses();
         for &(node, machine) in machines {
             let has_begun = self.cluster.is_some();
+            let has_members = self.hosts.iter().any(|host| host.directory.record.is_some());
             let host = self.host(node);
+            // The node that began the cluster has lost its log, and cannot know that it had invited nobody.
+            if !has_begun && !has_members && host.directory.lacks_log {
+                host.mishap = Some(Mishap::Emptied);
+                context.restart(node, Duration::ZERO);
+            }
             let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
             let is_joining = matches!(host.config.start, Start::Join { .. }) && knows_all;
             // The addresses in its command line may all be out of use, and the table may lack its own.
@@ -112,7 +119,12 @@ impl<M: Shape> Site<M> {
             for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())
             {
                 let has_host = self.hosts.iter().any(|host| host.directory.id() == Some(row.id));
-                if !has_host && !addresses.contains(&row.node.address) && context.rng.below(10) == 0 {
+                // A node that has moved to the address of another one says nothing about the fate of that one.
+                let is_healed_here = |host: &Host| {
+                    let has_moved_in = host.has_moved && host.directory.id().is_some();
+                    host.is_in_use && host.config.node.address == row.node.address && !has_moved_in
+                };
+                if !has_host && !self.hosts.iter().any(is_healed_here) && context.rng.below(10) == 0 {
                     context.submit(node, 0, Request::Operation(Operation::Remove(row.id)));
                 }
             }
