@@ -5,7 +5,7 @@ use super::host::Host;
 use super::operator::Mishap;
 use super::workload::{Context, Path, Site};
 use crate::driver::node_id;
-use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start};
+use quorate::cluster::{Cluster, IdentityFile, NodeState, Operation, Problem, Request, Role, Start};
 use quorate::raft::MemberRole;
 use quorate::{GroupId, NodeId};
 use std::time::Duration;
@@ -97,9 +97,14 @@ impl<M: Shape> Site<M> {
         for &(node, machine) in machines {
             let has_begun = self.cluster.is_some();
             let has_members = self.hosts.iter().any(|host| host.directory.record.is_some());
+            let cluster = self.cluster;
             let host = self.host(node);
-            // The node that began the cluster has lost its log, and cannot know that it had invited nobody.
-            if !has_begun && !has_members && host.directory.lacks_log {
+            // A node has lost its log, and cannot know that its cluster never had a majority.
+            let is_in_failed_cluster = match (&host.directory.file, cluster) {
+                (Some(IdentityFile::Member(own)), Some(cluster)) => own.cluster != cluster,
+                (_, _) => !has_begun && !has_members,
+            };
+            if is_in_failed_cluster && host.directory.lacks_log {
                 host.mishap = Some(Mishap::Emptied);
                 context.restart(node, Duration::ZERO);
             }

@@ -256,6 +256,8 @@ impl<M: Shape> Site<M> {
                     Rejection::Removed | Rejection::UnknownAddress => {
                         (host.is_dismissed || host.has_moved, None)
                     }
+                    // An empty host at a new address joins as a further member, until the operator tidies up.
+                    Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
                     _ => (false, None),
                 }
             }
