@@ -282,7 +282,11 @@ impl<M: Shape> Site<M> {
                         (host.directory, *disk) = real;
                         let Directory { lacks_log, witnesses, differs, .. } = &host.directory;
                         let is_intact = !lacks_log && !differs && witnesses.is_none();
-                        if let Some(id) = host.directory.id().filter(|_| is_intact) {
+                        let found = host.directory.id().filter(|_| is_intact);
+                        // It may have the same ID in a cluster that never had a majority.
+                        let own = host.directory.record.as_ref().map(|record| record.identity.cluster);
+                        let is_foreign = own.zip(self.cluster).is_some_and(|(own, cluster)| own != cluster);
+                        if let Some(id) = found.filter(|_| !is_foreign) {
                             self.limit.on_found(id, removed.0.id().is_some());
                         }
                         Path::MountedLate
