@@ -14,7 +14,7 @@ use core::time::Duration;
 /// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
 const MIN_FOUNDERS: usize = 3;
 /// A wait is reported after this long.
-const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The content of a data directory that no member can use.
 #[derive(Debug)]

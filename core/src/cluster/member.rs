@@ -1,5 +1,6 @@
 //! A node with an ID: which peers it admits, and what it stores about them.
 
+use super::applicant::PATIENCE;
 use super::controller::Controller;
 use super::groups::{GroupStatus, Groups};
 use super::health::{Digest, Digests, DiskState};
@@ -66,6 +67,7 @@ pub(super) struct Node {
     pub(super) disk: DiskState,
     /// The file of identity differs from the record.
     pub(super) is_file_due: bool,
+    started_at: Instant,
     ledger: Ledger,
     /// Opens once this incarnation is durable.
     begun: Gated<()>,
@@ -104,6 +106,7 @@ impl Member {
             condition: Condition::default(),
             disk: DiskState::default(),
             is_file_due: false,
+            started_at: now,
             begun: ledger.gate(()),
             ledger,
             stop: None,
@@ -249,6 +252,10 @@ impl Member {
                 || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
         };
         problems.extend(members.into_iter().filter(is_lost).map(Problem::LostData));
+        let is_joining = controller.is_some() && !node.condition.is_ready;
+        if is_joining && node.live_members().next().is_none() && node.now >= node.started_at.after(PATIENCE) {
+            problems.push(Problem::Unanswered);
+        }
         if lineage.is_new() {
             let silent = node.peers.iter().filter(|(_, peer)| node.claim_of(peer).is_none());
             problems.push(Problem::AwaitsNodes(silent.map(|(id, _)| id).collect()));

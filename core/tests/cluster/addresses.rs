@@ -159,3 +159,13 @@ fn removed_node_is_no_longer_dialled() {
     hosts.run(15);
     assert_eq!(hosts.host(1).dialled, [route(&address(2))]);
 }
+
+#[test]
+fn invited_node_that_hears_nobody_says_so() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.until(|hosts| hosts.id(4).is_some());
+    hosts.cuts = (1..=3).flat_map(|other| [(4, other), (other, 4)]).collect();
+    hosts.run(10);
+    assert_eq!(hosts.problems(4), [Problem::Unanswered]);
+}
