@@ -58,7 +58,6 @@ use crate::codec::EncodingError;
 use crate::lock_manager::Mode;
 use crate::multi_raft::output::MultiRaftPlan;
 use crate::multi_raft::{self, MultiRaft, WithGroup};
-use crate::raft::WantedMember;
 use crate::replicated::output::ReplicatedPlan;
 use crate::replicated::{self, Replicated};
 use crate::{
@@ -220,13 +219,6 @@ pub enum Request<A: Transactional> {
         /// Decision: commit or abort.
         commit: bool,
     },
-    /// The members that all groups should have. Send it to each node: the leaders of the groups make the changes.
-    SetMembers(Vec<WantedMember>),
-    /// Transfers the leadership of all groups that this node leads.
-    TransferLeaderships {
-        /// The next leader. Without one, this node [resigns](crate::Raft::resign) in all groups.
-        to: Option<NodeId>,
-    },
 }
 
 /// Identifies an accepted request.
@@ -238,8 +230,6 @@ pub enum Ticket {
     Transaction(u64),
     /// Request to one group that waits at this node while others are queued.
     Held(u64),
-    /// The request took effect at once. No event follows.
-    Immediate,
 }
 
 /// A refused request, unchanged, and the reason.
@@ -317,8 +307,6 @@ pub enum Outcome<A: Transactional> {
     },
     /// The heuristic decision that was applied; `None` if the participant was not in doubt.
     HeuristicDecision(Option<bool>),
-    /// The request took effect on this node.
-    Done,
     /// The request failed, or its effect is unknown.
     Failed(Failure),
 }
@@ -522,14 +510,6 @@ where
                 self.forward(group, Commanded(Command::DecideHeuristically { tx, commit }))?
             }
             Request::Transact { write_sets } => self.transact(write_sets)?,
-            Request::SetMembers(members) => {
-                self.groups.set_wanted_members(now, members);
-                Ticket::Immediate
-            }
-            Request::TransferLeaderships { to } => {
-                self.groups.transfer_leaderships(now, to);
-                Ticket::Immediate
-            }
         };
         self.assert_invariants();
         Ok(ticket)

@@ -2,9 +2,8 @@
 //! make the same user again.
 
 use crate::Tape;
-use quorate::NodeId;
 use quorate_kv::keyspace::{Blob, Command, Condition, Expiry, WriteOperation};
-use quorate_server::{Members, MemoryStore, Server, Store};
+use quorate_server::{MemoryStore, Server, Store};
 use std::sync::Arc;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -28,8 +27,7 @@ thread_local! {
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let store = Arc::new(MemoryStore::default());
-    let members = Members::new(NodeId::new(1), [(NodeId::new(1), None)]);
-    let server = Server::new(Arc::clone(&store), members);
+    let server = Server::new(Arc::clone(&store));
     if tape.flag() {
         let list = match tape.flag() {
             true => tape.length_prefixed_bytes().to_vec(),

@@ -7,7 +7,7 @@ mod generator;
 use crate::Tape;
 use client::{ClientStream, ReplyCounter};
 use quorate::NodeId;
-use quorate_server::{Members, MemoryStore, Server};
+use quorate_server::{MemoryStore, Server};
 use std::sync::Arc;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -50,8 +50,10 @@ fn serve_input(input: &[u8], chunk_bytes: usize) -> usize {
     // Starts the runtime first, so that its memory does not count.
     RUNTIME.with(|runtime| runtime.block_on(async {}));
     let used = allocation_counter::measure(|| {
-        let members = [(NodeId::new(1), Some("localhost:6379".to_owned())), (NodeId::new(2), None)];
-        let front = Server::new(Arc::new(MemoryStore::default()), Members::new(NodeId::new(1), members));
+        let store = Arc::new(MemoryStore::default());
+        store.list_node(NodeId::new(1), "localhost:6379");
+        store.list_node(NodeId::new(2), "");
+        let front = Server::new(store);
         let (_stop, stopped) = watch::channel(false);
         let client = ClientStream::new(input, chunk_bytes, &mut replies);
         let served = RUNTIME.with(|runtime| runtime.block_on(front.serve_stream(client, 1, stopped)));

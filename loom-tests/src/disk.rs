@@ -1,8 +1,9 @@
 //! A simulated disk that counts its operations.
 
+use quorate::cluster::IdentityFile;
 use quorate::{GroupId, SnapshotId};
 use quorate_driver::sync::{Arc, Mutex, lock};
-use quorate_driver::{Contents, LineageFile, SnapshotWriter, Storage, StorageError};
+use quorate_driver::{Contents, SnapshotWriter, Storage, StorageError};
 
 /// A simulated disk. Clones refer to the same disk.
 #[derive(Clone, Default)]
@@ -53,7 +54,11 @@ impl ProbeDisk {
 }
 
 impl Storage for ProbeStorage {
-    fn lineage(&mut self) -> Box<dyn LineageFile> {
+    fn store_identity(&mut self, _: &IdentityFile) -> Result<(), StorageError> {
+        unreachable!("no test needs it")
+    }
+
+    fn reset(&mut self, _: &IdentityFile) -> Result<(), StorageError> {
         unreachable!("no test needs it")
     }
 

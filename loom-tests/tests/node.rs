@@ -1,6 +1,7 @@
 //! A node of `quorate-threads` with its storage thread: each request gets one result, and the result is true.
 
 use loom::thread;
+use quorate::cluster::StoredRecord;
 use quorate::{ClusterId, NodeId};
 use quorate_loom_tests::explore_preemptions;
 use quorate_threads::{MemoryDisk, Node, RequestError, StopReason};
@@ -20,8 +21,11 @@ fn start(disk: &MemoryDisk) -> Node<Adder> {
     Node::builder(ClusterId::new(1), id, settings).start(disk.open()).expect("the node starts")
 }
 
+/// The number of durable records of the machine, without the one that the node writes about itself.
 fn records(disk: &MemoryDisk) -> usize {
-    disk.contents().records.len()
+    let is_of_machine =
+        |record: &&Vec<u8>| matches!(StoredRecord::decode(record), Ok(StoredRecord::Machine(_)));
+    disk.contents().records.iter().filter(is_of_machine).count()
 }
 
 #[test]
@@ -83,8 +87,13 @@ fn request_on_failed_storage_gets_the_stop_reason() {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         disk.set_failing(true);
-        let outcome = node.handle().request(Request::Add(7));
-        assert!(matches!(outcome, Err(RequestError::Stopped(StopReason::Storage(_)))), "{outcome:?}");
+        // The write of the node's own record may fail before the machine has the request.
+        match node.handle().request(Request::Add(7)) {
+            Err(RequestError::Stopped(reason) | RequestError::NotTaken { reason, .. }) => {
+                assert!(matches!(reason, StopReason::Storage(_)), "{reason:?}");
+            }
+            other => panic!("{other:?}"),
+        }
         assert!(matches!(node.shutdown(), StopReason::Storage(_)), "the node had already stopped");
     });
 }

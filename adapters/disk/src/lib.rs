@@ -19,6 +19,7 @@
 #![cfg(unix)]
 
 mod batch;
+mod directory;
 mod error;
 mod files;
 mod format;
@@ -43,6 +44,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 
+pub use directory::{DirectoryLock, owner, set_aside};
 pub use error::Error;
 pub use files::{create_directory, replace_file};
 pub use log::Log;

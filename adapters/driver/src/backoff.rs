@@ -7,14 +7,13 @@ use quorate::Rng;
 use crate::handshake::HandshakeError;
 use crate::limits::Limits;
 
-/// Longest delay while a cluster starts for the first time. Its nodes join at a moment that nobody announces.
-const FIRST_START_DELAY: Duration = Duration::from_millis(250);
-
 /// Exponential backoff for the connection to one peer, and the errors that were already logged.
 #[derive(Debug)]
 pub struct Backoff {
     delay: ExponentialDelay,
     connected_at: Option<Instant>,
+    /// Some attempt has succeeded.
+    pub(crate) has_connected: bool,
     last_error: String,
 }
 
@@ -22,25 +21,19 @@ impl Backoff {
     /// Starts with [`Limits::min_backoff`].
     #[must_use]
     pub fn new(limits: &Limits, seed: u64) -> Self {
-        Self { delay: ExponentialDelay::new(limits, seed), connected_at: None, last_error: String::new() }
+        let delay = ExponentialDelay::new(limits, seed);
+        Self { delay, connected_at: None, has_connected: false, last_error: String::new() }
     }
 
     /// Handles a completed handshake.
     pub fn on_connected(&mut self) {
-        self.connected_at = Some(Instant::now());
+        (self.connected_at, self.has_connected) = (Some(Instant::now()), true);
         self.last_error.clear();
     }
 
-    /// Handles a failed attempt. Returns `true` if the error deserves a warning: it differs from the last
-    /// one, and the cluster is not starting for the first time.
+    /// Handles a failed attempt. Returns `true` if the error deserves a warning, because it differs from the last one.
     pub fn on_failure(&mut self, error: &HandshakeError) -> bool {
-        let message = error.to_string();
-        let is_new = message != self.last_error;
-        self.last_error = message;
-        if error.is_first_start() {
-            self.delay.current = self.delay.current.min(FIRST_START_DELAY);
-        }
-        is_new && !error.is_first_start()
+        std::mem::replace(&mut self.last_error, error.to_string()) != self.last_error
     }
 
     /// Delay before the next attempt. Starts over after a connection that lasted longer than the longest
@@ -99,20 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_new_cluster_do_not_wait_long_for_each_other() {
-        let mut backoff = Backoff::new(&Limits::default(), 1);
-        (0..30).for_each(|_| _ = backoff.delay());
-        backoff.on_failure(&HandshakeError::WaitingFor(Vec::new()));
-        assert!(backoff.delay() <= FIRST_START_DELAY);
-    }
-
-    #[test]
     fn each_error_deserves_one_warning_per_outage() {
         let mut backoff = Backoff::new(&Limits::default(), 1);
         assert!(backoff.on_failure(&HandshakeError::TimedOut));
         assert!(!backoff.on_failure(&HandshakeError::TimedOut));
         assert!(backoff.on_failure(&HandshakeError::Rejected));
-        assert!(!backoff.on_failure(&HandshakeError::WaitingFor(Vec::new())));
         backoff.on_connected();
         assert!(backoff.on_failure(&HandshakeError::Rejected));
     }

@@ -3,19 +3,23 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use quorate::{Input, Instant, NodeId, Output, SnapshotResult, StoredState};
-use tracing::error;
+use quorate::cluster::{
+    self, Cluster, Fact, Members, Outcome, Reason, Refusal, Request, Status, Stop, Ticket,
+};
+use quorate::{DurableMachine, Input, Instant, Machine, SnapshotResult};
+use tracing::warn;
 
-use crate::clock::{Clock, random_seed};
+use crate::control::{ClusterReply, Control};
 use crate::frames::{FrameBatch, deliver_frames};
-use crate::hand_over::HandOver;
-use crate::lineage::{ClusterKey, Lineage};
-use crate::link::{Flush, Peers};
-use crate::reason::{StartError, StopReason};
-use crate::request::{Control, Driven, QueuedRequest, ReplySink, RequestError};
+use crate::link::{Dial, LinkTable, Peers};
+use crate::local_node::LocalNode;
+use crate::outputs::Outputs;
+use crate::reason::StopReason;
+use crate::request::{Driven, QueuedRequest, ReplySink, RequestError};
+use crate::setup::{Setup, restore};
 use crate::snapshots::SnapshotTasks;
-use crate::storage::Storage;
 use crate::storage::thread::{Completion, StorageQueue};
+use crate::sync::Arc;
 use crate::write_batch::WriteBatch;
 
 /// Inputs of each kind in one step.
@@ -23,23 +27,17 @@ const MAX_BATCH: usize = 1024;
 /// Outputs carried out in one step.
 const MAX_OUTPUTS: usize = 16_384;
 
-/// Callback for events that are neither snapshot requests nor outcomes.
-pub type Observer<M> = Box<dyn FnMut(<M as quorate::Machine>::Event<'_>) + Send>;
-
-/// A machine with the destinations of its outputs.
+/// A machine inside its [`Cluster`], with the destinations of their outputs.
 ///
 /// The engine has no thread or task. The driver fills [`Inputs`] up to the [`budget`](Self::budget), calls
-/// [`step`](Self::step), and waits for more inputs or the [`deadline`](Self::deadline).
-pub struct Engine<M: Driven, R, D> {
-    machine: M,
-    peers: Peers<D>,
-    /// Replies of the requests in flight, bounded by `Limits::in_flight_requests`.
-    pending: HashMap<M::Ticket, R>,
-    observer: Observer<M>,
-    snapshots: SnapshotTasks,
-    write_batch: WriteBatch,
-    storage: StorageQueue,
-    hand_over: Option<HandOver>,
+/// [`step`](Self::step), and waits for more inputs or the [`deadline`](Self::deadline). If the node gets a new
+/// identity, the engine replaces the machine, and the driver does not notice.
+pub struct Engine<M: Driven, R, D: Dial> {
+    machine: Cluster<M>,
+    settings: cluster::Settings<M>,
+    outputs: Outputs<M, R, D>,
+    /// The node shuts down at the end of its hand-over.
+    is_shutting_down: bool,
 }
 
 /// Result of polling a machine.
@@ -58,7 +56,7 @@ pub struct Inputs<M: Driven, R, P> {
     pub completions: Vec<Completion>,
     /// Frames from peers.
     pub frames: Vec<P>,
-    /// Requests to inspect the machine or stop the node.
+    /// Requests to the driver and to the cluster.
     pub control: Vec<Control<M>>,
     /// Client requests for the machine.
     pub requests: Vec<QueuedRequest<M, R>>,
@@ -76,46 +74,29 @@ pub struct Budget {
     pub requests: usize,
 }
 
-/// Restores a machine from storage and begins an incarnation of its node. `peers` are the peers that it
-/// connects to.
-///
-/// # Errors
-/// Storage cannot be read, its content is invalid, or the node has lost data.
-pub fn restore<M: Driven>(
-    settings: &M::Settings,
-    peers: impl IntoIterator<Item = NodeId>,
-    joins: Option<ClusterKey>,
-    clock: Clock,
-    storage: &mut dyn Storage,
-) -> Result<(M, Lineage), StartError> {
-    let contents = storage.load().map_err(StartError::Storage)?;
-    let has_records = !contents.records.is_empty();
-    let lineage =
-        Lineage::begin(storage.lineage(), peers, has_records, joins).map_err(StartError::Storage)?;
-    if let Some(known_to) = lineage.data_lost() {
-        return Err(StartError::DataLost { known_to });
-    }
-    let records = contents.records.iter().map(Vec::as_slice);
-    let stored = StoredState { records, snapshots: &contents.snapshots };
-    let machine = M::restore(settings, random_seed(), clock.now(), stored).map_err(StartError::Restore)?;
-    Ok((machine, lineage))
-}
-
-impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
-    /// Prepares a restored machine to run.
+impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
+    /// Prepares a machine to run, which [`Setup::restorer`] has restored. `on_status` receives each new status.
     #[must_use]
-    pub fn new(machine: M, peers: Peers<D>, observer: Observer<M>, storage: StorageQueue) -> Self {
-        let (snapshots, write_batch) = (SnapshotTasks::default(), WriteBatch::default());
-        Self {
-            machine,
-            peers,
+    pub fn new(
+        (machine, storage): (Cluster<M>, StorageQueue),
+        setup: Setup<M>,
+        local: Arc<LocalNode>,
+        (dialer, links): (D, Arc<LinkTable<D::Flush>>),
+        on_status: impl FnMut(&Status) + Send + 'static,
+    ) -> Self {
+        let outputs = Outputs {
+            local,
             pending: HashMap::new(),
-            observer,
-            snapshots,
-            write_batch,
+            pending_control: Vec::new(),
+            observer: setup.observer,
+            status: Status::default(),
+            on_status: Box::new(on_status),
+            snapshots: SnapshotTasks::default(),
+            write_batch: WriteBatch::default(),
             storage,
-            hand_over: None,
-        }
+            peers: Peers::new(dialer, links),
+        };
+        Self { machine, settings: setup.settings, outputs, is_shutting_down: false }
     }
 
     /// Passes all inputs to the machine, then polls it and carries out its outputs.
@@ -130,74 +111,66 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
         now: Instant,
         inputs: &mut Inputs<M, R, P>,
     ) -> Result<Drained, StopReason> {
-        self.peers.refresh();
         // First, so that an inspection sees a machine that has reacted to all its inputs, unless it has too many outputs.
-        self.handle_control(now, &mut inputs.control)?;
-        self.advance_hand_over(now)?;
-        self.handle_completions(now, &mut inputs.completions)?;
-        self.handle_frames(now, &mut inputs.frames);
-        self.handle_requests(now, &mut inputs.requests);
+        inputs.control.drain(..).for_each(|control| self.handle_control(now, control));
+        if self.is_ready_to_shut_down() {
+            return Err(StopReason::Shutdown);
+        }
+        inputs.completions.drain(..).try_for_each(|completion| self.handle_completion(now, completion))?;
+        inputs.frames.drain(..).for_each(|batch| self.handle_frames(now, &batch));
+        inputs.requests.drain(..).for_each(|request| self.handle_request(now, request));
         if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
             self.machine.handle(now, Input::Wake);
         }
         let drained = self.drain(now);
-        self.storage.submit(&mut self.write_batch, &mut self.snapshots.ready);
-        self.peers.flush();
-        drained
+        self.outputs.flush();
+        if self.is_ready_to_shut_down() { drained.and(Err(StopReason::Shutdown)) } else { drained }
     }
 
     /// Polls the machine until it has no more outputs, or [`MAX_OUTPUTS`] were carried out.
     fn drain(&mut self, now: Instant) -> Result<Drained, StopReason> {
-        let Self { machine, peers, pending, observer, snapshots, write_batch, .. } = self;
-        let metrics = &peers.metrics;
         for _ in 0..MAX_OUTPUTS {
-            let Some(output) = machine.poll() else {
+            let Some(output) = self.machine.poll() else {
                 // Groups that requested a snapshot while another one was written request it again now.
-                let Some(group) = snapshots.next_waiting_group() else { return Ok(Drained::Fully) };
+                let Some(group) = self.outputs.snapshots.next_waiting_group() else {
+                    return Ok(Drained::Fully);
+                };
                 let postponed = SnapshotResult::Abandoned(group);
-                machine.handle_snapshot_result(now, postponed).map_err(StopReason::Restore)?;
+                self.machine.handle_snapshot_result(now, postponed).map_err(StopReason::Restore)?;
                 continue;
             };
-            match output {
-                Output::Save(write) => write_batch.add::<M>(write)?,
-                Output::Send { to, message } => peers.send::<M>(to, &message),
-                Output::Event(event) => {
-                    if let Some(request) = M::snapshot_request(&event) {
-                        snapshots.enqueue(request, metrics)?;
-                        continue;
-                    }
-                    if let Some(problem) = M::problem(&event) {
-                        error!(code = "Q207", node = %peers.identity.id, "{problem}");
-                    }
-                    match M::outcome(event) {
-                        Ok((ticket, outcome)) => {
-                            metrics.outcomes.add(1);
-                            let reply = pending.remove(&ticket);
-                            if !reply.is_some_and(|reply| reply.send(Ok(outcome))) {
-                                metrics.unclaimed.add(1);
-                            }
-                        }
-                        Err(event) => observer(event),
-                    }
-                }
+            if let Some(stop) = self.outputs.carry_out(output)? {
+                return self.on_stop(stop).map(|()| Drained::Fully);
             }
         }
         Ok(Drained::Partially)
     }
 
+    /// Has storage prepare the next incarnation of the machine, unless the node ends.
+    fn on_stop(&mut self, stop: Stop) -> Result<(), StopReason> {
+        let (reason, file) = match stop {
+            Stop::Rejected(rejection) => return Err(StopReason::Rejected(rejection)),
+            Stop::Lost(loss) if !self.is_managed() => return Err(StopReason::DataLost(loss)),
+            Stop::Lost(loss) => (StopReason::DataLost(loss), None),
+            Stop::Restart(file) => (StopReason::NotMember, Some(file)),
+        };
+        self.outputs.abandon(&reason);
+        self.outputs.storage.reload(file);
+        Ok(())
+    }
+
     /// Time of the next step if no input arrives before.
     pub fn deadline(&self) -> Option<Instant> {
-        let next_attempt_at = self.hand_over.as_ref().map(|hand_over| hand_over.next_attempt_at);
-        self.machine.deadline().into_iter().chain(next_attempt_at).min()
+        self.machine.deadline()
     }
 
     /// Limits of the inputs of the next step.
     pub fn budget(&self) -> Budget {
-        let limits = &self.peers.limits;
-        if self.storage.queued_bytes() >= limits.storage_bytes {
+        let limits = &self.outputs.local.limits;
+        if self.outputs.storage.queued_bytes() >= limits.storage_bytes {
             return Budget { completions: MAX_BATCH, frames: 0, requests: 0 };
         }
-        let requests = limits.in_flight_requests.saturating_sub(self.pending.len()).min(MAX_BATCH);
+        let requests = limits.in_flight_requests.saturating_sub(self.outputs.pending.len()).min(MAX_BATCH);
         Budget { completions: MAX_BATCH, frames: MAX_BATCH, requests }
     }
 
@@ -209,108 +182,115 @@ impl<M: Driven, R: ReplySink<M>, D: Flush> Engine<M, R, D> {
         unseen.into_iter().for_each(|request| request.reject(reason.clone()));
         // Rule node.shutdown: Queued writes become durable before a node shuts down.
         if matches!(reason, StopReason::Shutdown) {
-            self.storage.close();
+            self.outputs.storage.close();
         }
     }
 
-    fn handle_completions(&mut self, now: Instant, inputs: &mut Vec<Completion>) -> Result<(), StopReason> {
-        for completion in inputs.drain(..) {
-            match completion {
-                Completion::Saved(receipts) => {
-                    for receipt in receipts {
-                        self.machine.handle(now, Input::Saved(receipt));
-                    }
-                }
-                Completion::CheckpointDue(groups) => {
-                    for group in groups {
-                        self.machine.checkpoint_group(now, group);
-                    }
-                }
-                Completion::Finished(finished) => {
-                    if let Some(result) = self.snapshots.complete(&finished, &self.peers.metrics) {
-                        self.machine.handle_snapshot_result(now, result).map_err(StopReason::Restore)?;
-                    }
-                }
-                Completion::Failed(error) => return Err(StopReason::Storage(error)),
+    fn handle_completion(&mut self, now: Instant, completion: Completion) -> Result<(), StopReason> {
+        match completion {
+            Completion::Saved(receipts) => {
+                receipts.into_iter().for_each(|receipt| self.machine.handle(now, Input::Saved(receipt)));
             }
+            Completion::CheckpointDue(groups) => {
+                groups.into_iter().for_each(|group| self.machine.checkpoint_group(now, group));
+            }
+            Completion::Finished(finished) => {
+                if let Some(result) = self.outputs.snapshots.complete(&finished, &self.outputs.local.metrics)
+                {
+                    self.machine.handle_snapshot_result(now, result).map_err(StopReason::Restore)?;
+                }
+            }
+            Completion::Loaded(contents) => {
+                self.machine = restore(&self.settings, *contents, now).map_err(StopReason::Restore)?;
+            }
+            Completion::Damaged(error) if self.is_managed() => {
+                warn!(code = "Q401", "this node has lost data: {error}");
+                self.handle_control(now, Control::Report(Fact::Damage));
+            }
+            Completion::Damaged(error) | Completion::Failed(error) => return Err(StopReason::Storage(error)),
         }
         Ok(())
     }
 
-    fn handle_frames(&mut self, now: Instant, inputs: &mut Vec<impl FrameBatch>) {
-        let peers = &self.peers;
-        for batch in inputs.drain(..) {
-            let is_cut = peers.links.get(&batch.from()).is_none_or(|link| link.is_cut());
-            if is_cut {
-                continue;
-            }
-            if let Err(malformed) =
-                deliver_frames(&mut self.machine, now, peers.identity, &batch, &peers.metrics)
-            {
-                peers.metrics.count_malformed(malformed);
-                batch.reject(malformed);
-            }
+    fn handle_frames(&mut self, now: Instant, batch: &impl FrameBatch) {
+        if self.outputs.peers.get(batch.from()).is_some_and(|link| link.is_cut()) {
+            return;
+        }
+        if let Err(malformed) = deliver_frames(&mut self.machine, now, &self.outputs.local, batch) {
+            self.outputs.local.metrics.count_malformed(malformed);
+            batch.reject(malformed);
         }
     }
 
-    fn handle_control(&mut self, now: Instant, inputs: &mut Vec<Control<M>>) -> Result<(), StopReason> {
-        for control in inputs.drain(..) {
-            match control {
-                Control::Inspect(inspect) => inspect(&self.machine),
-                Control::FreeStorage => self.machine.free_storage(now),
-                Control::HandOver(on_end) => self.begin_hand_over(now).waiting.push(on_end),
-                Control::Stop(StopReason::Shutdown) => self.begin_hand_over(now).shuts_down = true,
-                Control::Stop(reason) => return Err(reason),
+    fn handle_control(&mut self, now: Instant, control: Control<M>) {
+        let (request, reply): (_, ClusterReply) = match control {
+            Control::Inspect(inspect) => return inspect(self.machine.machine()),
+            Control::FreeStorage => return self.machine.free_storage(now),
+            Control::Operate(operation, reply) => (Request::Operation(operation), reply),
+            Control::Transfer(to) => (Request::Transfer(to), Box::new(drop)),
+            Control::Report(fact) => (Request::Fact(fact), Box::new(drop)),
+            Control::HandOver(reply) => (Request::HandOver, reply),
+            Control::Shutdown => {
+                self.is_shutting_down = true;
+                (Request::HandOver, Box::new(drop))
             }
-        }
-        Ok(())
-    }
-
-    fn begin_hand_over(&mut self, now: Instant) -> &mut HandOver {
-        self.hand_over.get_or_insert_with(|| HandOver::new(now, self.machine.raft_groups()))
-    }
-
-    fn advance_hand_over(&mut self, now: Instant) -> Result<(), StopReason> {
-        let ended = self.hand_over.take_if(|hand_over| {
-            let goes_on = self.machine.raft_groups().is_some_and(|groups| hand_over.advance(now, groups));
+        };
+        let accepted = match request {
+            Request::HandOver if self.is_handing_over() => Ok(Ticket::HandOver),
             // The last node of a cluster to stop has nobody to wait for.
-            !goes_on || !self.peers.is_any_connected()
-        });
-        let Some(HandOver { waiting, shuts_down, .. }) = ended else { return Ok(()) };
-        waiting.into_iter().for_each(|on_end| on_end());
-        if shuts_down { Err(StopReason::Shutdown) } else { Ok(()) }
+            Request::HandOver if !self.outputs.peers.is_any_connected() => Ok(Ticket::Done),
+            request => self.machine.request(now, request),
+        };
+        match accepted {
+            Ok(Ticket::Done) => reply(Ok(())),
+            Ok(ticket) => self.outputs.pending_control.push((ticket, reply)),
+            Err(Refusal::Cluster(refusal)) => reply(Err(refusal.reason)),
+            Err(Refusal::Machine(_)) => unreachable!("the request was for the cluster"),
+        }
     }
 
-    fn handle_requests(&mut self, now: Instant, inputs: &mut Vec<QueuedRequest<M, R>>) {
-        let metrics = &self.peers.metrics;
-        for QueuedRequest { request, reply } in inputs.drain(..) {
-            if reply.is_abandoned() {
-                metrics.abandoned.add(1);
-                continue;
-            }
-            metrics.requests.add(1);
-            match self.machine.request(now, request) {
-                Ok(ticket) => match M::immediate_outcome(&ticket) {
-                    Some(outcome) => {
-                        metrics.outcomes.add(1);
-                        // The client may have dropped its request.
-                        let _ = reply.send(Ok(outcome));
-                    }
-                    None => {
-                        let earlier = self.pending.insert(ticket, reply);
-                        assert!(
-                            earlier.is_none(),
-                            "the machine gave ticket {ticket:?} to two requests in flight"
-                        );
-                    }
-                },
-                Err(refusal) => {
-                    metrics.refused.add(1);
-                    // The client may have dropped its request.
-                    let _ = reply.send(Err(RequestError::Refused(refusal)));
-                }
-            }
+    fn handle_request(&mut self, now: Instant, QueuedRequest { request, reply }: QueuedRequest<M, R>) {
+        let metrics = &self.outputs.local.metrics;
+        if reply.is_abandoned() {
+            return metrics.abandoned.add(1);
         }
+        metrics.requests.add(1);
+        let result = match self.machine.request(now, Request::Machine(request)) {
+            Ok(ticket) => match (Cluster::<M>::immediate_outcome(&ticket), ticket) {
+                (Some(Outcome::Machine(outcome)), _) => Ok(outcome),
+                (_, Ticket::Machine(ticket)) => {
+                    let earlier = self.outputs.pending.insert(ticket, reply);
+                    return assert!(
+                        earlier.is_none(),
+                        "the machine gave ticket {ticket:?} to two requests in flight"
+                    );
+                }
+                (..) => unreachable!("the request was for the machine"),
+            },
+            Err(Refusal::Machine(refusal)) => Err(RequestError::Refused(refusal)),
+            Err(Refusal::Cluster(quorate::Refusal { request: Request::Machine(request), reason })) => {
+                Err(match reason {
+                    Reason::Version(version) => RequestError::Version { request, version },
+                    _ => RequestError::NotTaken { request, reason: StopReason::NotMember },
+                })
+            }
+            Err(Refusal::Cluster(_)) => unreachable!("a refusal returns its request"),
+        };
+        if result.is_ok() { &metrics.outcomes } else { &metrics.refused }.add(1);
+        // The client may have dropped its request.
+        let _ = reply.send(result);
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.outputs.pending_control.iter().any(|(ticket, _)| *ticket == Ticket::HandOver)
+    }
+
+    fn is_ready_to_shut_down(&self) -> bool {
+        self.is_shutting_down && !(self.is_handing_over() && self.outputs.peers.is_any_connected())
+    }
+
+    const fn is_managed(&self) -> bool {
+        matches!(self.settings.members, Members::Managed(_))
     }
 }
 
@@ -320,9 +300,9 @@ impl<M: Driven, R, P> Default for Inputs<M, R, P> {
     }
 }
 
-impl<M: Driven, R, D> fmt::Debug for Engine<M, R, D> {
+impl<M: Driven, R, D: Dial> fmt::Debug for Engine<M, R, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Engine({} pending)", self.pending.len())
+        write!(f, "Engine({} pending)", self.outputs.pending.len())
     }
 }
 

@@ -3,11 +3,9 @@
 use std::{fmt, io};
 
 use quorate::codec::{self, Malformed};
-use quorate::{Input, Instant, NodeId};
+use quorate::{DurableMachine, Input, Instant, NodeId};
 
-use crate::identity::Identity;
-use crate::metrics::Metrics;
-use crate::request::Driven;
+use crate::local_node::LocalNode;
 
 /// Size of the length before each frame.
 pub const LENGTH_BYTES: usize = 4;
@@ -17,7 +15,7 @@ pub const READ_BYTES: usize = 64 << 10;
 
 /// Complete frames from one peer.
 pub trait FrameBatch {
-    /// The peer, as the handshake identified it.
+    /// The route of the peer, as the handshake identified it.
     fn from(&self) -> NodeId;
 
     /// The frames, each after its length.
@@ -34,6 +32,8 @@ pub enum ReceiveEnd {
     Closed,
     /// The peer announced a frame of this length, which is zero or over the limit.
     BadLength(usize),
+    /// The machine could not decode a frame.
+    Malformed(Malformed),
     /// Reading failed.
     Io(io::Error),
 }
@@ -43,6 +43,7 @@ impl fmt::Display for ReceiveEnd {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
             Self::BadLength(length) => write!(f, "the peer announced a frame of {length} bytes"),
+            Self::Malformed(malformed) => write!(f, "malformed frame: {malformed}"),
             Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => Self::Closed.fmt(f),
             Self::Io(error) => write!(f, "{error}"),
         }
@@ -68,23 +69,22 @@ pub fn complete_frame_bytes(bytes: &[u8], limit: usize) -> Result<usize, usize> 
 }
 
 /// Decodes the frames of a batch in place and passes them to the machine, up to the first malformed one.
-pub(crate) fn deliver_frames<M: Driven>(
+pub(crate) fn deliver_frames<M: DurableMachine>(
     machine: &mut M,
     now: Instant,
-    identity: Identity,
+    local: &LocalNode,
     batch: &impl FrameBatch,
-    metrics: &Metrics,
 ) -> Result<(), Malformed> {
-    let mut rest = batch.frames();
+    let (mut rest, header) = (batch.frames(), local.frame_header(local.route));
     // Bounded by the bytes of the batch.
     while let Some((frame, behind)) = split_frame(rest) {
-        let (from, body) = codec::decode_frame(frame, identity.cluster, identity.id)?;
+        let (from, body) = codec::decode_frame(frame, header.cluster, header.to)?;
         if from != batch.from() {
             // Each connection belongs to the node that completed its handshake.
             return Err(Malformed::Recipient(from));
         }
         let message = M::decode_message(body)?;
-        metrics.frames_in.add(1);
+        local.metrics.frames_in.add(1);
         machine.handle(now, Input::Message { from, message });
         rest = behind;
     }

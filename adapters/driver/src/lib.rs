@@ -4,7 +4,8 @@
 //! outputs. Most programs use `quorate-tokio` or `quorate-threads`. This crate is for authors of another
 //! driver, and `docs/driver.md` lists what a driver must guarantee.
 //!
-//! - [`Engine`] runs the steps of a machine. It never blocks.
+//! - [`Engine`] runs the steps of a machine inside a [`Cluster`](quorate::cluster::Cluster), which decides who the
+//!   peers are. It never blocks. A [`Setup`] starts it.
 //! - [`Storage`] keeps records and snapshots. The [`storage_thread`] calls it, and syncs all queued records
 //!   at once.
 //! - A node has a connection to each peer for each [`Lane`]. Connections need the [`handshake`], [`frames`],
@@ -21,23 +22,24 @@ mod backoff;
 mod clock;
 mod compression;
 mod connections;
+mod control;
 mod engine;
 pub mod frames;
-mod hand_over;
 pub mod handshake;
 mod histogram;
-mod identity;
 mod lane;
 mod limits;
-mod lineage;
 mod link;
 mod local_node;
 mod mailbox;
 mod metrics;
 mod notify;
 mod oneshot;
+mod outputs;
+mod problems;
 mod reason;
 mod request;
+mod setup;
 mod snapshots;
 mod stop;
 mod storage;
@@ -47,24 +49,25 @@ mod write_batch;
 pub use backoff::Backoff;
 pub use clock::{Clock, random_seed};
 pub use connections::Connections;
-pub use engine::{Budget, Drained, Engine, Inputs, Observer, restore};
+pub use control::{ClusterReply, Control};
+pub use engine::{Budget, Drained, Engine, Inputs};
+pub use handshake::Credential;
 pub use histogram::{BUCKETS, Durations, Histogram, OperationTimer};
-pub use identity::{Credential, Identity};
 pub use lane::{Lane, PerLane};
 pub use limits::Limits;
-pub use lineage::{Addresses, ClusterKey, Lineage, LineageFile};
-pub use link::{Flush, Link, LinkTable, Peers};
+pub use link::{Dial, Flush, Link, LinkTable};
 pub use local_node::LocalNode;
 pub use mailbox::{Receiver, Sender, TrySendError, mailbox};
 pub use metrics::{Counter, Counters, Metrics};
 pub use notify::Notify;
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use reason::{StartError, StopReason};
-pub use request::{Control, Driven, QueuedRequest, ReplySink, RequestError, RequestResult};
+pub use request::{Driven, QueuedRequest, ReplySink, RequestError, RequestResult};
+pub use setup::{Observer, OpenStorage, Setup};
 pub use snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, SnapshotTasks, TaskResult};
 pub use stop::StopSignal;
 pub use storage::thread as storage_thread;
 pub use storage::{Contents, MemoryDisk, SnapshotWriter, Storage, StorageError};
 #[cfg(unix)]
-pub use storage::{DiskReader, DiskStorage, INCARNATIONS_FILE};
+pub use storage::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use write_batch::WriteBatch;

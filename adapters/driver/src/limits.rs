@@ -28,12 +28,11 @@ pub struct Limits {
     /// many.
     pub storage_bytes: usize,
     /// Concurrent handshakes of accepted connections. Further connections are closed. After the handshake,
-    /// each peer has at most one connection for each lane.
+    /// each peer has one connection for each lane and for each name under which it knows this node.
     pub handshakes: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
     pub connect_timeout: Duration,
-    /// Timeout of each step of the handshake: TLS, and each message of the peer. A message takes a round trip
-    /// and up to four syncs.
+    /// Timeout of each step of the handshake: TLS, and then the message of the peer.
     pub handshake_timeout: Duration,
     /// TCP user timeout (Linux only): the connection is closed if a peer does not acknowledge bytes for this
     /// long.

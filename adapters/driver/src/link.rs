@@ -1,91 +1,109 @@
 //! Outgoing messages of the peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate::NodeId;
+use quorate::cluster::{Status, route};
 use quorate::codec::{self, BufferFull, FrameHeader};
 use tracing::error;
 
 use crate::frames::LENGTH_BYTES;
-use crate::identity::Identity;
 use crate::lane::{Lane, PerLane};
 use crate::limits::Limits;
+use crate::local_node::LocalNode;
 use crate::metrics::Metrics;
-use crate::request::Driven;
-use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{Arc, Mutex, lock};
 
 /// Capacity that an emptied buffer keeps.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
-/// The links to the peers of a node. Peers join and leave while the node runs.
-#[derive(Debug)]
-pub struct LinkTable<D> {
-    links: Mutex<LinksByPeer<D>>,
-    /// The number of changes, so that a machine notices one without the lock.
-    changes: AtomicUsize,
+/// Connects to the peers that a machine wants. Neither method blocks.
+pub trait Dial: Send + 'static {
+    /// Sends the frames of its links.
+    type Flush: Flush;
+
+    /// Begins to connect to a peer, and to reconnect. Returns the link for the messages to it.
+    fn dial(&mut self, peer: NodeId, address: &str) -> Arc<Link<Self::Flush>>;
+
+    /// Closes the connections to a peer and from it.
+    fn hang_up(&mut self, peer: NodeId);
 }
 
-/// The link to each peer.
-pub type LinksByPeer<D> = Arc<BTreeMap<NodeId, Arc<Link<D>>>>;
+/// The links of a node by route, for other threads than that of its machine.
+#[derive(Debug)]
+pub struct LinkTable<F>(Mutex<Links<F>>);
 
-impl<D> LinkTable<D> {
-    /// A table of these links.
-    #[must_use]
-    pub fn new(links: BTreeMap<NodeId, Arc<Link<D>>>) -> Self {
-        Self { links: Mutex::new(Arc::new(links)), changes: AtomicUsize::new(0) }
+#[derive(Debug)]
+struct Links<F> {
+    by_route: BTreeMap<NodeId, Arc<Link<F>>>,
+    /// Routes that are cut off, whether or not they have a link at the moment.
+    cuts: BTreeSet<NodeId>,
+}
+
+impl<F> Default for LinkTable<F> {
+    fn default() -> Self {
+        Self(Mutex::new(Links { by_route: BTreeMap::new(), cuts: BTreeSet::new() }))
+    }
+}
+
+impl<F: Flush> LinkTable<F> {
+    /// The link for a route, if the machine dials it.
+    pub fn get(&self, route: NodeId) -> Option<Arc<Link<F>>> {
+        lock(&self.0).by_route.get(&route).cloned()
     }
 
-    /// The current links.
-    pub fn get(&self) -> LinksByPeer<D> {
-        Arc::clone(&lock(&self.links))
+    /// Returns true while this node has its connections to a node of the cluster.
+    pub fn is_connected(&self, status: &Status, peer: NodeId) -> bool {
+        self.get(route_of(status, peer)).is_some_and(|link| link.is_connected())
     }
 
-    /// Replaces all links.
-    pub fn set(&self, links: BTreeMap<NodeId, Arc<Link<D>>>) {
-        *lock(&self.links) = Arc::new(links);
-        self.changes.fetch_add(1, Ordering::Release);
+    /// Begins or stops to drop all messages to and from a node of the cluster, like a network partition.
+    pub fn set_cut(&self, status: &Status, peer: NodeId, cut: bool) {
+        let route = route_of(status, peer);
+        let Links { by_route, cuts } = &mut *lock(&self.0);
+        _ = if cut { cuts.insert(route) } else { cuts.remove(&route) };
+        by_route.get(&route).into_iter().for_each(|link| link.cut.store(cut, Ordering::Relaxed));
     }
+
+    fn set(&self, links: &BTreeMap<NodeId, Arc<Link<F>>>) {
+        let Links { by_route, cuts } = &mut *lock(&self.0);
+        links.iter().for_each(|(route, link)| link.cut.store(cuts.contains(route), Ordering::Relaxed));
+        by_route.clone_from(links);
+    }
+}
+
+/// The route to the node with an ID. A node with fixed members lists none, and its routes are the IDs.
+fn route_of(status: &Status, peer: NodeId) -> NodeId {
+    let listed = status.nodes.iter().find(|node| node.row.id == peer);
+    listed.map_or(peer, |node| route(&node.row.node.address))
 }
 
 /// The peers of a node, as its machine sees them.
-#[derive(Debug)]
-pub struct Peers<D> {
-    /// Sender of all messages.
-    pub(crate) identity: Identity,
-    pub(crate) links: LinksByPeer<D>,
-    table: Arc<LinkTable<D>>,
-    seen_changes: usize,
-    /// Limits of the node.
-    pub(crate) limits: Limits,
-    /// Counters of the node.
-    pub(crate) metrics: Arc<Metrics>,
+pub(crate) struct Peers<D: Dial> {
+    dialer: D,
+    links: BTreeMap<NodeId, Arc<Link<D::Flush>>>,
+    table: Arc<LinkTable<D::Flush>>,
 }
 
-impl<D: Flush> Peers<D> {
-    /// The peers with a link in `table`.
-    #[must_use]
-    pub fn new(identity: Identity, table: Arc<LinkTable<D>>, limits: Limits, metrics: Arc<Metrics>) -> Self {
-        Self { identity, links: table.get(), table, seen_changes: 0, limits, metrics }
+impl<D: Dial> Peers<D> {
+    pub(crate) const fn new(dialer: D, table: Arc<LinkTable<D::Flush>>) -> Self {
+        Self { dialer, links: BTreeMap::new(), table }
     }
 
-    /// Notices peers that have joined or left.
-    pub(crate) fn refresh(&mut self) {
-        let changes = self.table.changes.load(Ordering::Acquire);
-        if changes != self.seen_changes {
-            self.seen_changes = changes;
-            self.links = self.table.get();
+    /// Connects to these addresses, and to no others.
+    pub(crate) fn dial(&mut self, addresses: &BTreeMap<NodeId, String>) {
+        let Self { dialer, links, table } = self;
+        links.keys().filter(|route| !addresses.contains_key(route)).for_each(|route| dialer.hang_up(*route));
+        links.retain(|route, _| addresses.contains_key(route));
+        for (&route, address) in addresses {
+            links.entry(route).or_insert_with(|| dialer.dial(route, address));
         }
+        table.set(links);
     }
 
-    /// Buffers a message. Drops and counts it if the node has no link to the peer.
-    pub(crate) fn send<M: Driven>(&self, to: NodeId, message: &M::Message<'_>) {
-        let Some(link) = self.links.get(&to) else {
-            return self.metrics.dropped_unreachable.add(1);
-        };
-        let header = FrameHeader { cluster: self.identity.cluster, from: self.identity.id, to };
-        let lane = if M::is_urgent(message) { Lane::Urgent } else { Lane::Data };
-        link.enqueue(lane, header, &self.limits, &self.metrics, |buffer| M::encode_message(message, buffer));
+    pub(crate) fn get(&self, route: NodeId) -> Option<&Link<D::Flush>> {
+        self.links.get(&route).map(|link| &**link)
     }
 
     /// Returns `true` if this node is connected to a peer.
@@ -107,8 +125,10 @@ pub trait Flush: Sized + Send + Sync + 'static {
 }
 
 /// Outgoing buffers of one peer. The machine adds frames, the connection of a lane takes all of its frames at once.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Link<D> {
+    header: FrameHeader,
+    address: String,
     outgoing: Mutex<Outgoing>,
     cut: AtomicBool,
     flusher: D,
@@ -131,8 +151,9 @@ struct Buffer {
 impl<D: Flush> Link<D> {
     /// Link to a peer that is not connected yet.
     #[must_use]
-    pub fn new(flusher: D) -> Self {
-        Self { outgoing: Mutex::default(), cut: AtomicBool::new(false), flusher }
+    pub fn new(local: &LocalNode, peer: NodeId, address: &str, flusher: D) -> Self {
+        let (header, address) = (local.frame_header(peer), address.to_owned());
+        Self { header, address, outgoing: Mutex::default(), cut: AtomicBool::new(false), flusher }
     }
 
     /// The flusher that this link was created with.
@@ -145,17 +166,22 @@ impl<D: Flush> Link<D> {
     /// Drops and counts the message if the peer is not connected or cut off, if the buffer is full, or if the
     /// message is too long. Machines tolerate lost messages and repeat those that still matter. A message that is
     /// too long fails each time, so it is also logged: the first one, and then ever fewer.
+    ///
+    /// The latest greeting waits for the connection, so that two nodes meet as soon as they can.
     pub fn enqueue(
         &self,
         lane: Lane,
-        header: FrameHeader,
+        is_greeting: bool,
         limits: &Limits,
         metrics: &Metrics,
         body: impl FnOnce(&mut Vec<u8>) -> Result<(), BufferFull>,
     ) {
         let mut outgoing = lock(&self.outgoing);
-        if !outgoing.connected || self.is_cut() {
+        if !outgoing.connected && !is_greeting || self.is_cut() {
             return metrics.dropped_unreachable.add(1);
+        }
+        if !outgoing.connected {
+            outgoing.buffers = PerLane::default();
         }
         let Buffer { bytes, frames } = &mut outgoing.buffers[lane];
         if bytes.len() >= limits.outgoing_bytes {
@@ -164,7 +190,7 @@ impl<D: Flush> Link<D> {
         let start = bytes.len();
         let frame = start + LENGTH_BYTES;
         bytes.extend_from_slice(&[0; LENGTH_BYTES]);
-        let sealed = codec::encode_frame(bytes, header, body);
+        let sealed = codec::encode_frame(bytes, self.header, body);
         let len = bytes.len() - frame;
         match u32::try_from(len) {
             Ok(number) if sealed.is_ok() && len <= limits.frame_bytes => {
@@ -176,7 +202,7 @@ impl<D: Flush> Link<D> {
                 metrics.dropped_oversize.add(1);
                 outgoing.oversize_count += 1;
                 if outgoing.oversize_count.is_power_of_two() {
-                    let (peer, count, limit) = (header.to, outgoing.oversize_count, limits.frame_bytes);
+                    let (peer, count, limit) = (&self.address, outgoing.oversize_count, limits.frame_bytes);
                     match sealed {
                         Ok(()) => error!(
                             code = "Q306", %peer, count,
@@ -218,21 +244,18 @@ impl<D: Flush> Link<D> {
         true
     }
 
-    /// Begins or stops to buffer messages. Discards those that are buffered, because they are outdated.
+    /// Begins or stops to buffer messages. The end of a connection discards those that are buffered.
     pub fn set_connected(&self, connected: bool) {
         let mut outgoing = lock(&self.outgoing);
         outgoing.connected = connected;
-        outgoing.buffers = PerLane::default();
+        if !connected {
+            outgoing.buffers = PerLane::default();
+        }
     }
 
     /// Returns true while both lanes have a connection to the peer.
     pub fn is_connected(&self) -> bool {
         lock(&self.outgoing).connected
-    }
-
-    /// Begins or stops to drop all messages to and from the peer, like a network partition.
-    pub fn set_cut(&self, cut: bool) {
-        self.cut.store(cut, Ordering::Relaxed);
     }
 
     /// Returns `true` while the peer is cut off.
@@ -245,17 +268,19 @@ impl<D: Flush> Link<D> {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use quorate::{ClusterId, NodeId};
+    use quorate::cluster::{Config, Members, Start};
 
-    const HEADER: FrameHeader =
-        FrameHeader { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2) };
+    fn link() -> Link<()> {
+        let local = LocalNode::new(&Members::Managed(Config::new("a:1", Start::Wait)), Limits::default());
+        Link::new(&local, route("b:1"), "b:1", ())
+    }
 
     impl Flush for () {
         fn flush(&self, _: &Link<Self>) {}
     }
 
     fn enqueue(link: &Link<()>, limits: &Limits, metrics: &Metrics, body: usize) {
-        link.enqueue(Lane::Data, HEADER, limits, metrics, |buffer| {
+        link.enqueue(Lane::Data, false, limits, metrics, |buffer| {
             buffer.resize(buffer.len() + body, 0);
             Ok(())
         });
@@ -263,7 +288,7 @@ mod tests {
 
     #[test]
     fn full_buffer_drops_and_counts_messages() {
-        let (link, metrics) = (Link::new(()), Metrics::default());
+        let (link, metrics) = (link(), Metrics::default());
         let limits = Limits { outgoing_bytes: 300, ..Limits::default() };
         link.set_connected(true);
         for _ in 0..100 {
@@ -275,18 +300,18 @@ mod tests {
 
     #[test]
     fn urgent_message_neither_waits_for_data_nor_is_dropped_for_it() {
-        let (link, metrics) = (Link::new(()), Metrics::default());
+        let (link, metrics) = (link(), Metrics::default());
         let limits = Limits { outgoing_bytes: 300, ..Limits::default() };
         link.set_connected(true);
         enqueue(&link, &limits, &metrics, 1000);
-        link.enqueue(Lane::Urgent, HEADER, &limits, &metrics, |_| Ok(()));
+        link.enqueue(Lane::Urgent, false, &limits, &metrics, |_| Ok(()));
         assert!(link.take_frames(Lane::Urgent, &mut Vec::new(), &metrics));
         assert_eq!((metrics.read().frames_out, link.is_empty(Lane::Data)), (1, false));
     }
 
     #[test]
     fn oversized_message_leaves_the_buffer_unchanged() {
-        let (link, metrics) = (Link::new(()), Metrics::default());
+        let (link, metrics) = (link(), Metrics::default());
         let limits = Limits { frame_bytes: 200, ..Limits::default() };
         link.set_connected(true);
         enqueue(&link, &limits, &metrics, 10);
@@ -300,7 +325,7 @@ mod tests {
 
     #[test]
     fn messages_to_a_disconnected_peer_are_dropped() {
-        let (link, metrics) = (Link::new(()), Metrics::default());
+        let (link, metrics) = (link(), Metrics::default());
         enqueue(&link, &Limits::default(), &metrics, 10);
         assert_eq!(
             (lock(&link.outgoing).buffers.data.bytes.len(), metrics.read().dropped_unreachable),
@@ -309,8 +334,24 @@ mod tests {
     }
 
     #[test]
+    fn latest_greeting_waits_for_the_connection() {
+        let (link, metrics, mut frames) = (link(), Metrics::default(), Vec::new());
+        for greeting in ["earlier", "latest"] {
+            link.enqueue(Lane::Urgent, true, &Limits::default(), &metrics, |frame| {
+                codec::encode(greeting, frame)
+            });
+        }
+        link.set_connected(true);
+        assert!(link.take_frames(Lane::Urgent, &mut frames, &metrics));
+        assert_eq!(
+            (metrics.read().frames_out, String::from_utf8_lossy(&frames).contains("latest")),
+            (1, true)
+        );
+    }
+
+    #[test]
     fn reconnect_discards_buffered_messages() {
-        let (link, metrics) = (Link::new(()), Metrics::default());
+        let (link, metrics) = (link(), Metrics::default());
         link.set_connected(true);
         enqueue(&link, &Limits::default(), &metrics, 10);
         assert!(!lock(&link.outgoing).buffers.data.bytes.is_empty());

@@ -1,20 +1,17 @@
 //! State that all connections of a node share.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use quorate::NodeId;
+use quorate::cluster::{Members, route};
+use quorate::{ClusterId, NodeId};
 use tracing::{debug, warn};
 
 use crate::backoff::Backoff;
-use crate::handshake::{Handshake, HandshakeError, HandshakeStep};
-use crate::identity::Identity;
-use crate::lane::Lane;
+use crate::handshake::HandshakeError;
 use crate::limits::Limits;
-use crate::lineage::Lineage;
 use crate::metrics::Metrics;
-use crate::reason::StopReason;
 use crate::sync::{Arc, Mutex, lock};
 
 /// Time for which an accepted connection that fails like an earlier one is not logged again, and the number of errors that a
@@ -23,27 +20,26 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_REPORTED: usize = 64;
 
 /// A node, as its own connections see it.
-#[derive(Clone)]
+#[derive(Debug)]
 pub struct LocalNode {
-    /// Cluster and ID.
-    pub identity: Identity,
-    /// Incarnations of this node and its peers.
-    pub lineage: Arc<Lineage>,
+    /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its address.
+    pub route: NodeId,
+    /// Its address for peers. May be empty if the members are fixed.
+    pub address: String,
     /// Limits of each connection.
     pub limits: Limits,
     /// Counters of the node.
     pub metrics: Arc<Metrics>,
-    /// Stops the node. Does nothing if the node is too busy to notice; the next failed handshake calls it
-    /// again.
-    // loom's `Arc` cannot hold a `dyn`.
-    pub stop: std::sync::Arc<dyn Fn(StopReason) + Send + Sync>,
-    /// Errors of accepted connections that were logged.
-    pub reported: Arc<ReportedErrors>,
+    /// Zero if the members are managed.
+    pub(crate) cluster: ClusterId,
+    /// The only nodes that may connect, with their addresses. `None` if the members are managed.
+    pub(crate) fixed_peers: Option<BTreeMap<NodeId, String>>,
+    reported: ReportedErrors,
 }
 
 /// The latest errors of accepted connections, with their hosts. A peer that keeps trying does not fill the log.
 #[derive(Debug, Default)]
-pub struct ReportedErrors(Mutex<VecDeque<(Instant, IpAddr, String)>>);
+struct ReportedErrors(Mutex<VecDeque<(Instant, IpAddr, String)>>);
 
 impl ReportedErrors {
     /// Returns `true` if the error deserves a warning.
@@ -61,25 +57,41 @@ impl ReportedErrors {
 }
 
 impl LocalNode {
-    /// Begins the handshake of the connection to `to` for a lane.
+    /// The node that these settings describe.
     #[must_use]
-    pub fn dial(&self, to: NodeId, lane: Lane) -> (Handshake, HandshakeStep) {
-        Handshake::dial(self.identity, to, lane, Arc::clone(&self.lineage))
+    pub fn new(members: &Members, limits: Limits) -> Self {
+        let (route, address, cluster, fixed_peers) = match members {
+            Members::Fixed { cluster, id, peers } => {
+                let mut peers = peers.clone();
+                (*id, peers.remove(id).unwrap_or_default(), *cluster, Some(peers))
+            }
+            Members::Managed(config) => {
+                (route(&config.node.address), config.node.address.clone(), ClusterId::new(0), None)
+            }
+        };
+        let (metrics, reported) = (Arc::new(Metrics::default()), ReportedErrors::default());
+        Self { route, address, limits, metrics, cluster, fixed_peers, reported }
     }
 
-    /// Begins the handshake of an accepted connection. Only `known_peers` may connect.
+    /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its address.
     #[must_use]
-    pub fn accept(&self, known_peers: Vec<NodeId>) -> (Handshake, HandshakeStep) {
-        let known_peers = known_peers.into_iter().chain(self.lineage.removed_peers()).collect();
-        Handshake::accept(self.identity, known_peers, Arc::clone(&self.lineage))
+    pub fn name(&self) -> String {
+        if self.fixed_peers.is_some() { self.route.to_string() } else { self.address.clone() }
+    }
+
+    /// Returns `true` if a peer that does not answer at its address may be dialled [where it connects
+    /// from](crate::Connections::address_of). Otherwise a node could join under an address that nobody can reach.
+    #[must_use]
+    pub const fn may_bypass_address(&self, backoff: &Backoff) -> bool {
+        self.fixed_peers.is_some() || backoff.has_connected
     }
 
     /// Handles a failed handshake of an accepted connection.
     pub fn on_accept_error(&self, address: SocketAddr, error: &HandshakeError) {
-        self.on_handshake_error(error);
+        error.count(&self.metrics);
         // The settings of the other end have to change, and it logs the mistake.
-        let is_known = error.is_first_start() || matches!(error, HandshakeError::Misaddressed { .. });
-        if is_known || error.stops_node() || !self.reported.is_new(address.ip(), error) {
+        if matches!(error, HandshakeError::Misaddressed { .. }) || !self.reported.is_new(address.ip(), error)
+        {
             debug!(%address, "handshake ended: {error}");
         } else {
             warn!(code = "Q301", %address, "handshake failed: {error}");
@@ -87,22 +99,12 @@ impl LocalNode {
     }
 
     /// Handles a failed attempt to connect to a peer.
-    pub fn on_dial_error(&self, peer: NodeId, address: &str, error: &HandshakeError, backoff: &mut Backoff) {
-        self.on_handshake_error(error);
-        if backoff.on_failure(error) && !error.stops_node() {
-            warn!(code = "Q301", %peer, address, "cannot connect: {error}");
-        } else {
-            debug!(%peer, address, "cannot connect: {error}");
-        }
-    }
-
-    /// Counts the error, and stops the node if it has lost data or was removed.
-    fn on_handshake_error(&self, error: &HandshakeError) {
+    pub fn on_dial_error(&self, peer: &str, error: &HandshakeError, backoff: &mut Backoff) {
         error.count(&self.metrics);
-        match *error {
-            HandshakeError::DataLost { known_to } => (self.stop)(StopReason::DataLost { known_to }),
-            HandshakeError::Removed => (self.stop)(StopReason::Removed),
-            _ => {}
+        if backoff.on_failure(error) {
+            warn!(code = "Q301", peer, "cannot connect: {error}");
+        } else {
+            debug!(peer, "cannot connect: {error}");
         }
     }
 }

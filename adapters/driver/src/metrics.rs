@@ -74,9 +74,7 @@ counters! {
     refused_cluster,
     /// Handshakes that failed because an address led to the wrong node, or a node is not a configured peer.
     refused_node,
-    /// Handshakes that failed because one end has lost data.
-    refused_data_lost,
-    /// Connections refused because too many handshakes were in progress.
+    /// Connections refused because too many handshakes were in progress, or too many peers are connected.
     refused_busy,
     /// Durable records.
     records,

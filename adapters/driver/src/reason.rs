@@ -4,13 +4,14 @@ use std::any::Any;
 use std::error::Error;
 use std::{fmt, io};
 
+use quorate::RestoreError;
+use quorate::cluster::{Loss, Rejection};
 use quorate::codec::BufferFull;
-use quorate::{GroupId, Index, NodeId, RestoreError};
 use tracing::{error, info};
 
 use crate::storage::StorageError;
 
-/// Reason why a node stopped. It does not restart by itself.
+/// Reason why the machine of a node does not run.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum StopReason {
@@ -23,20 +24,13 @@ pub enum StopReason {
     Storage(StorageError),
     /// The machine could not use its records or a snapshot.
     Restore(RestoreError),
-    /// The data directory is empty or an old copy. The node must not vote.
-    DataLost {
-        /// A peer that remembers newer data.
-        known_to: NodeId,
-    },
-    /// The node was removed from its cluster, and has learned of it.
-    Removed,
-    /// The state of this node differs from that of a majority.
-    StateDiffers {
-        /// The group whose state differs.
-        group: GroupId,
-        /// The entry before which the states were compared.
-        index: Index,
-    },
+    /// The data of the node are unusable. With fixed members, it has stopped and must not vote. Otherwise it applies for
+    /// a new ID, and only the requests that were in flight get this reason.
+    DataLost(Loss),
+    /// The cluster does not take the node, for example because it was removed. Its data are unchanged.
+    Rejected(Rejection),
+    /// The node runs, and has no ID yet: see `Handle::joined`.
+    NotMember,
     /// A record or a snapshot could not be encoded: the limits of the machine and of the driver do not match.
     EncodingFailed,
     /// The machine, an observer or the storage thread panicked with this message. This is a bug.
@@ -53,11 +47,11 @@ impl StopReason {
     }
 
     /// Logs that a node has stopped, as an error unless that was requested.
-    pub fn log(&self, node: NodeId) {
+    pub fn log(&self, node: &str) {
         if matches!(self, Self::Shutdown | Self::Killed) {
-            info!(%node, "{self}");
+            info!(node, "{self}");
         } else {
-            error!(code = "Q205", %node, "{self}");
+            error!(code = "Q205", node, "{self}");
         }
     }
 }
@@ -75,24 +69,11 @@ impl fmt::Display for StopReason {
             Self::Killed => f.write_str("node was killed without a shutdown"),
             Self::Storage(error) => write!(f, "node stopped because its storage failed: {error}"),
             Self::Restore(error) => write!(f, "node stopped: {error}"),
-            Self::DataLost { known_to } => write!(
-                f,
-                "this node has lost data: its data directory is empty or an old copy, but node {known_to} \
-                 remembers newer data; if it voted, acknowledged writes could be lost. Start it with its latest \
-                 directory (is the volume mounted?). If that directory is lost for good, let this machine join \
-                 the cluster as a new node, which replaces this one"
-            ),
-            Self::Removed => f.write_str(
-                "this node was removed from the cluster; to use this machine again, let it join as a new node with \
-                 another data directory",
-            ),
-            Self::StateDiffers { group, index } => write!(
-                f,
-                "node stopped because its state of group {} differs from that of a majority at entry {}: its memory or \
-                 disk may be damaged; keep its data directory, and let this machine join as a new node with another one",
-                group.get(),
-                index.get()
-            ),
+            Self::DataLost(loss) => {
+                write!(f, "{loss}; it does not vote with these data, but needs its latest ones or a new ID")
+            }
+            Self::Rejected(rejection) => write!(f, "node stopped: {rejection}"),
+            Self::NotMember => f.write_str("this node waits for an ID from its cluster"),
             Self::EncodingFailed => {
                 f.write_str("node stopped because a record or a snapshot could not be encoded")
             }
@@ -108,9 +89,9 @@ impl Error for StopReason {
             Self::Restore(error) => Some(error),
             Self::Shutdown
             | Self::Killed
-            | Self::DataLost { .. }
-            | Self::Removed
-            | Self::StateDiffers { .. }
+            | Self::DataLost(_)
+            | Self::Rejected(_)
+            | Self::NotMember
             | Self::EncodingFailed
             | Self::Panicked(_) => None,
         }
@@ -134,11 +115,10 @@ pub enum StartError {
     Storage(StorageError),
     /// The machine could not be restored from its records and settings.
     Restore(RestoreError),
-    /// The data directory is empty or an old copy.
-    DataLost {
-        /// A peer that remembers newer data.
-        known_to: NodeId,
-    },
+    /// The data of a node with fixed members are unusable.
+    DataLost(Loss),
+    /// The node cannot take part in its cluster, for example because it runs an earlier version.
+    Rejected(Rejection),
     /// Restoring the machine panicked. This is a bug.
     RestorePanicked,
 }
@@ -150,7 +130,8 @@ impl fmt::Display for StartError {
             Self::Thread(source) => write!(f, "cannot start a thread: {source}"),
             Self::Storage(error) => write!(f, "cannot open storage: {error}"),
             Self::Restore(error) => write!(f, "cannot restore the node: {error}"),
-            Self::DataLost { known_to } => StopReason::DataLost { known_to: *known_to }.fmt(f),
+            Self::DataLost(loss) => StopReason::DataLost(*loss).fmt(f),
+            Self::Rejected(rejection) => rejection.fmt(f),
             Self::RestorePanicked => {
                 f.write_str("cannot restore the node because of a bug: the machine panicked")
             }
@@ -164,7 +145,7 @@ impl Error for StartError {
             Self::Listen { source, .. } | Self::Thread(source) => Some(source),
             Self::Storage(error) => Some(error),
             Self::Restore(error) => Some(error),
-            Self::DataLost { .. } | Self::RestorePanicked => None,
+            Self::DataLost(_) | Self::Rejected(_) | Self::RestorePanicked => None,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 
 use quorate::DurableMachine;
+use quorate::cluster::Reason;
 
 use crate::reason::StopReason;
 
@@ -49,30 +50,6 @@ impl<M: Driven, R: ReplySink<M>> QueuedRequest<M, R> {
     }
 }
 
-/// A request to the driver instead of the machine.
-pub enum Control<M> {
-    /// Calls a function with the machine.
-    Inspect(Box<dyn FnOnce(&M) + Send>),
-    /// Makes the machine free storage.
-    FreeStorage,
-    /// Transfers the leaderships of the node to others, as far as that is possible within four election timeouts. Then
-    /// calls a function.
-    HandOver(Box<dyn FnOnce() + Send>),
-    /// Stops the node for this reason. For [`StopReason::Shutdown`], the node hands over first.
-    Stop(StopReason),
-}
-
-impl<M> fmt::Debug for Control<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Inspect(_) => f.write_str("Inspect"),
-            Self::FreeStorage => f.write_str("FreeStorage"),
-            Self::HandOver(_) => f.write_str("HandOver"),
-            Self::Stop(reason) => write!(f, "Stop({reason:?})"),
-        }
-    }
-}
-
 /// A request without an outcome.
 #[non_exhaustive]
 pub enum RequestError<M: Driven> {
@@ -81,15 +58,22 @@ pub enum RequestError<M: Driven> {
     Refused(M::Refusal),
     /// The mailbox is full. Only `Handle::try_request` returns this error.
     Full(M::Request),
-    /// The node stopped before the machine saw the request. The request has no effect.
+    /// The cluster does not use the version of the application that the request needs. The request has no effect.
+    Version {
+        /// The request.
+        request: M::Request,
+        /// The version. [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use it.
+        version: u8,
+    },
+    /// The node has stopped or has no ID, so the machine did not see the request. The request has no effect.
     NotTaken {
         /// The request.
         request: M::Request,
         /// Reason why the node stopped.
         reason: StopReason,
     },
-    /// The node stopped while the machine may have been working on the request. The request may have an
-    /// effect.
+    /// The node stopped or lost its data while the machine may have been working on the request. The request may
+    /// have an effect.
     Stopped(StopReason),
 }
 
@@ -98,6 +82,7 @@ impl<M: Driven<Refusal: fmt::Debug>> fmt::Debug for RequestError<M> {
         match self {
             Self::Refused(refusal) => write!(f, "Refused({refusal:?})"),
             Self::Full(_) => f.write_str("Full"),
+            Self::Version { version, .. } => write!(f, "Version({version})"),
             Self::NotTaken { reason, .. } => write!(f, "NotTaken({reason:?})"),
             Self::Stopped(reason) => write!(f, "Stopped({reason:?})"),
         }
@@ -112,6 +97,9 @@ impl<M: Driven> fmt::Display for RequestError<M> {
                 None => f.write_str("the machine refused the request"),
             },
             Self::Full(_) => f.write_str("the mailbox is full: wait for an outcome, then retry"),
+            Self::Version { version, .. } => {
+                write!(f, "the request was refused: {}", Reason::Version(*version))
+            }
             Self::NotTaken { reason, .. } => write!(f, "the request has no effect: {reason}"),
             Self::Stopped(reason) => write!(f, "the request may have an effect: {reason}"),
         }
@@ -122,7 +110,7 @@ impl<M: Driven<Refusal: fmt::Debug>> Error for RequestError<M> {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
             Self::NotTaken { reason, .. } | Self::Stopped(reason) => Some(reason),
-            Self::Refused(_) | Self::Full(_) => None,
+            Self::Refused(_) | Self::Full(_) | Self::Version { .. } => None,
         }
     }
 }

@@ -5,9 +5,8 @@ use std::fmt;
 // loom's `Arc` cannot hold a `dyn`. This one only shares an error.
 use std::sync::Arc;
 
+use quorate::cluster::{Identity, IdentityFile};
 use quorate::{GroupId, SnapshotId};
-
-use crate::lineage::LineageFile;
 
 #[cfg(unix)]
 mod disk;
@@ -15,7 +14,7 @@ mod memory;
 pub mod thread;
 
 #[cfg(unix)]
-pub use disk::{DiskReader, DiskStorage, INCARNATIONS_FILE};
+pub use disk::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;
 
 /// An append-only log with snapshots, for one node and all its groups.
@@ -24,15 +23,15 @@ pub use memory::MemoryDisk;
 /// returns. After an error, the driver stops the node and calls no further method, because the state of the
 /// storage is unknown.
 ///
-/// A write that failed with [`StorageError::full`] is the exception. It had no effect, and all others continue.
-/// The driver repeats it until there is space.
+/// There are two exceptions. A write that failed with [`StorageError::full`] had no effect, and the driver repeats it
+/// until there is space. After a read that failed with [`StorageError::damaged`], the node notes its loss in the log.
 ///
 /// [`sync`]: Storage::sync
 pub trait Storage: Send + 'static {
-    /// Reads everything that was durable when the storage was opened. Called once, before the first write.
+    /// Reads everything that is durable. Called before the first write, and when the node changes its identity.
     ///
     /// # Errors
-    /// The content is damaged, or the device failed.
+    /// The device failed. Damage is no error, because other nodes may have the data: see [`Contents::damage`].
     fn load(&mut self) -> Result<Contents, StorageError>;
 
     /// Appends a record of a group.
@@ -96,9 +95,34 @@ pub trait Storage: Send + 'static {
     /// The disk is full, or the device failed.
     fn begin_snapshot(&mut self, of: SnapshotId) -> Result<SnapshotWriter, StorageError>;
 
-    /// Opens the file for the incarnations of this node and its peers. Threads other than that of the log
-    /// write to it.
-    fn lineage(&mut self) -> Box<dyn LineageFile>;
+    /// Replaces the file of identity, atomically and durably. Only a node with managed members has one.
+    ///
+    /// # Errors
+    /// The file may have the old or the new content. The node goes on, because its log has a copy.
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
+
+    /// Gives the storage a new identity, in the order that [`Stop::Restart`](quorate::cluster::Stop::Restart) describes.
+    /// Afterwards it has no records and no snapshots.
+    ///
+    /// # Errors
+    /// The disk is full, or the device failed.
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
+
+    /// Makes an empty storage that of a first voter of a new cluster. This is the explicit act that
+    /// [`Identity::first`] describes, so call it when a person asks for it, and not at each start.
+    ///
+    /// # Errors
+    /// The storage has the data of a node, or cannot be written.
+    fn init(&mut self, identity: Identity) -> Result<(), StorageError> {
+        let contents = self.load()?;
+        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
+        if is_member || contents.damage.is_some() || !contents.records.is_empty() {
+            return Err(StorageError::new(
+                "this storage has the data of a node: start that node, or choose another one",
+            ));
+        }
+        self.reset(&IdentityFile::Member(identity))
+    }
 }
 
 /// Writes a whole snapshot and makes it durable. Runs on a thread of its own, while the log continues.
@@ -107,6 +131,10 @@ pub type SnapshotWriter = Box<dyn FnOnce(&[u8]) -> Result<(), StorageError> + Se
 /// Durable content of a storage.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
+    /// The file of identity, unless it is missing, cannot be read, or belongs to another log.
+    pub identity: Option<IdentityFile>,
+    /// Why the log cannot be read, or that the file of identity names one that is missing. There are no records then.
+    pub damage: Option<StorageError>,
     /// Records of each group since its last checkpoint, including it, in the order in which they were
     /// written.
     pub records: Vec<Vec<u8>>,

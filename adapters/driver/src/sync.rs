@@ -14,9 +14,7 @@ pub use std::{thread, time::Instant};
 #[cfg(loom)]
 pub use loom::sync::{Arc, Mutex, MutexGuard, atomic};
 #[cfg(loom)]
-pub use loom::thread;
-#[cfg(loom)]
-pub use model::{Condvar, Instant, expire_all_timeouts};
+pub use model::{Condvar, Instant, expire_all_timeouts, thread};
 
 use std::sync::PoisonError;
 use std::time::Duration;

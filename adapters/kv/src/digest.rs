@@ -1,12 +1,11 @@
 //! Digests of a replica's state, to compare it with the others.
 //!
 //! All replicas have the same state after the same entry, unless memory failed or a command was not deterministic. Every
-//! [`INTERVAL`] entries, each replica digests a part of its state and reports it in the log, so that each sees the digests
+//! [`INTERVAL`] entries, each replica digests a part of its state and its [cluster](quorate::cluster) compares the digests
 //! of all. The parts take turns. A small state is compared as a whole each time.
 
+use quorate::Index;
 use quorate::codec::{BufferFull, Sink};
-use quorate::{Index, NodeId};
-use serde::{Deserialize, Serialize};
 
 /// Entries from one digest to the next.
 pub const INTERVAL: u64 = 4096;
@@ -15,24 +14,14 @@ pub const INTERVAL: u64 = 4096;
 pub const VERSION: u8 = 1;
 
 /// The digest of a part of the state before an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateDigest {
-    /// [`VERSION`] of the node. Digests of different versions are not compared: a restart repeats reports of earlier
-    /// releases.
+    /// [`VERSION`] of the node. Digests of different versions are not compared.
     pub version: u8,
     /// The entry. It also says which part it is.
     pub index: Index,
     /// Equal on replicas with the same state.
     pub digest: u64,
-}
-
-/// The digest of a replica, for the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestReport {
-    /// The node of the replica.
-    pub node: NodeId,
-    /// Its digest.
-    pub state: StateDigest,
 }
 
 /// Digests everything that it is given, in order. A change of one word always changes the digest.

@@ -87,10 +87,6 @@ use snapshot::FrozenKeyspace;
 use store::{StoreView, ValueStore};
 use write_buffer::WriteBuffer;
 
-/// Key with the [version](crate::VERSION) of the commands that the cluster uses, if that is not the first
-/// one. Each group has one of its own, so its log tells from which entry on a version applies.
-pub const VERSION_KEY: &str = "quorate:version";
-
 /// Keys and their values, of at most `BYTES` in total, as counted by [`Stats::bytes`].
 #[derive(Clone, Debug, Default)]
 pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
@@ -180,13 +176,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             Ok(()) => query_within_limits(&self.store, now, query),
             Err(error) => OperationReply::Error(error),
         }
-    }
-
-    /// The [version](crate::VERSION) of the commands that the cluster uses, as far as this group knows.
-    #[must_use]
-    pub fn version(&self) -> u8 {
-        let text = self.store.get(VERSION_KEY.as_bytes()).and_then(|item| item.value.string());
-        text.and_then(|text| str::from_utf8(text).ok()?.parse().ok()).unwrap_or(1)
     }
 
     /// The digest of a part of the state. The parts take turns with `round`.

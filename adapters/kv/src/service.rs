@@ -4,7 +4,7 @@
 //! across groups access the keyspace only. Each command of the other tables is atomic by itself and accesses no
 //! key.
 
-use crate::digest::{DigestReport, Digester, INTERVAL, StateDigest, VERSION};
+use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
 use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};
 use alloc::boxed::Box;
@@ -79,9 +79,8 @@ pub struct Service<
     pub locks: LockTable<SESSIONS, LOCKS, WAITERS>,
     /// Sagas and their steps.
     pub sagas: SagaTable,
-    /// Notifications of the last entry. They are no part of the state.
+    /// A notification of the last entry. It is no part of the state.
     digest: Option<StateDigest>,
-    report: Option<DigestReport>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
@@ -107,8 +106,6 @@ pub enum Command {
     Keyspace(keyspace::Command),
     /// Changes sessions or locks.
     Lock(LockCommand),
-    /// Shows the digest of a replica to the others. Changes nothing.
-    Report(DigestReport),
     /// Changes sagas. In a box, because most commands are smaller.
     Saga(Box<SagaCommand>),
     /// Changes keys, but not before the earlier commands of its pipeline.
@@ -122,8 +119,6 @@ pub enum Reply {
     Keyspace(keyspace::Reply),
     /// Reply of the lock table.
     Lock(lock_service::Reply),
-    /// All replicas see the digest.
-    Reported,
     /// Reply of the saga table.
     Saga(Box<saga::Reply<Blob>>),
 }
@@ -133,10 +128,8 @@ pub enum Reply {
 pub enum Notification {
     /// Notification of the lock table.
     Lock(lock_service::Notification),
-    /// The digest of this replica, to be reported.
+    /// The digest of this replica, for the comparison with the others.
     Digest(StateDigest),
-    /// The digest of any replica.
-    Reported(DigestReport),
     /// Notification of the saga table.
     Saga(saga::Notification<Blob>),
     /// Notification of the keyspace.
@@ -174,7 +167,6 @@ impl quorate::Command for Command {
         1 + match self {
             Self::Keyspace(command) => command.size_bytes(),
             Self::Lock(command) => command.size_bytes(),
-            Self::Report(_) => size_of::<DigestReport>(),
             Self::Saga(command) => command.size_bytes(),
             // The number takes up to five bytes.
             Self::Pipelined(_, command) => 5 + command.size_bytes(),
@@ -238,10 +230,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 Reply::Keyspace(self.keyspace.apply(now, command))
             }
             Command::Lock(command) => Reply::Lock(self.locks.apply(now, command)),
-            Command::Report(report) => {
-                self.report = Some(*report);
-                Reply::Reported
-            }
             Command::Saga(command) => Reply::Saga(Box::new(self.sagas.apply(now, command))),
         }
     }
@@ -251,7 +239,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         lock.or_else(|| self.sagas.next_notification().map(Notification::Saga))
             .or_else(|| self.keyspace.next_notification().map(Notification::Keyspace))
             .or_else(|| self.digest.take().map(Notification::Digest))
-            .or_else(|| self.report.take().map(Notification::Reported))
     }
 
     fn deadline(&self) -> Option<Timestamp> {
@@ -315,7 +302,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(_) | Command::Report(_) | Command::Saga(_) => (),
+            Command::Lock(_) | Command::Saga(_) => (),
         }
     }
 

@@ -20,7 +20,7 @@ impl Command {
                 keyspace::Command::Transaction(transaction) => transaction.version(),
             },
             Self::Lock(command) => lock_version(command),
-            Self::Report(_) | Self::Saga(_) => 1,
+            Self::Saga(_) => 1,
         }
     }
 }

@@ -7,8 +7,8 @@ import redis
 
 from claims import equal, until
 from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
-from healing import empty, latest_id
-from members import REMOVED, REPLACED_SECONDS, join, listed, run, votes
+from healing import empty
+from members import REMOVED, REPLACED_SECONDS, join, latest_id, listed, run, votes
 
 # Time in which groups become quiescent, without a node that is down.
 IDLE_SECONDS = 2
@@ -38,7 +38,6 @@ def addresses(claims, binary, directory):
             for node, port in zip(cluster.nodes, ports):
                 stop([node])
                 if node is three:
-                    first_command = node.command
                     node.command = [binary, "serve", "--data", str(node.data), "--peer-address", f"{HOST}:{port}"]
                 else:
                     # The addresses of the others in its --cluster are the first ones.
@@ -47,7 +46,6 @@ def addresses(claims, binary, directory):
                 node.start()
                 until("it serves its clients", lambda node=node: reads(node), TIMEOUT)
             stop(cluster.nodes)
-            three.command = first_command
             for node in cluster.nodes:
                 node.start()
             until("all serve their clients", lambda: all(map(reads, cluster.nodes)), TIMEOUT)
@@ -59,7 +57,11 @@ def addresses(claims, binary, directory):
             spare.peer_port = two.peer_port
             own = ["--listen", f"{HOST}:{spare.port}", "--peer-address", f"{HOST}:{spare.peer_port}", "--data", str(spare.data)]
             joined = run(cluster, "join", f"{HOST}:{one.port}", "--spare", *own)
-            assert "node 4 is prepared" in joined.stdout, joined
+            assert "the node is prepared" in joined.stdout, joined
+            spare.command = [binary, "serve", "--data", str(spare.data)]
+            spare.start()
+            until("it is a spare", lambda: listed(cluster, one).get(4, {}).get("state") == "spare", TIMEOUT)
+            stop([spare])
             equal([number for number, entry in listed(cluster, one).items() if not entry["removed"]], [1, 2, 3, 4])
         with claim("a node whose port for clients changes is reached at the latest one"):
             for port in free_ports(2):
@@ -69,8 +71,7 @@ def addresses(claims, binary, directory):
                 one.start()
                 until("it is listed there", lambda port=port: listed(cluster, two)[1]["address"] == f"{HOST}:{port}", TIMEOUT)
             until("all groups have a leader", lambda: cluster.status(two).returncode == 0, TIMEOUT)
-        with claim("a spare that starts late, or again, finds the leaders of idle groups"):
-            spare.command = [binary, "serve", "--data", str(spare.data)]
+        with claim("a spare that starts again finds the leaders of idle groups"):
             for _ in range(2):
                 time.sleep(IDLE_SECONDS)
                 spare.start()
@@ -89,7 +90,7 @@ def addresses(claims, binary, directory):
             until("it serves its clients", lambda: reads(moved), TIMEOUT)
         with claim("a node that moves finds a new leader of all groups, which joined while it was down"):
             one, two, _ = cluster.nodes
-            until("the others know its address", lambda: address in (two.data / "node.json").read_text(), TIMEOUT)
+            until("the others know its address", lambda: address in (two.data / "identity.json").read_text(), TIMEOUT)
             stop([two])
             (new,) = Cluster(binary, directory / "new", 1).nodes
             cluster.nodes.append(new)
@@ -100,8 +101,8 @@ def addresses(claims, binary, directory):
             until("it leads", lambda: f"leads {GROUPS} of {GROUPS}" in run(cluster, *transfer).stdout, TIMEOUT)
             writer = Writer(new)
             writer.start()
-            # The other peer cannot write its settings meanwhile.
-            blocked = moved.data / "node.json.new"
+            # The other peer cannot write its file of identity meanwhile.
+            blocked = moved.data / "identity.json.new"
             blocked.unlink()
             blocked.mkdir()
             address = f"{HOST}:{free_ports(1)[0]}"
@@ -110,9 +111,11 @@ def addresses(claims, binary, directory):
             until("it serves its clients", lambda: reads(two), TIMEOUT)
             writer.stop()
         with claim("a node that cannot store the new address of a peer goes on, starts again, and stores it later"):
-            until("it has tried", lambda: "cannot store the settings" in moved.log.read_text(), TIMEOUT)
+            until("it has tried", lambda: "cannot write" in moved.log.read_text(), TIMEOUT)
             stop([moved])
             moved.start()
             until("it serves its clients", lambda: reads(moved), TIMEOUT)
+            stop([moved])
             blocked.rmdir()
-            until("it is stored", lambda: address in (moved.data / "node.json").read_text(), TIMEOUT)
+            moved.start()
+            until("it is stored", lambda: address in (moved.data / "identity.json").read_text(), TIMEOUT)

@@ -10,7 +10,7 @@ import redis
 
 from claims import equal, until
 from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
-from members import REPLACED_SECONDS, join, pings, read, run, token, votes
+from members import REPLACED_SECONDS, join, latest_id, pings, run, token, votes
 from recover import LONG, transfers
 
 # Keys that `transfers` sets in one transaction.
@@ -25,7 +25,7 @@ def restore(cluster, node, file, directory, *options):
     restored = run(cluster, "restore", str(file), "--data", str(directory), *addresses, *options)
     equal((restored.returncode, restored.stderr), (0, ""))
     node.command = [cluster.binary, "serve", "--data", str(directory)]
-    node.number = read(directory / "node.json")["id"]
+    node.number = latest_id(node)
     node.start()
     until("it serves its clients", lambda: pings(node), TIMEOUT)
     return node.client()

@@ -48,11 +48,12 @@ class Node:
         self.data, self.log = directory / f"node-{number}", directory / f"node-{number}.log"
         self.command = [binary, "serve", "--id", str(number), "--cluster", cluster]
         self.command += ["--listen", f"{HOST}:{port}", "--data", str(self.data)]
-        self.process = None
+        self.process, self.environment = None, None
 
     def start(self):
         with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            pipes = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.process = subprocess.Popen(self.command, env=self.environment, **pipes)
 
     def send(self, signal_number):
         self.process.send_signal(signal_number)

@@ -93,10 +93,12 @@ def formats(claims, binary, directory):
     with claims.claim("a node does not start on data of another version, says so, and changes nothing"):
         (directory / "other").mkdir()
         node = open_node(binary, GOLDEN / "version-1.tar.gz", directory / "other")
-        (node.data / "groups").write_text("2 groups, version 200\n")
+        identity = json.loads((node.data / "identity.json").read_text())
+        identity["Member"]["version"] = 200
+        (node.data / "identity.json").write_text(json.dumps(identity))
         before = {file.name: file.read_bytes() for file in node.data.iterdir()}
         refused = subprocess.run(node.command, capture_output=True, text=True, timeout=TIMEOUT)
-        assert refused.returncode == 1 and "has version 200 of the commands" in refused.stderr, refused
+        assert refused.returncode == 1 and "uses version 200" in refused.stderr, refused
         equal([file.name for file in node.data.iterdir() if file.read_bytes() != before.get(file.name)], [])
 
 

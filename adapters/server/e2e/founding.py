@@ -2,15 +2,10 @@
 
 import shutil
 import signal
-import time
 
-from claims import until
-from cluster import TIMEOUT, Cluster
-from healing import latest_id
-from members import REPLACED_SECONDS, join, pings, votes
-
-# Longer than the time after which nodes try to connect to a peer only rarely.
-DOWN_SECONDS = 3
+from claims import equal, until
+from cluster import GROUPS, HOST, TIMEOUT, Cluster
+from members import REPLACED_SECONDS, join, latest_id, listed, run, votes
 
 
 def grow(cluster, directory, sizes):
@@ -39,26 +34,37 @@ def founding(claims, binary, directory):
         grow(cluster, directory, (4, 5))
         with claim("the first nodes do not start a second cluster without their data, if others have them"):
             empty_all(first)
-            time.sleep(DOWN_SECONDS)
+            waits = lambda node: "waiting for a new ID" in node.log.read_text()
             for node in first:
                 node.start()
-            waits = lambda node: "waiting for a new ID" in node.log.read_text()
-            until("all wait for a majority", lambda: all(map(waits, first)), TIMEOUT)
-    with Cluster(binary, directory / "one", 1) as cluster:
-        until("it serves clients", lambda: pings(cluster.nodes[0]), TIMEOUT)
+                until("it waits for a majority", lambda node=node: waits(node), TIMEOUT)
+            equal([latest_id(node) for node in first], [0, 0, 0])
+    cluster = Cluster(binary, directory / "one", 1)
+    (one,) = cluster.nodes
+    addresses = ["--listen", f"{HOST}:{one.port}", "--peer-address", f"{HOST}:{one.peer_port}"]
+    equal(run(cluster, "init", "--groups", str(GROUPS), "--data", str(one.data), *addresses).returncode, 0)
+    with cluster:
+        cluster.leader()
         grow(cluster, directory, (2, 3))
-        one, *others = cluster.nodes
-        with claim("a first node that is killed while it asks for its cluster asks again"):
+        others = cluster.nodes[1:]
+        with claim("after a power cut, the only listed node waits without its volume, and heals when the others are back"):
             for node in others:
-                node.send(signal.SIGTERM)
+                node.send(signal.SIGKILL)
                 node.ended()
             empty_all([one])
             one.start()
-            # It has also waited at its first start.
-            until("it waits", lambda: one.log.read_text().count("new cluster; waiting") == 2, TIMEOUT)
-            one.send(signal.SIGKILL)
-            one.ended()
-            for node in cluster.nodes:
+            until("it says why it waits", lambda: "waits for its cluster" in cluster.status(one).stderr, TIMEOUT)
+            for node in others:
                 node.start()
-            until("it has a new ID", lambda: (latest_id(one) or 0) > 1, REPLACED_SECONDS)
-            until("it has the data", lambda: pings(one) and one.client().get("kept") == b"yes", TIMEOUT)
+            until("it votes under a new ID", lambda: votes(cluster, one, latest_id(one)), REPLACED_SECONDS)
+            equal((latest_id(one), one.client().get("kept")), (4, b"yes"))
+        with claim("a node that joined heals with its first command, although its contact is gone"):
+            joined, last = others
+            equal(run(cluster, "members", "remove", "4", "--connect", f"{HOST}:{last.port}").returncode, 0)
+            one.ended()
+            # Two voters are no majority without one of them.
+            equal(run(cluster, "members", "demote", str(joined.number), "--connect", f"{HOST}:{last.port}").returncode, 0)
+            empty_all([joined])
+            joined.start()
+            is_learner = lambda: listed(cluster, last).get(5, {}).get("state") == "learner"
+            until("it is a learner again", is_learner, REPLACED_SECONDS)

@@ -6,7 +6,7 @@ import time
 
 from claims import equal, until
 from cluster import TIMEOUT, Cluster, Writer, free_ports
-from members import REPLACED_SECONDS, join, listed, read, token, votes
+from members import REPLACED_SECONDS, join, latest_id, listed, token, votes
 
 # Maximum time without acknowledged writes when a node hands over its leaderships.
 HANDOVER_SECONDS = 1
@@ -21,11 +21,6 @@ def longest_gap(writers, begin, end):
     return max(after - before for before, after in zip([begin, *times], [*times, end]))
 
 
-def latest_id(node):
-    settings = read(node.data / "node.json")
-    return settings and settings["id"]
-
-
 def empty(cluster, node, other):
     """Kills a node and deletes its directory, then starts it as before. Returns the seconds until it votes again."""
     previous = latest_id(node)
@@ -34,7 +29,7 @@ def empty(cluster, node, other):
     shutil.rmtree(node.data)
     start = time.monotonic()
     node.start()
-    until("it has a new ID", lambda: (latest_id(node) or previous) > previous, REPLACED_SECONDS)
+    until("it has a new ID", lambda: latest_id(node) > previous, REPLACED_SECONDS)
     until("it votes in all groups", lambda: votes(cluster, other, latest_id(node)), REPLACED_SECONDS)
     return time.monotonic() - start
 
@@ -63,14 +58,12 @@ def delete_snapshots(data):
         snapshot.unlink()
 
 
-def overwrite(name):
-    def damage(data):
-        (data / name).write_bytes(b"\xff\0{")
-
-    return damage
+def delete_log(data):
+    for file in [*data.glob("*.log"), *data.glob("*.snapshot"), data / "mark"]:
+        file.unlink()
 
 
-DAMAGES = [damage_log, delete_snapshots, *map(overwrite, ["incarnations", "groups", "nodes"])]
+DAMAGES = [damage_log, delete_snapshots, delete_log]
 
 
 def healing(claims, binary, directory):
@@ -102,8 +95,15 @@ def healing(claims, binary, directory):
                 until("it has a new ID", lambda: latest_id(three) > previous, REPLACED_SECONDS)
                 until("it votes in all groups", lambda: votes(cluster, one, latest_id(three)), REPLACED_SECONDS)
                 took.append(time.monotonic() - start)
-                assert (three.data / f"node-{previous}").is_dir()
+                assert damage is delete_log or (three.data / f"node-{previous}").is_dir()
             note(f"{len(took)} kinds of damage, after {max(took):.1f} s at most")
+        with claim("a node whose file of identity is damaged keeps its ID, and writes the file again"):
+            previous = latest_id(three)
+            three.send(signal.SIGKILL)
+            three.ended()
+            (three.data / "identity.json").write_bytes(b"\xff\0{")
+            three.start()
+            equal(until("the file is whole", lambda: latest_id(three), TIMEOUT), previous)
         with claim("a leader that is stopped hands over, and requests to the other nodes go on") as note:
             gaps = []
             for node in cluster.nodes:
@@ -122,7 +122,7 @@ def healing(claims, binary, directory):
             spare.port, spare.peer_port = free_ports(2)
             cluster.nodes.append(spare)
             join(cluster, spare, [one], "--spare")
-            until("it is a spare", lambda: latest_id(spare) in listed(cluster, one), TIMEOUT)
+            until("it is a spare", lambda: listed(cluster, one).get(spare.number, {}).get("state") == "spare", TIMEOUT)
             previous, start = latest_id(two), time.monotonic()
             two.send(signal.SIGKILL)
             two.ended()

@@ -33,8 +33,8 @@ def listed(cluster, node):
 def votes(cluster, node, number):
     """Whether a node votes in all groups, and no removed node is left in any."""
     nodes = listed(cluster, node)
-    left = [entry for entry in nodes.values() if entry["removed"] and entry["leaving"] + entry["learner_in"]]
-    return number in nodes and nodes[number]["voter_in"] == nodes[number]["groups"] and not left
+    left = [entry for entry in nodes.values() if entry["state"].startswith("leaving")]
+    return number in nodes and nodes[number]["state"] == "member" and not left
 
 
 def join(cluster, node, contacts, *options):
@@ -45,15 +45,15 @@ def join(cluster, node, contacts, *options):
     node.command = [cluster.binary, "serve", "--join", contacts, "--peer-address", peers, *options]
     node.command += ["--listen", f"{HOST}:{node.port}", "--data", str(node.data)]
     node.start()
-    settings = until("the node has an ID", lambda: read(node.data / "node.json"), TIMEOUT)
-    node.number = settings["id"]
+    node.number = until("the node has an ID", lambda: latest_id(node), TIMEOUT)
 
 
-def read(file):
+def latest_id(node):
+    """The ID in the directory of a node, or 0."""
     try:
-        return json.loads(file.read_text())
-    except (FileNotFoundError, json.JSONDecodeError):
-        return None
+        return json.loads((node.data / "identity.json").read_text())["Member"]["id"]
+    except (FileNotFoundError, KeyError, ValueError):
+        return 0
 
 
 def token(node):
@@ -102,7 +102,7 @@ def members(claims, binary, directory):
             equal((removed.stdout.splitlines()[-1:], removed.returncode), (["node 2: removed"], 0))
             writers[1].stop()
             equal(two.ended(), REMOVED)
-            assert "removed from the cluster; to use this machine again" in two.log.read_text()
+            assert "was removed: it can join again with an empty directory" in two.log.read_text()
         with claim("all machines of the first cluster are replaced, and no acknowledged write is lost") as note:
             join(cluster, two, [three])
             until("the machine votes", lambda: votes(cluster, three, two.number), REPLACED_SECONDS)
@@ -120,6 +120,18 @@ def members(claims, binary, directory):
             after = token(one)
             assert after > before, (before, after)
             note(f"{len(written)} writes; fencing tokens went from {before} to {after}")
+        with claim("a preferred node leads all groups, an avoided one none, and a learner serves without a vote"):
+            change = lambda *arguments: equal(run(cluster, "members", *arguments, "--connect", f"{HOST}:{one.port}").returncode, 0)
+            leaders = lambda: {group["leader"] for group in cluster.view(one)["groups"]}
+            change("leadership", str(two.number), "preferred")
+            until("it leads all groups", lambda: leaders() == {two.number}, TIMEOUT)
+            change("leadership", str(two.number), "avoided")
+            until("the others lead", lambda: leaders() == {one.number, three.number}, TIMEOUT)
+            change("demote", str(three.number))
+            equal(listed(cluster, one)[three.number]["voter_in"], 0)
+            assert three.client().set("learner", "writes")
+            change("promote", str(three.number))
+            change("leadership", str(two.number), "normal")
         with claim("a change that cannot be made is refused with what to do"):
             for arguments, reason in (
                 (("members", "remove", "99", "--connect", f"{HOST}:{one.port}"), "node 99 is not a member"),

@@ -10,7 +10,7 @@ import redis
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
-from members import REPLACED_SECONDS, join, listed, pings, read, run, token, votes
+from members import REPLACED_SECONDS, join, latest_id, listed, pings, run, token, votes
 
 # Milliseconds until a lock expires; longer than all claims take.
 LONG = 600_000
@@ -87,7 +87,7 @@ def recover(claims, binary, directory):
             assert f"quorate serve --data {new}\n" in recovered.stdout, recovered.stdout
             first = one
             first.port, first.data, first.command = port, new, [binary, "serve", "--data", str(new)]
-            first.number = read(new / "node.json")["id"]
+            first.number = latest_id(first)
             first.start()
             until("it serves its clients", lambda: pings(first), TIMEOUT)
             client = first.client()
@@ -119,11 +119,12 @@ def recover(claims, binary, directory):
                 join(cluster, node, [first])
                 until("the node votes", lambda: votes(cluster, first, node.number), REPLACED_SECONDS)
             cluster.nodes = [first, two, third]
-        with claim("a node of the old cluster does not get into the new one"):
+        with claim("a node of the old cluster does not get into the new one, and both report that"):
             cluster.nodes.append(left)
             left.start()
-            rejected = f"node n{two.number} listens on the address of node n2"
-            until("its peers reject it", lambda: rejected in left.log.read_text(), TIMEOUT)
+            until("both log it", lambda: all("Q404" in node.log.read_text() for node in (left, two)), TIMEOUT)
+            shown = cluster.status(first)
+            assert shown.returncode == 1 and f"{left.peer_port} belongs to another cluster" in shown.stdout, shown
             assert client.set("after", "recovery")
             with contextlib.suppress(redis.exceptions.RedisError):
                 raise AssertionError(left.client(retries=0).get("after"))

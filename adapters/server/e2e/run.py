@@ -35,6 +35,7 @@ from client_libraries import client_libraries
 from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, led_by
 from config import config
 from dev import dev
+from distance import distance
 from elections import elections
 from fencing import fencing
 from formats import formats
@@ -811,6 +812,7 @@ def main():
         "stores": stores,
         "clients": clients,
         "locks": functools.partial(clients, only_locks=True),
+        "distance": distance,
         "page": page,
         "dask": functools.partial(jobs, options=["--dask"]),
         "late-writes": functools.partial(fencing, holders=1000),
@@ -819,7 +821,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += " `late-writes` is a long `fencing`, `stores` takes minutes, `page` needs chromium, and `client-libraries` what `.ci/deep` installs"
+    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, and `client-libraries` what `.ci/deep` installs"
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
@@ -830,7 +832,7 @@ def main():
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
-    long = ("locks", "stores", "page", "dask", "late-writes", "client-libraries")
+    long = ("locks", "stores", "distance", "page", "dask", "late-writes", "client-libraries")
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):

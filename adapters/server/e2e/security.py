@@ -167,7 +167,7 @@ def lost_disk(claims, cluster):
         last.ended()
         shutil.rmtree(last.data)
         last.start()
-        until("it rejoins", lambda: "rejoining the cluster as node 4" in last.log.read_text(), TIMEOUT)
+        until("it rejoins", lambda: "node 4 ready" in last.log.read_text(), TIMEOUT)
 
 
 def exchange(claims, cluster):

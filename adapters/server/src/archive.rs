@@ -3,20 +3,18 @@
 mod file;
 
 use crate::BoxError;
-use crate::arguments::{BackupArgs, BackupCommand, NodeArgs, Output, RestoreArgs};
+use crate::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
 use crate::client::{Client, field, number, send_request, transfer_leaderships, with_timeout};
 use crate::endpoint::Endpoint;
 use crate::membership::check_votes;
-use crate::recover::{begin_cluster, check_empty};
-use crate::security::Security;
-use crate::serve::CLUSTER;
+use crate::prepare::{check_unused, new_cluster_id};
+use crate::recover::begin_cluster;
 use crate::settings::NodeSettings;
 use crate::stop;
 use file::{Key, NewBackup, open};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate_server::{BackupHeader, check_backup, restore_backup};
 use redis_protocol::resp2::types::OwnedFrame;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -122,12 +120,10 @@ fn check(path: &Path, key: &Key) -> Result<BackupHeader, BoxError> {
 /// Prepares the first node of a new cluster with the data of a backup.
 pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     let RestoreArgs { file, encryption, node } = arguments;
-    let NodeArgs { data, listen, peer_address, advertise, security } = node;
     let key = Key::read(&encryption)?;
     // Before anything is written.
-    let groups = check(&file, &key)?.groups.len() as u64;
-    check_empty(&data)?;
-    let id = restore_backup(open(&file, &key)?, CLUSTER, &peer_address, &data)?;
-    let settings = NodeSettings::new(id, groups, BTreeMap::from([(id, peer_address)]), listen);
-    begin_cluster(&data, NodeSettings { advertise, security: security.or(&Security::default()), ..settings })
+    check(&file, &key)?;
+    check_unused(&node.data)?;
+    let id = restore_backup(open(&file, &key)?, new_cluster_id(), &node.peer_address, &node.data)?;
+    begin_cluster(&node.data, id, &NodeSettings::prepared(&node))
 }

@@ -13,6 +13,7 @@ use crate::endpoint::{Contact, DEFAULT_ENDPOINT};
 use crate::security::Security;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate::NodeId;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,7 +21,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Default of `--groups`.
-const DEFAULT_GROUPS: u64 = 1;
+pub(crate) const DEFAULT_GROUPS: u64 = 1;
 
 /// A replicated lock service that speaks the Redis protocol.
 #[derive(Debug, Parser)]
@@ -79,9 +80,9 @@ pub(crate) enum Command {
     ///
     /// Other nodes join it, so a cluster can also grow from one node.
     Init(InitArgs),
-    /// Add a node to a running cluster, and prepare its data directory.
+    /// Prepare a node that joins a running cluster.
     ///
-    /// The node gets an ID. Once it runs, it copies the data, and then it votes. If its --peer-address is that of an
+    /// Once it runs, it gets an ID, copies the data, and then it votes. If its --peer-address is that of an
     /// earlier node, it replaces that node.
     Join(JoinArgs),
     /// Make the certificates of nodes and users, and show when they end.
@@ -99,7 +100,8 @@ pub(crate) enum Command {
     /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
     /// that the node has executed.
     ///
-    /// Exit status: 0 if each group has a leader, 3 if one has none, 1 if no node answers.
+    /// Exit status: 0 if each group has a leader; 3 if one has none; 1 if no member answers, or if the nodes have met
+    /// another cluster or another history of their own.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
@@ -202,6 +204,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
     /// The nodes that start a new cluster, with the address at which each accepts its peers.
+    ///
+    /// The cluster begins when three or more listed nodes all meet without data. A smaller one begins with `quorate init`.
     #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.
@@ -240,9 +244,15 @@ pub(crate) struct ServeArgs {
     /// Time after which a spare replaces a silent node [default: 10m].
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     pub(crate) replace_after: Option<Duration>,
-    /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later.
-    #[arg(long, default_value_t = DEFAULT_GROUPS, value_parser = clap::value_parser!(u64).range(1..=quorate_server::GROUPS))]
-    pub(crate) groups: u64,
+    /// Shortest time without a leader after which a node begins an election [default: 300ms].
+    ///
+    /// The timeout grows by itself with round trips and syncs, up to 5 s. Set it for pauses that a node cannot measure. Use
+    /// the same value on all nodes.
+    #[arg(long, value_parser = election_timeout, value_name = "DURATION")]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later [default: 1].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=quorate_server::GROUPS))]
+    pub(crate) groups: Option<u64>,
     /// Allow addresses other than loopback without certificates and a password, now and at later starts, up to one with
     /// --insecure=false. Anyone who can connect has full access.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -278,7 +288,7 @@ pub(crate) struct JoinArgs {
 }
 
 /// The role of a node that joins a running cluster.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub(crate) struct JoinOptions {
     /// The node to remove once this one has its data.
     #[arg(long, value_parser = id, value_name = "N", requires = "join")]
@@ -392,11 +402,32 @@ pub(crate) enum MembersCommand {
         #[command(flatten)]
         contact: Contact,
     },
-    /// Make a spare a voter.
+    /// Make a spare or a learner a voter.
     Promote {
-        /// ID of the spare.
-        #[arg(value_parser = id, value_name = "SPARE")]
-        spare: NodeId,
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Make a node a learner, which has the data and serves clients, but does not vote.
+    Demote {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Set how much a node is wanted as leader.
+    ///
+    /// The groups are spread over the running voters that are wanted most. So an avoided node leads only if no other can.
+    Leadership {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        /// How much it is wanted.
+        #[arg(value_parser = ["preferred", "normal", "avoided"])]
+        leadership: String,
         #[command(flatten)]
         contact: Contact,
     },
@@ -492,6 +523,16 @@ fn id(number: &str) -> Result<NodeId, String> {
     match number.parse() {
         Ok(number @ 1..) => Ok(NodeId::new(number)),
         Ok(0) | Err(_) => Err(format!("'{number}' is not a node ID; IDs are integers from 1")),
+    }
+}
+
+fn election_timeout(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_millis(20)..=Duration::from_secs(60);
+    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if allowed.contains(&timeout) {
+        Ok(timeout)
+    } else {
+        Err("the timeout is between 20ms and 1m".to_owned())
     }
 }
 

@@ -12,6 +12,7 @@ mod file;
 pub use file::{BackupKey, BackupWriter, open_backup};
 
 use crate::command::error_reply;
+use crate::members;
 use crate::placement::GROUPS;
 use crate::resp::Value;
 use crate::server::Server;
@@ -105,8 +106,7 @@ async fn begin<S: Store>(server: &Server<S>) -> Result<Option<BackupStream>, Una
     // A copy keeps old values in memory, so there is one at a time.
     let Ok(permit) = server.backups.clone().try_acquire_owned() else { return Ok(None) };
     let Some(groups) = server.store.freeze().await? else { return Ok(None) };
-    let listed = server.members.nodes(&*server.store).await;
-    let members = server.store.members().await?;
+    let (cluster, members) = (server.store.cluster(), server.store.members().await?);
     let members = members.iter().flat_map(|(_, members)| members).map(|member| member.id);
     let (groups, states): (Vec<_>, Vec<_>) =
         groups.into_iter().map(|FrozenGroup { header, state }| (header, state)).unzip();
@@ -114,9 +114,9 @@ async fn begin<S: Store>(server: &Server<S>) -> Result<Option<BackupStream>, Una
         format: FORMAT,
         version: VERSION,
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster: server.store.cluster().to_string(),
+        cluster: members::cluster_name(&cluster),
         created: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        nodes: listed.iter().map(|(id, _)| id).chain(members).collect(),
+        nodes: cluster.nodes.iter().map(|node| node.row.id).chain(members).collect(),
         groups,
     };
     let (sender, blocks) = mpsc::channel(QUEUED_BLOCKS);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Time limit for a connection, and for a reply that needs no quorum. The nodes of a new cluster reply after 2 s.
+/// Time limit for a connection, and for a reply that needs no quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Largest accepted reply.
 const MAX_REPLY_BYTES: usize = 2 << 20;

@@ -4,6 +4,7 @@
 //! the others, and no client is ever redirected.
 
 use crate::command::error_reply;
+use crate::members;
 use crate::resp::Value;
 use crate::server::Server;
 use crate::store::{Store, Unavailable};
@@ -41,7 +42,7 @@ fn format_id(node: NodeId) -> String {
 
 pub(crate) async fn query<S: Store>(server: &Server<S>, query: ClusterQuery) -> Value {
     if query == ClusterQuery::MyId {
-        return Value::text(&format_id(server.members.own_id()));
+        return Value::text(&format_id(members::own_id(&server.store.cluster())));
     }
     let shards = match shards(server).await {
         Ok(shards) => shards,
@@ -64,21 +65,23 @@ pub(crate) async fn query<S: Store>(server: &Server<S>, query: ClusterQuery) -> 
 pub(crate) async fn shards<S: Store>(server: &Server<S>) -> Result<Vec<Shard>, Unavailable> {
     let silent = server.store.silent_nodes().await?;
     let is_silent = |id| silent.iter().any(|(node, silence)| *node == id && *silence > MAX_SILENCE);
+    let cluster = server.store.cluster();
+    let own_id = members::own_id(&cluster);
     // Of an idle group, only the leader notices silence.
-    let is_reachable = |id| id == server.members.own_id() || server.store.is_connected(id) && !is_silent(id);
-    let listed = server.members.list(&*server.store).await;
-    let nodes = listed.into_iter().filter(|(id, _)| is_reachable(*id)).filter_map(|(id, address)| {
-        let address = address?;
-        let (host, port) = address.rsplit_once(':')?;
-        let host = host.trim_matches(['[', ']']).to_owned();
-        Some(Shard {
-            id: format_id(id),
-            host,
-            port: port.parse().ok()?,
-            slots: (0, 0),
-            is_own: id == server.members.own_id(),
-        })
-    });
+    let is_reachable = |id| id == own_id || server.store.is_connected(id) && !is_silent(id);
+    let nodes =
+        members::addresses(&cluster).filter(|(id, _)| is_reachable(*id)).filter_map(|(id, address)| {
+            let address = address?;
+            let (host, port) = address.rsplit_once(':')?;
+            let host = host.trim_matches(['[', ']']).to_owned();
+            Some(Shard {
+                id: format_id(id),
+                host,
+                port: port.parse().ok()?,
+                slots: (0, 0),
+                is_own: id == own_id,
+            })
+        });
     let mut shards: Vec<_> = nodes.collect();
     let count = shards.len() as u64;
     for (at, shard) in (0..).zip(&mut shards) {

@@ -19,7 +19,6 @@ pub(crate) use reply_format::{AnswerFormat, QueuedReply, ReplyFormat, error_repl
 use crate::channels::{ChannelQuery, Topic};
 use crate::cluster_slots::ClusterQuery;
 use crate::database::Database;
-use crate::node_list::Joining;
 use crate::resp::{Request, Value};
 use crate::scan::Scan;
 use crate::scripts::{ScriptCache, ScriptCall};
@@ -164,23 +163,9 @@ pub(crate) enum NodeCommand {
     /// `QUORATE.NODES`.
     Nodes,
     /// `QUORATE.JOIN`.
-    Join {
-        /// Peer address of the new node.
-        address: String,
-        /// Its role, and the node that it replaces.
-        joining: Joining,
-        /// Highest version of the commands that it can read.
-        version: u8,
-    },
-    /// `QUORATE.REMOVE`.
-    Remove(NodeId),
-    /// `QUORATE.PROMOTE`.
-    Promote {
-        /// Spare that becomes a voter.
-        spare: NodeId,
-        /// Node that it replaces.
-        replaced: Option<NodeId>,
-    },
+    Join,
+    /// `QUORATE.REMOVE`, `QUORATE.PROMOTE`, `QUORATE.DEMOTE` or `QUORATE.LEADERSHIP`.
+    Operate(quorate::cluster::Operation),
     /// `QUORATE.UPGRADE`.
     Upgrade,
     /// `QUORATE.TRANSFER`.
@@ -206,9 +191,7 @@ impl NodeCommand {
             self,
             Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
                 | Self::SetKeyEvents(_)
-                | Self::Join { .. }
-                | Self::Remove(_)
-                | Self::Promote { .. }
+                | Self::Operate(_)
                 | Self::Upgrade
         )
     }
@@ -352,10 +335,12 @@ static COMMANDS: &[CommandSpec] = &[
     CommandSpec { name: "quorate.status", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Status)) },
     CommandSpec { name: "quorate.members", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Members)) },
     CommandSpec { name: "quorate.nodes", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Nodes)) },
-    CommandSpec { name: "quorate.join", arity: (2, 7), parse: server::join },
+    CommandSpec { name: "quorate.join", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Join)) },
     CommandSpec { name: "quorate.upgrade", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Upgrade)) },
     CommandSpec { name: "quorate.remove", arity: (2, 2), parse: server::remove },
     CommandSpec { name: "quorate.promote", arity: (2, 3), parse: server::promote },
+    CommandSpec { name: "quorate.demote", arity: (2, 2), parse: server::demote },
+    CommandSpec { name: "quorate.leadership", arity: (3, 3), parse: server::leadership },
     CommandSpec { name: "quorate.transfer", arity: (2, 2), parse: server::transfer },
     CommandSpec { name: "quorate.transactions", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Node(NodeCommand::Transactions)) },
     CommandSpec { name: "quorate.backup", arity: (1, 1), parse: |_, _| Ok(ParsedCommand::Connection(ConnectionCommand::Backup)) },
@@ -444,6 +429,8 @@ const LOCAL_COMMANDS: &[&str] = &[
     "reset",
     "quorate.status",
     "quorate.members",
+    "quorate.nodes",
+    "quorate.join",
     "quorate.transactions",
 ];
 

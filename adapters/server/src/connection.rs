@@ -13,11 +13,11 @@ mod replies;
 use crate::backup::{self, BackupStream};
 use crate::command::{self, ReplyFormat, error_reply, refusal_error};
 use crate::connection_state::{BlockingCall, Call, ConnectionState, Hello};
-use crate::disk_monitor;
 use crate::execute;
 use crate::resp::{Protocol, RequestDecoder, Value};
 use crate::sagas;
 use crate::server::Server;
+use crate::store;
 use crate::store::{Store, Unavailable};
 use crate::users::{Client, Login, Rights, Session, UserChanges};
 use crate::{lock_queries, lock_sets, moves, scan, scripts, waits};
@@ -257,8 +257,8 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
             Ok(None) => return Ok(None),
             Err(error) => Call::Close(Value::error(error.to_string())),
         };
-        let is_refused = server.disk.refuses_data() && call.adds_data();
-        Ok(Some(if is_refused { Call::Reply(Value::error(disk_monitor::REFUSAL)) } else { call }))
+        let is_refused = call.adds_data() && server.store.refuses_data();
+        Ok(Some(if is_refused { Call::Reply(Value::error(store::DISKS_FULL)) } else { call }))
     }
 
     /// Waits for what a request needs from the cluster before it can start. After one failure, the other requests in the buffer

@@ -7,11 +7,13 @@ pub(crate) mod terminal;
 
 use crate::BoxError;
 use crate::arguments::DevArgs;
+use crate::prepare::{new_cluster_id, stored_identity};
 use crate::show::{NodeStatus, status_rows, table_heading};
 use crate::{open_files, stop};
+use quorate::cluster::{Config, Identity, Start};
 use quorate::raft::Status;
-use quorate::{ClusterId, GroupId, NodeId};
-use quorate_server::{MAX_CONNECTIONS, Members, Replica, ReplicaConfig, Server, Store, open_disk};
+use quorate::{GroupId, NodeId};
+use quorate_server::{MAX_CONNECTIONS, Replica, ReplicaConfig, Server, Store, create_node, open_disk};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,8 +30,6 @@ use tokio::time::{MissedTickBehavior, interval};
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Distance of the port for the status page from that for clients.
 const PAGE_PORT_OFFSET: u16 = 200;
-/// `dev` clusters connect to their own nodes only, so all may have the same ID.
-const CLUSTER: ClusterId = ClusterId::new(0);
 /// Connections that the system accepts before the node does.
 const BACKLOG: u32 = 1024;
 
@@ -67,6 +67,39 @@ struct Settings {
     max_connections: usize,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     client_addresses: BTreeMap<NodeId, SocketAddr>,
+}
+
+impl Settings {
+    fn directory(&self, id: NodeId) -> PathBuf {
+        self.data.join(format!("node-{}", id.get()))
+    }
+
+    /// Begins a cluster, unless the directories have one with the same nodes and groups.
+    fn prepare_directories(&self) -> Result<(), BoxError> {
+        let nodes: BTreeMap<_, _> =
+            self.peer_addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
+        let stored =
+            nodes.keys().map(|id| stored_identity(&self.directory(*id))).collect::<Result<Vec<_>, _>>()?;
+        let Some(Identity { founders, groups, .. }) = stored.iter().flatten().next() else {
+            let cluster = new_cluster_id();
+            let identity = |id| Identity::first(cluster, id, &nodes, self.groups, quorate_kv::VERSION);
+            return Ok(nodes.keys().try_for_each(|id| create_node(&self.directory(*id), identity(*id)))?);
+        };
+        let (data, count) = (self.data.display(), founders.len());
+        if (count, *groups) != (nodes.len(), self.groups) {
+            return Err(format!(
+                "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose another --data"
+            )
+            .into());
+        }
+        if stored.contains(&None) {
+            return Err(format!(
+                "a node in {data} has lost its data; delete all of them, or choose another --data"
+            )
+            .into());
+        }
+        Ok(())
+    }
 }
 
 struct DevNode {
@@ -147,6 +180,7 @@ impl Cluster {
         }
         let (data, groups) = (data.clone(), *groups);
         let settings = Arc::new(Settings { data, groups, max_connections, peer_addresses, client_addresses });
+        settings.prepare_directories()?;
         let mut nodes = Vec::new();
         for (id, listeners) in listeners {
             let state = start_node(Arc::clone(&settings), id, listeners).await?;
@@ -226,7 +260,10 @@ impl Cluster {
             Box::pin(async move {
                 match &node.state {
                     NodeState::Running(running) => {
-                        format!("node {} stopped: {}", node.id.get(), running.replica.stopped().await)
+                        let reason = running.replica.ended().await.map(|reason| reason.to_string());
+                        let reason =
+                            reason.unwrap_or_else(|| "it was removed, or has lost its data".to_owned());
+                        format!("node {} stopped: {reason}", node.id.get())
                     }
                     NodeState::Killed(_) | NodeState::Changing(..) | NodeState::Failed => {
                         std::future::pending().await
@@ -331,35 +368,21 @@ async fn start_node(
     id: NodeId,
     listeners: Listeners,
 ) -> Result<NodeState, BoxError> {
-    let Settings { groups, max_connections, peer_addresses, client_addresses, .. } = &*settings;
-    let (groups, opened) = (*groups, Arc::clone(&settings));
+    let Settings { groups, max_connections, peer_addresses, .. } = &*settings;
+    let directory = settings.directory(id);
     // Reading a long log would block the other nodes of this process.
-    let disk = tokio::task::spawn_blocking(move || {
-        let directory = opened.data.join(format!("node-{}", id.get()));
-        open_disk(&directory, CLUSTER, id, opened.peer_addresses.keys().copied(), groups, true)
-    });
-    let disk = disk.await??;
-    let peers = peer_addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
-    let clients = client_addresses.iter().map(|(id, address)| (*id, Some(address.to_string())));
+    let disk = tokio::task::spawn_blocking(move || open_disk(&directory)).await??;
     let Listeners { peers: listener, clients: socket } = listeners;
-    let replica = Replica::start(ReplicaConfig {
-        cluster: CLUSTER,
-        id,
-        peers,
-        joins: None,
-        client_address: String::new(),
-        groups,
-        listener,
-        tls: None,
-        disk,
-    });
-    let replica = Arc::new(replica.await?);
+    // All ports for peers are new at each start of the command.
+    let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
+    let mut cluster =
+        Config { seeds, groups: *groups, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
+    cluster.node.client_address = socket.local_addr()?.to_string();
+    let replica = Arc::new(Replica::start(ReplicaConfig { cluster, listener, tls: None, disk }).await?);
     // The cluster works without its pages, if another program uses their ports.
     let page = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), socket.local_addr()?.port() + PAGE_PORT_OFFSET);
     let http = TcpListener::bind(page).await.ok();
-    let server = Server::new(Arc::clone(&replica), Members::new(id, clients))
-        .with_max_connections(*max_connections)
-        .with_http(http);
+    let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
     let (stop, stopped) = watch::channel(false);
     let server = server.spawn(socket, stopped);
     Ok(NodeState::Running(RunningNode { replica, server, stop }))

@@ -1,14 +1,15 @@
 //! Events of a node that are not the reply to a request.
 
 use crate::channels::Channels;
-use crate::comparison::GroupDigest;
 use crate::machine::MachineEvent;
-use crate::placement::group_index;
+use crate::placement::{GROUPS, group_index};
 use crate::sagas::ReadyQueues;
 use crate::waiters::Waiters;
+use quorate::cluster::Digest;
 use quorate::raft::Status;
 use quorate::transaction::Event;
 use quorate::{GroupId, NodeId, lock_service, replicated};
+use quorate_kv::digest::StateDigest;
 use quorate_kv::service::Notification;
 use quorate_tokio::Counter;
 use std::collections::BTreeMap;
@@ -17,21 +18,29 @@ use tokio::sync::mpsc;
 
 /// Passes events on to those who wait for them. Logs and counts the others.
 pub(crate) struct EventHandler {
-    /// Indexed by group.
-    pub(crate) waiters: Vec<Arc<Waiters>>,
-    pub(crate) ready_queues: Arc<ReadyQueues>,
-    pub(crate) channels: Arc<Channels>,
-    pub(crate) digests: mpsc::Sender<GroupDigest>,
-    pub(crate) counters: Arc<EventCounters>,
+    pub(crate) listeners: Arc<Listeners>,
+    pub(crate) digests: mpsc::Sender<Digest>,
     /// The latest leader of each group.
     pub(crate) leaders: BTreeMap<GroupId, NodeId>,
 }
 
-/// Numbers of events since the start of a node.
-#[derive(Debug, Default)]
-pub(crate) struct EventCounters {
+/// The clients of a node that wait for events, and the numbers of events since its start.
+#[derive(Debug)]
+pub(crate) struct Listeners {
+    /// Indexed by group, for any number of groups: a node without data does not know it.
+    pub(crate) waiters: Vec<Arc<Waiters>>,
+    pub(crate) ready_queues: Arc<ReadyQueues>,
+    pub(crate) channels: Arc<Channels>,
     pub(crate) leader_changes: Counter,
     pub(crate) expired_sessions: Counter,
+}
+
+impl Default for Listeners {
+    fn default() -> Self {
+        let (ready_queues, channels, leader_changes, expired_sessions) = Default::default();
+        let waiters = (0..GROUPS).map(|_| Arc::default()).collect();
+        Self { waiters, ready_queues, channels, leader_changes, expired_sessions }
+    }
 }
 
 impl EventHandler {
@@ -39,19 +48,22 @@ impl EventHandler {
         match event {
             Event::Notification { group, notification: Notification::Lock(notification) } => {
                 if let lock_service::Notification::Expired { .. } = notification {
-                    self.counters.expired_sessions.add(1);
+                    self.listeners.expired_sessions.add(1);
                 }
                 self.waiters(group).into_iter().for_each(|waiters| waiters.notify(&notification));
             }
             Event::Notification { notification: Notification::Saga(ready), .. } => {
-                self.ready_queues.notify(&ready.queue);
+                self.listeners.ready_queues.notify(&ready.queue);
             }
             Event::Notification { notification: Notification::Keyspace(notification), .. } => {
-                self.channels.notify(&notification);
+                self.listeners.channels.notify(&notification);
             }
-            Event::Notification { group, notification } => {
+            Event::Notification {
+                group,
+                notification: Notification::Digest(StateDigest { version, index, digest }),
+            } => {
                 // A comparison may be skipped.
-                let _ = self.digests.try_send((group, notification));
+                let _ = self.digests.try_send(Digest { group, index, scheme: version, hash: digest });
             }
             Event::HeuristicMixed { group, tx, heuristic_commit } => {
                 let (forced, decided) =
@@ -79,11 +91,11 @@ impl EventHandler {
         let previous = self.leaders.insert(group, leader);
         if previous != Some(leader) {
             tracing::info!(%group, %leader, term = status.term.get(), "elected a leader");
-            self.counters.leader_changes.add(usize::from(previous.is_some()));
+            self.listeners.leader_changes.add(usize::from(previous.is_some()));
         }
     }
 
     fn waiters(&self, group: GroupId) -> Option<&Waiters> {
-        self.waiters.get(group_index(group)).map(|waiters| &**waiters)
+        self.listeners.waiters.get(group_index(group)).map(|waiters| &**waiters)
     }
 }

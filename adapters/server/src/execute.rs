@@ -4,11 +4,9 @@ use crate::admission::REQUEST_TIMEOUT;
 use crate::cluster_slots;
 use crate::command::{self, NodeCommand, error_reply};
 use crate::connection_state::SplitCommand;
-use crate::disk_monitor::Measurement;
 use crate::key_events;
 use crate::lock_queries;
-use crate::members::NodeMembership;
-use crate::node_list::{ChangeError, ClusterNode};
+use crate::members;
 use crate::observation::DiskStatus;
 use crate::resp::Value;
 use crate::sentinel;
@@ -16,6 +14,7 @@ use crate::server::Server;
 use crate::store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
 use crate::users::Caller;
 use futures_util::future::{join_all, try_join_all};
+use quorate::cluster::{self, Problem};
 use quorate::lock_manager::Mode;
 use quorate::lock_service::{self, SessionId};
 use quorate::raft::{Member, MemberRole, Role, Status};
@@ -26,8 +25,7 @@ use quorate_kv::keyspace::{
     Transaction, WriteSet,
 };
 use quorate_kv::service::LockCommand;
-use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Redis version in `INFO`, from which clients derive the available commands.
@@ -226,36 +224,21 @@ pub(crate) async fn node_command<S: Store>(server: &Server<S>, node: NodeCommand
         NodeCommand::Clients => Value::text(&server.clients.describe()),
         NodeCommand::Info => info(server).await.unwrap_or_else(error_reply),
         NodeCommand::Status => {
-            let (lost, differing) = (server.store.lost_nodes(), server.store.differing_nodes());
-            server.store.status().await.map_or_else(error_reply, |groups| {
-                format_status(groups, lost, differing, server.disk.latest())
-            })
+            let format = |groups| format_status(groups, &server.store.cluster(), server.store.disk());
+            server.store.status().await.map_or_else(error_reply, format)
         }
         NodeCommand::Cluster(query) => cluster_slots::query(server, query).await,
         NodeCommand::Sentinel(query) => sentinel::query(server, query).await,
         NodeCommand::CountReplicas => count_replicas(server).await.map_or_else(error_reply, Value::integer),
         NodeCommand::Channels(query) => server.store.channels().query(query),
-        NodeCommand::Members => members(server).await,
-        NodeCommand::Nodes => nodes(server).await.unwrap_or_else(error_reply),
-        NodeCommand::Join { version, .. } if version < server.store.version() => Value::error(
-            "ERR this cluster was upgraded, and the release of the new node cannot read its data; install the one that the \
-             other nodes run",
-        ),
-        NodeCommand::Join { address, joining, .. } => {
-            let invited = server.members.invite(&*server.store, &address, joining).await;
-            invited.map_or_else(change_error, |invitation| json(&invitation))
-        }
-        NodeCommand::Remove(node) => {
-            let removed = server.members.remove(&*server.store, node).await;
-            removed.map_or_else(change_error, |()| Value::OK)
-        }
-        NodeCommand::Promote { spare, replaced } => {
-            let promoted = server.members.promote(&*server.store, spare, replaced).await;
-            promoted.map_or_else(change_error, |()| Value::OK)
-        }
+        NodeCommand::Members => members::list(&server.store.cluster()),
+        NodeCommand::Nodes => members::describe(&*server.store).await.unwrap_or_else(error_reply),
+        NodeCommand::Join => members::contacts(&server.store.cluster()),
+        NodeCommand::Operate(operation) => members::operate(&*server.store, operation).await,
         NodeCommand::Upgrade => server.store.finish_upgrade().await.map_or_else(error_reply, |()| Value::OK),
         NodeCommand::Transfer { to } => {
-            server.store.transfer_leaderships(Some(to)).await.map_or_else(error_reply, |()| Value::OK)
+            server.store.transfer_leaderships(to).await;
+            Value::OK
         }
         NodeCommand::Transactions => server.store.in_doubt().await.map_or_else(error_reply, format_in_doubt),
         NodeCommand::DecideHeuristically { tx, commit } => {
@@ -280,7 +263,8 @@ async fn info<S: Store>(server: &Server<S>) -> Result<Value, Unavailable> {
     let keys: u64 = try_join_all(counts).await?.into_iter().map(key_count).sum();
     let node = groups.first().map_or(0, |(_, status)| status.id.get());
     let leader_count = groups.iter().filter(|(_, status)| status.role == Role::Leader).count();
-    let (version, run_id, cluster) = (env!("CARGO_PKG_VERSION"), server.run_id, server.store.cluster());
+    let (version, run_id, cluster) =
+        (env!("CARGO_PKG_VERSION"), server.run_id, members::cluster_name(&server.store.cluster()));
     Ok(Value::text(&format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nquorate_version:{version}\r\nredis_mode:standalone\r\n\
          run_id:{run_id:040x}\r\n\r\n\
@@ -294,11 +278,9 @@ async fn info<S: Store>(server: &Server<S>) -> Result<Value, Unavailable> {
 
 fn format_status(
     groups: Vec<(GroupId, Status)>,
-    lost: Vec<NodeId>,
-    differing: Vec<(GroupId, NodeId)>,
-    latest: Option<Measurement>,
+    cluster: &cluster::Status,
+    disk: Option<DiskStatus>,
 ) -> Value {
-    let id = groups.first().map_or(Value::Null, |(_, status)| Value::integer(status.id.get()));
     let group = |(group, status): (GroupId, Status)| {
         Value::map([
             ("group", Value::integer(group.get())),
@@ -309,25 +291,42 @@ fn format_status(
             ("applied", Value::integer(status.applied.get())),
         ])
     };
-    let lost = lost.into_iter().map(|node| Value::integer(node.get())).collect();
-    let differing = differing.into_iter();
-    let differing = differing.map(|(group, node)| {
-        Value::map([("group", Value::integer(group.get())), ("node", Value::integer(node.get()))])
-    });
-    let disk = |measured: Measurement| {
-        let DiskStatus { total_bytes, free_bytes, almost_full } = measured.into();
+    let format_disk = |DiskStatus { total_bytes, free_bytes, almost_full }| {
         Value::map([
             ("total-bytes", Value::integer(total_bytes)),
             ("free-bytes", Value::integer(free_bytes)),
             ("almost-full", Value::integer(almost_full.into())),
         ])
     };
+    let (mut lost, mut differing, mut diverged, mut others) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let number = |node: &NodeId| Value::integer(node.get());
+    for problem in &cluster.problems {
+        match problem {
+            Problem::LostData(node) => lost.push(number(node)),
+            Problem::Differs { group, node } => {
+                differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
+            }
+            Problem::Diverged(node) => diverged.push(number(node)),
+            Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
+            // A node with these has no ID, and reports them when it is asked for the members.
+            Problem::AwaitsNodes(_)
+            | Problem::NoCluster
+            | Problem::Unanswered
+            | Problem::AwaitsMajority
+            | Problem::AwaitsId(_)
+            | Problem::ListsDiffer { .. } => {}
+        }
+    }
     Value::map([
-        ("id", id),
+        ("id", cluster.member.map_or(Value::Null, |(_, id)| number(&id))),
+        ("cluster", Value::text(&members::cluster_name(cluster))),
         ("groups", Value::Array(groups.into_iter().map(group).collect())),
         ("data-lost", Value::Array(lost)),
-        ("state-differs", Value::Array(differing.collect())),
-        ("disk", latest.map_or(Value::Null, disk)),
+        ("state-differs", Value::Array(differing)),
+        ("diverged", Value::Array(diverged)),
+        ("other-clusters", Value::Array(others)),
+        ("disk", disk.map_or(Value::Null, format_disk)),
     ])
 }
 
@@ -376,47 +375,4 @@ async fn decide_heuristically<S: Store>(
     let Some((_, unavailable)) = failed.first() else { return Ok(Value::integer(resolved)) };
     let groups = failed.iter().map(|(group, _)| group.get().to_string()).collect::<Vec<_>>().join(", ");
     Ok(Value::error(format!("{unavailable} (still in doubt in group {groups}; groups resolved: {resolved})")))
-}
-
-/// The nodes of the cluster and their roles in each group, as JSON.
-async fn nodes<S: Store>(server: &Server<S>) -> Result<Value, Unavailable> {
-    let groups = server.store.applied_members().await?;
-    let clients: BTreeMap<_, _> = server.members.list(&*server.store).await.into_iter().collect();
-    let listed = server.members.nodes(&*server.store).await;
-    let count = |id, roles: &[MemberRole]| {
-        let has_role = |member: &Member| member.id == id && roles.contains(&member.role);
-        groups.iter().filter(|(_, members)| members.iter().any(has_role)).count()
-    };
-    let node = |(id, node): (NodeId, &ClusterNode)| NodeMembership {
-        id: id.get(),
-        address: clients.get(&id).cloned().flatten(),
-        peer_address: node.address.clone(),
-        removed: node.removed,
-        spare: node.spare,
-        groups: groups.len(),
-        voter_in: count(id, &[MemberRole::Voter, MemberRole::Incoming]),
-        learner_in: count(id, &[MemberRole::Learner]),
-        leaving: count(id, &[MemberRole::Outgoing])
-            + if node.removed { count(id, &[MemberRole::Voter]) } else { 0 },
-    };
-    Ok(json(&listed.iter().map(node).collect::<Vec<_>>()))
-}
-
-fn json(value: &impl Serialize) -> Value {
-    Value::text(&serde_json::to_string(value).expect("strings and numbers have a JSON form"))
-}
-
-fn change_error(error: ChangeError) -> Value {
-    match error {
-        ChangeError::Unavailable(unavailable) => error_reply(unavailable),
-        error => Value::error(format!("ERR {error}")),
-    }
-}
-
-async fn members<S: Store>(server: &Server<S>) -> Value {
-    let member = |(id, address): (NodeId, Option<String>)| {
-        let address = address.map_or(Value::Null, |address| Value::text(&address));
-        Value::Array(vec![Value::integer(id.get()), address])
-    };
-    Value::Array(server.members.list(&*server.store).await.into_iter().map(member).collect())
 }

@@ -2,13 +2,11 @@
 
 use crate::admission::Admission;
 use crate::machine::{IN_FLIGHT, MAX_TRANSACTIONS, MIN_WINDOW_BYTES, REQUESTS};
-use crate::waiters::Waiters;
 use quorate::transaction::{Request, Transactional};
 use quorate::{Command as _, saga};
 use quorate_kv::keyspace::WriteSet;
 use quorate_kv::keyspace::limits::ITEM_BYTES;
 use quorate_kv::service::{self, LockCommand, Service};
-use std::sync::Arc;
 
 /// Maximum number of client commands and of queries in flight in a group. The machine reserves a quarter of
 /// its capacity for commands of transactions and refuses clients beyond the rest. This limit also leaves room
@@ -24,13 +22,12 @@ const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
 const COMMANDS_BYTES: usize = MIN_WINDOW_BYTES as usize / 8 * 3;
 pub(crate) const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
 
-/// Requests and lock waits of a group on this node.
+/// Requests of a group on this node.
 #[derive(Debug)]
 pub(crate) struct GroupAdmission {
     pub(crate) commands: Admission,
     pub(crate) upkeep: Admission,
     pub(crate) queries: Admission,
-    pub(crate) waiters: Arc<Waiters>,
 }
 
 impl Default for GroupAdmission {
@@ -39,7 +36,6 @@ impl Default for GroupAdmission {
             commands: Admission::new(MAX_COMMANDS - MAX_UPKEEP, COMMANDS_BYTES / 4 * 3),
             upkeep: Admission::new(MAX_UPKEEP, COMMANDS_BYTES / 4),
             queries: Admission::new(MAX_QUERIES, MAX_QUERIES),
-            waiters: Arc::default(),
         }
     }
 }
@@ -56,7 +52,6 @@ impl GroupAdmission {
                 command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
             }
             service::Command::Saga(command) => !matches!(**command, saga::Command::Start { .. }),
-            service::Command::Report(_) => false,
         };
         if is_upkeep { &self.upkeep } else { &self.commands }
     }
@@ -67,10 +62,7 @@ pub(crate) fn weight(request: &Request<Service>) -> usize {
     match request {
         Request::Command { command, .. } => command.size_bytes(),
         Request::Transact { write_sets } => write_sets.iter().map(|(_, part)| part_weight(part)).sum(),
-        Request::Query { .. }
-        | Request::DecideHeuristically { .. }
-        | Request::SetMembers(_)
-        | Request::TransferLeaderships { .. } => 0,
+        Request::Query { .. } | Request::DecideHeuristically { .. } => 0,
     }
 }
 

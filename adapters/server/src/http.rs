@@ -172,16 +172,14 @@ fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Members, MemoryStore};
-    use quorate::NodeId;
+    use crate::MemoryStore;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
     use tokio::time::Instant;
 
     #[tokio::test]
     async fn idle_connections_do_not_delay_a_health_check() {
-        let server =
-            Arc::new(Server::new(Arc::new(MemoryStore::default()), Members::new(NodeId::new(1), [])));
+        let server = Arc::new(Server::new(Arc::new(MemoryStore::default())));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it listens");
         tokio::spawn(async move { serve(&server, listener).await });

@@ -37,11 +37,10 @@ pub(crate) async fn acquire<S: Store>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::Members;
     use crate::memory_store::MemoryStore;
     use futures_util::FutureExt;
+    use quorate::GroupId;
     use quorate::lock_service::{Name, Query, QueryReply, Reply, SessionId, Ttl};
-    use quorate::{GroupId, NodeId};
     use quorate_kv::service::LockCommand;
     use std::pin::pin;
     use std::sync::Arc;
@@ -63,7 +62,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn repeated_request_returns_no_token_that_the_first_one_released() {
         let store = Arc::new(MemoryStore::default().with_frozen_clock());
-        let server = Server::new(Arc::clone(&store), Members::new(NodeId::new(1), []));
+        let server = Server::new(Arc::clone(&store));
         let [a, b] = ["a", "b"].map(|name| Name::new(name).expect("short enough"));
         let (ann, bob) = (open(&store, 1).await, open(&store, 2).await);
         let acquire_b = LockCommand::Acquire { session: ann, name: b.clone(), wait: Wait::No };

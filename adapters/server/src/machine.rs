@@ -1,13 +1,15 @@
 //! The machine of a node: its type, its limits and its settings.
 
 use crate::admission::REQUEST_TIMEOUT;
-use quorate::NodeId;
+use crate::placement::GROUPS;
+use quorate::cluster::{Configure, Identity};
 use quorate::raft;
 use quorate::replicated::{DetachedState, Settings};
 use quorate::space::Heap;
 use quorate::transaction::{self, Participant, TransactionManager};
 use quorate_kv::keyspace::limits::COMMAND_BYTES;
 use quorate_kv::service::Service;
+use std::time::Duration;
 
 /// Maximum number of members of a cluster.
 pub const MAX_MEMBERS: usize = 9;
@@ -40,21 +42,24 @@ pub(crate) type MachineEvent<'e> = transaction::Event<'e, Service, Space, SESSIO
 /// The state of a group apart from its cluster.
 pub(crate) type GroupState = DetachedState<Participant<Service>, Space, SESSIONS, IN_FLIGHT>;
 
-/// The settings of all groups of a node, which starts with `nodes`.
-pub(crate) fn settings(
-    id: NodeId,
-    nodes: &[NodeId],
-    joins: bool,
-    groups: u64,
-) -> transaction::Settings<Space> {
+/// The settings of all groups of a node. `election_timeout` is the shortest one.
+pub(crate) fn settings(identity: &Identity, election_timeout: Duration) -> transaction::Settings<Space> {
+    // The number may come from the invitation of a stranger.
+    let (id, groups) = (identity.id, identity.groups.clamp(1, GROUPS));
     let raft = raft::Config {
+        election_timeout,
+        heartbeat_interval: election_timeout / 5,
         // A message takes the largest command whole.
         append_bytes: COMMAND_BYTES + (64 << 10),
         inflight_bytes: 4 << 20,
         record_bytes: 4 << 20,
         window_bytes: (ALL_WINDOWS_BYTES / groups).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
-        ..if joins { raft::Config::joining(id) } else { raft::Config::new(id, nodes) }
+        ..raft::Config::joining(id)
     };
-    let settings = Settings { request_timeout: REQUEST_TIMEOUT, ..Settings::with_raft(raft) };
-    transaction::spread_leaders(groups, nodes, &settings)
+    let settings =
+        Settings { request_timeout: REQUEST_TIMEOUT, ..Settings::with_raft(raft.for_node(identity)) };
+    // The cluster spreads the leaders anew once this node knows the voters.
+    let founders = identity.founders.iter().map(|founder| founder.id);
+    let leaders: Vec<_> = if identity.founders.is_empty() { vec![id] } else { founders.collect() };
+    transaction::spread_leaders(groups, &leaders, &settings)
 }

@@ -22,6 +22,7 @@ mod lock_list;
 mod membership;
 mod open_files;
 mod plan;
+mod prepare;
 mod problems;
 mod recover;
 mod security;
@@ -54,8 +55,8 @@ fn main() -> ExitCode {
     let screen = if matches!(arguments.command, Command::Dev(_)) { LiveText::open() } else { None };
     let level = match arguments.command {
         Command::Serve(_) => "info",
-        // The table of `dev` shows killed nodes already, so their peers need not warn about them.
-        _ if screen.is_some() => "warn,quorate_tokio::transport::dial=error",
+        // `dev` shows killed nodes already, so their peers need not warn about them.
+        Command::Dev(_) => "warn,quorate_driver::local_node=error",
         _ => "warn",
     };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
@@ -98,8 +99,8 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Serve(arguments) => return serve::run(arguments).await,
         Command::Export(arguments) => export::export(&arguments).await?,
         Command::Import(arguments) => export::import(&arguments).await?,
-        Command::Init(arguments) => serve::init(arguments)?,
-        Command::Join(arguments) => serve::join(arguments).await?,
+        Command::Init(arguments) => prepare::init(&arguments)?,
+        Command::Join(arguments) => prepare::join(arguments).await?,
         Command::Lock(arguments) => return Ok(lock::run(arguments).await),
         Command::Elect(arguments) => return Ok(lock::run(arguments.into()).await),
         Command::Locks(arguments) => lock_list::list(&arguments).await?,

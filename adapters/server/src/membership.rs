@@ -18,6 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// States after a complete change.
 const MEMBER: &str = "member";
+const LEARNER: &str = "learner";
 const REMOVED: &str = "removed";
 
 /// Lists the members, or changes them.
@@ -31,8 +32,17 @@ pub(crate) async fn run(arguments: &MembersArgs) -> Result<(), BoxError> {
             let [replaced, spare_id] = [node, spare].map(|id| id.get().to_string());
             change(&contact.node()?, &["QUORATE.PROMOTE", &spare_id, &replaced], *node, REMOVED).await
         }
-        Some(MembersCommand::Promote { spare, contact }) => {
-            change(&contact.node()?, &["QUORATE.PROMOTE", &spare.get().to_string()], *spare, MEMBER).await
+        Some(MembersCommand::Promote { node, contact }) => {
+            change(&contact.node()?, &["QUORATE.PROMOTE", &node.get().to_string()], *node, MEMBER).await
+        }
+        Some(MembersCommand::Demote { node, contact }) => {
+            change(&contact.node()?, &["QUORATE.DEMOTE", &node.get().to_string()], *node, LEARNER).await
+        }
+        Some(MembersCommand::Leadership { node, leadership, contact }) => {
+            request_change(&contact.node()?, &["QUORATE.LEADERSHIP", &node.get().to_string(), leadership])
+                .await?;
+            println!("node {}: {leadership} as leader", node.get());
+            Ok(())
         }
         Some(MembersCommand::Transfer { node, contact }) => transfer(*node, &contact.node()?).await,
     }
@@ -43,10 +53,14 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
     match arguments.output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&nodes)?),
         None => {
-            println!("{}", format_row(["node", "state", "clients", "peers"]));
+            println!("{}", format_row(["node", "state", "clients", "peers", "as leader"]));
             for node in &nodes {
                 let client = node.address.as_deref().unwrap_or("-");
-                println!("{}", format_row([&node.id.to_string(), &state(node), client, &node.peer_address]));
+                let leadership = if node.removed { "-" } else { &node.leadership };
+                println!(
+                    "{}",
+                    format_row([&node.id.to_string(), &node.state, client, &node.peer_address, leadership])
+                );
             }
         }
     }
@@ -58,9 +72,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
     let nodes = fetch(connect).await?.into_iter();
     let staying = nodes.filter(|node| node.id != changed.get() && !node.removed);
     let mut others = staying.filter_map(|node| node.address).map(|address| connect.at(&address));
-    send_request_within(CHANGE_TIMEOUT, connect, request)
-        .await
-        .map_err(|error| format!("{connect}: {error}"))?;
+    request_change(connect, request).await?;
     let (mut contact, started, mut printed) = (connect.clone(), Instant::now(), String::new());
     loop {
         let nodes = match fetch(&contact).await {
@@ -73,7 +85,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
         };
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());
-        let state = node.map_or_else(|| REMOVED.to_owned(), state);
+        let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
         if state != printed {
             println!("node {}: {state}", changed.get());
             printed = state;
@@ -92,11 +104,16 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
     }
 }
 
+async fn request_change(connect: &Endpoint, request: &[&str]) -> Result<(), String> {
+    let changed = send_request_within(CHANGE_TIMEOUT, connect, request).await;
+    changed.map(drop).map_err(|error| format!("{connect}: {error}"))
+}
+
 /// Asks all nodes to transfer the leadership of their groups to one node.
 async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
     let nodes = fetch(connect).await?;
     let number = to.get().to_string();
-    let target = nodes.iter().find(|node| node.id == to.get() && !node.removed && !node.spare);
+    let target = nodes.iter().find(|node| node.id == to.get() && node.state == MEMBER);
     let target =
         target.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
     let address = target.address.as_deref();
@@ -120,13 +137,10 @@ async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
 /// Fails if a node cannot become the leader of all groups, because it does not vote.
 pub(crate) async fn check_votes(connect: &Endpoint, id: u64) -> Result<(), BoxError> {
     let nodes = fetch(connect).await?;
-    match nodes.iter().find(|node| node.id == id) {
-        Some(node) if node.voter_in < node.groups => {
-            Err(format!("node {id} does not vote; use a member that `quorate members` lists").into())
-        }
-        // The nodes of `quorate dev` are not listed.
-        Some(_) | None => Ok(()),
-    }
+    let votes = nodes.iter().any(|node| node.id == id && node.state == MEMBER);
+    Ok(votes
+        .then_some(())
+        .ok_or(format!("node {id} does not vote; use a member that `quorate members` lists"))?)
 }
 
 async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
@@ -137,49 +151,7 @@ async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
     nodes.ok_or_else(|| format!("{connect}: unexpected reply; is this a quorate node?").into())
 }
 
-/// Returns true if all groups agree with the list of nodes.
-fn is_settled(node: &NodeMembership) -> bool {
-    let &NodeMembership { removed, spare, groups, voter_in, learner_in, leaving, .. } = node;
-    if removed { leaving + learner_in == 0 } else { groups == if spare { learner_in } else { voter_in } }
-}
-
-/// The progress of a node on its way into the cluster or out of it.
-fn state(node: &NodeMembership) -> String {
-    let &NodeMembership { removed, spare, groups, voter_in, learner_in, leaving, .. } = node;
-    match (is_settled(node), removed) {
-        (true, true) => REMOVED.to_owned(),
-        (true, false) if spare => "spare".to_owned(),
-        (true, false) => MEMBER.to_owned(),
-        (false, true) => format!("leaving ({}/{groups})", groups.saturating_sub(leaving + learner_in)),
-        (false, false) => format!("joining ({}/{groups})", if spare { learner_in } else { voter_in }),
-    }
-}
-
-fn format_row([node, state, clients, peers]: [&str; 4]) -> String {
-    format!("{node:>4}  {state:<15}  {clients:<21}  {peers}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn state_tells_how_many_groups_have_changed() {
-        let node = |removed, spare, voter_in, learner_in, leaving| NodeMembership {
-            id: 4,
-            address: None,
-            peer_address: "a:1".to_owned(),
-            removed,
-            spare,
-            groups: 4,
-            voter_in,
-            learner_in,
-            leaving,
-        };
-        assert_eq!(state(&node(false, false, 4, 0, 0)), "member");
-        assert_eq!(state(&node(false, false, 1, 2, 0)), "joining (1/4)");
-        assert_eq!(state(&node(false, true, 0, 4, 0)), "spare");
-        assert_eq!(state(&node(true, false, 1, 0, 1)), "leaving (3/4)");
-        assert_eq!(state(&node(true, false, 0, 0, 0)), "removed");
-    }
+/// A row fits 80 columns with any IPv4 addresses.
+fn format_row([node, state, clients, peers, leadership]: [&str; 5]) -> String {
+    format!("{node:>4}  {state:<15}  {clients:<21}  {peers:<21}  {leadership}")
 }

@@ -1,16 +1,15 @@
 //! A store in memory, without replication.
 
 use crate::channels::Channels;
-use crate::disk_monitor::DiskUsage;
-use crate::node_list::NodeList;
 use crate::placement::{Placement, group_index};
 use crate::sagas::ReadyQueues;
 use crate::store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
 use crate::waiters::{self, Waiters};
+use quorate::cluster::{self, Leadership, NodeInfo, NodeState, NodeStatus, Row};
 use quorate::lock_service;
 use quorate::raft::{Role, Status};
 use quorate::transaction::Transactional;
-use quorate::{Application, EntryMeta, GroupId, Index, NodeId, Term, Timestamp, TxId, saga};
+use quorate::{Application, ClusterId, EntryMeta, GroupId, Index, NodeId, Term, Timestamp, TxId, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, WriteSet};
 use quorate_kv::service::{LockCommand, LockTable, Notification, SagaCommand, SagaQueryReply, Service};
 use std::convert::Infallible;
@@ -30,8 +29,7 @@ pub struct MemoryStore {
     waiters: Vec<Arc<Waiters>>,
     ready_queues: Arc<ReadyQueues>,
     channels: Arc<Channels>,
-    disk: Mutex<Option<DiskUsage>>,
-    members: Mutex<NodeList>,
+    cluster: Mutex<cluster::Status>,
 }
 
 #[derive(Debug)]
@@ -62,9 +60,11 @@ impl MemoryStore {
         let state = StoreState { groups: all, transactions: 0, clock_offset: Duration::ZERO };
         let waiters = (0..groups).map(|_| Arc::default()).collect();
         let (state, started_at) = (Mutex::new(state), Some(Instant::now()));
-        let (ready_queues, channels, disk, members) = Default::default();
+        let (ready_queues, channels) = Default::default();
         let placement = Placement::new(groups);
-        Self { state, started_at, placement, waiters, ready_queues, channels, disk, members }
+        let member = Some((ClusterId::new(0), NodeId::new(1)));
+        let cluster = Mutex::new(cluster::Status { member, groups, ..cluster::Status::default() });
+        Self { state, started_at, placement, waiters, ready_queues, channels, cluster }
     }
 
     /// Stops the clock: time passes only by [`advance_clock`](Self::advance_clock), so that a slow test sees
@@ -79,14 +79,25 @@ impl MemoryStore {
         self.state().clock_offset += time;
     }
 
-    /// Sets the disk that the store reports. It has none at first.
-    pub fn set_disk_usage(&self, usage: DiskUsage) {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Some(usage);
+    /// Makes the store refuse writes that add data, as on disks that are almost full, or accept them again.
+    pub fn set_refuses_data(&self, refuses_data: bool) {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).refuses_data = refuses_data;
     }
 
-    /// The members that the server has set last.
-    pub fn members_set(&self) -> NodeList {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Lists a voter with its address for clients, which may be empty. The store itself is node 1.
+    pub fn list_node(&self, id: NodeId, client_address: &str) {
+        let row = Row {
+            id,
+            node: NodeInfo { client_address: client_address.to_owned(), ..NodeInfo::default() },
+            role: cluster::Role::Voter,
+            leadership: Leadership::Normal,
+            joining: None,
+            replaces: Vec::new(),
+            removal: None,
+        };
+        let node =
+            NodeStatus { row, state: NodeState::Active, settled_groups: self.waiters.len(), is_live: true };
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).nodes.push(node);
     }
 
     fn state(&self) -> MutexGuard<'_, StoreState> {
@@ -128,7 +139,7 @@ impl MemoryStore {
                 Notification::Lock(notification) => waiters.notify(&notification),
                 Notification::Saga(ready) => self.ready_queues.notify(&ready.queue),
                 Notification::Keyspace(notification) => self.channels.notify(&notification),
-                Notification::Digest(_) | Notification::Reported(_) => {}
+                Notification::Digest(_) => {}
             }
         }
     }
@@ -239,13 +250,8 @@ impl Store for MemoryStore {
         Arc::clone(&self.channels)
     }
 
-    async fn set_members(&self, nodes: &NodeList) -> Result<(), Unavailable> {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = nodes.clone();
-        Ok(())
-    }
-
-    async fn disk_usage(&self) -> Option<DiskUsage> {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cluster(&self) -> cluster::Status {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     async fn status(&self) -> Result<Vec<(GroupId, Status)>, Unavailable> {
@@ -256,10 +262,6 @@ impl Store for MemoryStore {
             (GroupId::new(group), Status { id, role: Role::Leader, term, leader, commit, applied, last })
         });
         Ok(status.collect())
-    }
-
-    fn lost_nodes(&self) -> Vec<NodeId> {
-        Vec::new()
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubt>, Unavailable> {

@@ -6,10 +6,10 @@
 
 use crate::command::{AnswerFormat, ReplyFormat, error_reply, refusal_error};
 use crate::contention::Attempts;
-use crate::disk_monitor;
 use crate::execute::{commit, commit_all};
 use crate::resp::Value;
 use crate::server::Server;
+use crate::store;
 use crate::store::{Store, TransactionOutcome, Unavailable};
 use quorate_kv::keyspace::{
     AbortReason, Blob, CollectionCommand, Command, ListCommand, ListMove, OperationError, OperationReply,
@@ -19,8 +19,8 @@ use std::slice;
 
 /// Moves an element and returns it, or null if there is none.
 pub(crate) async fn execute<S: Store>(server: &Server<S>, list_move: ListMove) -> Value {
-    if server.disk.refuses_data() {
-        return Value::error(disk_monitor::REFUSAL);
+    if server.store.refuses_data() {
+        return Value::error(store::DISKS_FULL);
     }
     match commit(server, Command::Write(WriteOperation::Move(list_move.clone()))).await {
         Ok(Reply::Operation(OperationReply::Error(OperationError::CrossGroup))) => {

@@ -1,11 +1,11 @@
 //! The state of a node and its clients at one moment, which metrics and the status page show.
 
-use crate::disk_monitor::Measurement;
+use crate::members;
 use crate::observed_node::{ObservedNode, as_seconds};
 use crate::server::Server;
 use crate::store::{Store, Unavailable};
 use futures_util::future::join_all;
-use quorate_disk::DiskSpace;
+use quorate::cluster::Problem;
 use quorate_kv::keyspace::Query;
 use quorate_tokio::Durations;
 use serde::Serialize;
@@ -55,13 +55,6 @@ pub struct DiskStatus {
     pub almost_full: bool,
 }
 
-impl From<Measurement> for DiskStatus {
-    fn from(measured: Measurement) -> Self {
-        let DiskSpace { total_bytes, free_bytes, .. } = measured.usage.space;
-        Self { total_bytes, free_bytes, almost_full: measured.is_almost_full }
-    }
-}
-
 impl<S: Store> Server<S> {
     /// The groups, and whether a majority confirms a read in each within a second.
     pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
@@ -76,17 +69,18 @@ impl<S: Store> Server<S> {
         // These reads also measure the round trips to the peers.
         let readable = self.readable_groups().await;
         let (node, in_doubt) = (self.store.observe().await?, self.store.in_doubt().await?);
-        let members = self.members.list(&*self.store).await;
+        let cluster = self.store.cluster();
+        let differs = |problem: &&Problem| matches!(problem, Problem::Differs { .. } | Problem::Diverged(_));
         Ok(Observation {
-            id: self.members.own_id().get(),
+            id: members::own_id(&cluster).get(),
             node,
             readable,
-            addresses: members.into_iter().map(|(id, address)| (id.get(), address)).collect(),
-            differences: self.store.differing_nodes().len() as u64,
+            addresses: members::addresses(&cluster).map(|(id, address)| (id.get(), address)).collect(),
+            differences: cluster.problems.iter().filter(differs).count() as u64,
             in_doubt: in_doubt.len() as u64,
             longest_in_doubt: in_doubt.iter().map(|one| one.in_doubt_for).max().unwrap_or_default(),
-            disk: self.disk.latest().map(DiskStatus::from),
-            refuses_data: self.disk.refuses_data(),
+            disk: self.store.disk(),
+            refuses_data: cluster.refuses_data,
             certificate_ends_at: self
                 .tls
                 .as_ref()

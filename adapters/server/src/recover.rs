@@ -3,12 +3,10 @@
 use crate::BoxError;
 use crate::arguments::RecoverArgs;
 use crate::endpoint::is_loopback;
-use crate::serve::CLUSTER;
+use crate::prepare::{check_unused, new_cluster_id};
 use crate::settings::NodeSettings;
-use quorate::Position;
-use quorate_server::{StoppedNode, SurvivingState};
-use quorate_tokio::ClusterKey;
-use std::collections::BTreeMap;
+use quorate::{NodeId, Position};
+use quorate_server::SurvivingState;
 use std::path::{Path, PathBuf};
 
 /// File in a data directory that each write changes.
@@ -17,10 +15,7 @@ const LAST_WRITTEN_FILE: &str = "mark";
 /// Shows what is left of a cluster, and starts a new one from it if that is accepted.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let RecoverArgs { from, data, accept_data_loss, peer_address, listen } = arguments;
-    let old = from.iter().map(|directory| read_settings(directory)).collect::<Result<Vec<_>, _>>()?;
-    let Some(first) = old.first().cloned() else { return Err("--from names no directory".into()) };
-    let stopped = from.iter().zip(&old).map(|(directory, node)| stopped_node(directory, node));
-    let state = SurvivingState::read(&stopped.collect::<Vec<_>>())?;
+    let state = SurvivingState::read(from)?;
     if state.last_entries().all(|(_, last)| last == Position::default()) {
         return Err(format!(
             "{} has no data; choose the directory of a node that still has them",
@@ -38,16 +33,25 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         )
         .into());
     }
-    check_empty(data)?;
-    let address = peer_address.clone().or_else(|| first.peers.get(&first.id).cloned());
-    let address = address.ok_or("--peer-address is required: the old settings do not have it")?;
-    let id = state.write(CLUSTER, &address, data)?;
-    let advertise = if listen.is_none() { first.advertise } else { None };
-    let listen = listen.clone().unwrap_or(first.listen);
-    let peers = BTreeMap::from([(id, address)]);
-    let settings = NodeSettings::new(id, first.groups, peers, listen);
-    let (replace_after, security) = (first.replace_after, first.security);
-    begin_cluster(data, NodeSettings { advertise, replace_after, security, ..settings })?;
+    check_unused(data)?;
+    // The settings of a node may be lost, and the directory of an earlier ID has none.
+    let old =
+        from.iter().find_map(|directory| NodeSettings::read(directory).ok().flatten()).unwrap_or_default();
+    let required = |given: &Option<String>, old: String, flag| {
+        let value = given.clone().or(Some(old)).filter(|value| !value.is_empty());
+        value.ok_or_else(|| format!("{flag} is required: the old settings do not have it"))
+    };
+    let settings = NodeSettings {
+        advertise: old.advertise.filter(|_| listen.is_none()),
+        listen: required(listen, old.listen, "--listen")?,
+        peer_address: required(peer_address, old.peer_address, "--peer-address")?,
+        replace_after: old.replace_after,
+        election_timeout: old.election_timeout,
+        security: old.security,
+        ..NodeSettings::default()
+    };
+    let id = state.write(new_cluster_id(), &settings.peer_address, data)?;
+    begin_cluster(data, id, &settings)?;
     println!(
         "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",
         join(from)
@@ -55,22 +59,11 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Refuses a directory with the data of a node.
-pub(crate) fn check_empty(data: &Path) -> Result<(), BoxError> {
-    quorate_disk::create_directory(data)?;
-    if NodeSettings::read(data)?.is_some() || quorate_disk::holds_log(data)? {
-        return Err(format!("{} has the data of a node; choose a new directory", data.display()).into());
-    }
-    Ok(())
-}
-
-/// Stores the settings of the first node of a cluster with the data of another one, and prints how to go on. Call it last,
-/// so that an interrupted command leaves no directory that starts.
-pub(crate) fn begin_cluster(data: &Path, settings: NodeSettings) -> Result<(), BoxError> {
-    let settings = NodeSettings { cluster_id: ClusterKey::random().get(), joins: true, ..settings };
+/// Stores the settings of the first node of a cluster with the data of another one, and prints how to go on.
+pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) -> Result<(), BoxError> {
     settings.store(data)?;
-    let NodeSettings { id, peers, listen, advertise, security, .. } = &settings;
-    let is_local = peers.values().chain([listen]).all(|address| is_loopback(address));
+    let NodeSettings { peer_address, listen, advertise, security, .. } = settings;
+    let is_local = is_loopback(peer_address) && is_loopback(listen);
     let (own_option, join_option) = match (security.tls.is_some(), is_local) {
         (true, _) => ("", " --tls DIR --password-file FILE"),
         (false, true) => ("", ""),
@@ -85,22 +78,6 @@ pub(crate) fn begin_cluster(data: &Path, settings: NodeSettings) -> Result<(), B
         contact = advertise.as_ref().unwrap_or(listen),
     );
     Ok(())
-}
-
-fn read_settings(directory: &Path) -> Result<NodeSettings, BoxError> {
-    NodeSettings::read(directory)?
-        .ok_or_else(|| format!("{} is not the data directory of a node", directory.display()).into())
-}
-
-fn stopped_node(directory: &Path, settings: &NodeSettings) -> StoppedNode {
-    StoppedNode {
-        directory: directory.into(),
-        cluster: CLUSTER,
-        id: settings.id,
-        nodes: settings.peers.keys().copied().collect(),
-        joins: settings.joins,
-        groups: settings.groups,
-    }
 }
 
 fn print_assessment(from: &[PathBuf], state: &SurvivingState) {

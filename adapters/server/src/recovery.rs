@@ -1,22 +1,17 @@
 //! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or from a backup.
 
 use crate::backup::{BackupReader, GroupHeader};
-use crate::disk::{DiskError, open_disk};
+use crate::disk::log_options;
 use crate::machine::{Group, GroupState, settings};
-use crate::members::{NODES_KEY, address_key};
-use crate::node_list::NodeList;
-use crate::placement::Placement;
+use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
 use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::raft::Record;
-use quorate::transaction::{Command, Query, QueryReply, Reply};
 use quorate::{
-    Application, Batch, ClusterId, DurableMachine, GroupId, Index, Instant, Machine, NodeId, Output,
-    Position, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, StoredState, Timestamp,
+    Batch, ClusterId, DurableMachine, GroupId, Index, Instant, Machine, NodeId, Output, Position, Snapshot,
+    SnapshotId, SnapshotRequest, SnapshotResult, StoredState,
 };
 use quorate_disk::Error;
-use quorate_kv::keyspace::{self, Blob, Condition, Expiry, OperationReply, WriteOperation};
-use quorate_kv::service;
-use quorate_tokio::{DiskReader, DiskStorage, Storage, StorageError};
+use quorate_tokio::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
@@ -26,29 +21,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// More entries than a group appends in a second.
 const MAX_ENTRIES_PER_SECOND: u128 = 1 << 20;
-
-/// A node that does not run: its data directory, and the settings of its start.
-#[derive(Clone, Debug)]
-pub struct StoppedNode {
-    /// Data directory. It stays as it is.
-    pub directory: PathBuf,
-    /// Cluster ID.
-    pub cluster: ClusterId,
-    /// ID of the node.
-    pub id: NodeId,
-    /// The nodes that it started with.
-    pub nodes: Vec<NodeId>,
-    /// True if it joined a running cluster.
-    pub joins: bool,
-    /// Number of groups.
-    pub groups: u64,
-}
+/// The election timeout of groups that are only read.
+const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a cluster as far as some of its nodes have it.
 pub struct SurvivingState {
     groups: BTreeMap<GroupId, SurvivingGroup>,
     /// All nodes that are known so far.
     nodes: BTreeSet<NodeId>,
+    /// The latest version of the commands that any of the nodes has noted.
+    version: u8,
     damages: Vec<String>,
 }
 
@@ -63,26 +45,23 @@ impl SurvivingState {
     ///
     /// # Errors
     /// A directory does not exist, is in use or has no intact state, or they belong to different clusters.
-    pub fn read(nodes: &[StoppedNode]) -> Result<Self, DiskError> {
+    pub fn read(directories: &[PathBuf]) -> Result<Self, StorageError> {
         let (mut groups, mut known) = (BTreeMap::<_, SurvivingGroup>::new(), BTreeSet::new());
-        let (mut keys, mut group_counts, mut damages) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for node in nodes {
-            let reader = Rc::new(DiskReader::open(&node.directory, node.cluster, node.id)?);
+        let (mut cluster, mut version, mut damages) = (None, 0, Vec::new());
+        for directory in directories {
+            let reader = Rc::new(DiskReader::open(directory)?);
             if let Some(Error::Corrupt { file, offset, evidence }) = reader.damage() {
                 damages.push(format!("{} is damaged at byte {offset}: {evidence}", file.display()));
             }
-            keys.extend(reader.cluster_key());
-            group_counts.insert(node.groups);
-            if keys.len() > 1 || group_counts.len() > 1 {
-                return Err(StorageError::new("the directories belong to different clusters").into());
+            let (identity, machines) = restore_groups(reader.load()?).map_err(|error| {
+                StorageError::new(format!("cannot read {}: {error}", directory.display()))
+            })?;
+            if *cluster.get_or_insert(identity.cluster) != identity.cluster {
+                return Err(StorageError::new("the directories belong to different clusters"));
             }
-            let contents = reader.load()?;
-            let records = contents.records.iter().map(Vec::as_slice);
-            let stored = StoredState { records, snapshots: &contents.snapshots };
-            let settings = settings(node.id, &node.nodes, node.joins, node.groups);
-            // These machines send nothing, so any seed will do.
-            let machines = MultiRaft::<Group>::restore(&settings, 1, Instant::default(), stored);
-            for (id, machine) in machines.map_err(StorageError::new)?.into_groups() {
+            version = version.max(identity.version);
+            known.insert(identity.id);
+            for (id, machine) in machines.into_groups() {
                 known.extend(machine.members().iter().map(|member| member.id));
                 let last = groups.get(&id).map(|group| group.machine.last_entry());
                 if last.is_none_or(|last| last < machine.last_entry()) {
@@ -90,7 +69,7 @@ impl SurvivingState {
                 }
             }
         }
-        Ok(Self { groups, nodes: known, damages })
+        Ok(Self { groups, nodes: known, version, damages })
     }
 
     /// The damage in each log that is not intact. What followed it is lost.
@@ -107,22 +86,41 @@ impl SurvivingState {
     /// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its peers. Returns
     /// the ID of the node, which no node in the old data has had.
     ///
-    /// The node has to start with a random [`ClusterKey`](quorate_tokio::ClusterKey), so that it ignores the nodes of the old cluster.
-    ///
     /// # Errors
     /// The old data are damaged, or the new directory cannot be written.
-    pub fn write(self, cluster: ClusterId, address: &str, directory: &Path) -> Result<NodeId, DiskError> {
+    pub fn write(self, cluster: ClusterId, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
         let detach = |(id, SurvivingGroup { machine, reader })| {
             let read = |snapshot: SnapshotId| reader.read_snapshot(snapshot.in_group(id));
             Ok((id, detach(machine, read)?))
         };
         let groups = self.groups.into_iter().map(detach).collect::<Result<BTreeMap<_, _>, StorageError>>()?;
-        let mut known = self.nodes;
-        known.extend(listed_nodes(&groups)?);
-        let mut first = FirstNode::create(known, address, groups.len() as u64, cluster, directory)?;
+        let identity = first_identity(&self.nodes, cluster, address, groups.len() as u64, self.version);
+        let mut first = FirstNode::create(identity, directory)?;
         groups.into_iter().try_for_each(|(id, state)| first.add_group(id, state))?;
         first.finish()
     }
+}
+
+/// The identity of a node, and its groups.
+fn restore_groups(contents: Contents) -> Result<(Identity, MultiRaft<Group>), StorageError> {
+    let Contents { identity, records, mut snapshots, .. } = contents;
+    let mut identity =
+        if let Some(IdentityFile::Member(identity)) = identity { Some(identity) } else { None };
+    let mut of_groups = Vec::new();
+    for record in &records {
+        match StoredRecord::decode(record).map_err(StorageError::new)? {
+            StoredRecord::Machine(record) => of_groups.push(record),
+            StoredRecord::Node(record) => identity = Some(record.identity),
+            // The new cluster has other members.
+            StoredRecord::Table(_) => {}
+        }
+    }
+    let identity = identity.ok_or_else(|| StorageError::new("the identity of the node is lost"))?;
+    snapshots.retain(|(snapshot, _)| snapshot.group != TABLE_GROUP);
+    let stored = StoredState { records: of_groups.into_iter(), snapshots: &snapshots };
+    // These machines send nothing, so any seed will do.
+    let machines = MultiRaft::restore(&settings(&identity, ANY_TIMEOUT), 1, Instant::default(), stored);
+    Ok((identity, machines.map_err(StorageError::new)?))
 }
 
 /// Checks that [`restore_backup`] can load all groups.
@@ -146,11 +144,11 @@ pub fn restore_backup(
     cluster: ClusterId,
     address: &str,
     directory: &Path,
-) -> Result<NodeId, DiskError> {
+) -> Result<NodeId, StorageError> {
     let header = backup.header().clone();
-    let groups = header.groups.len() as u64;
-    let known = header.nodes.into_iter().collect();
-    let mut first = FirstNode::create(known, address, groups, cluster, directory)?;
+    let identity =
+        first_identity(&header.nodes, cluster, address, header.groups.len() as u64, header.version);
+    let mut first = FirstNode::create(identity, directory)?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
         first.add_group(id, load_next(&mut backup, &group).map_err(StorageError::new)?)?;
@@ -173,7 +171,8 @@ fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<GroupState, Stora
     let checkpoint = Record::Checkpoint { term, vote: None, snapshot: Some(snapshot), entries };
     let mut record = Vec::new();
     Group::encode_record(&checkpoint, &mut record).map_err(encoding)?;
-    let settings = settings(NodeId::new(1), &[], true, groups);
+    let settings =
+        settings(&Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0), ANY_TIMEOUT);
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
     let stored =
         StoredState { records: std::iter::once(&*record), snapshots: &[(snapshot, snapshot.size_bytes)] };
@@ -201,91 +200,49 @@ fn detach(
     Ok(GroupState::new(machine, Index::new(u64::try_from(entries).unwrap_or(u64::MAX))))
 }
 
-/// The nodes in the replicated list.
-fn listed_nodes(groups: &BTreeMap<GroupId, GroupState>) -> Result<Vec<NodeId>, StorageError> {
-    let key = Blob::from(NODES_KEY);
-    let group = groups.get(&Placement::new(groups.len() as u64).group(&key));
-    let get = Query::Application(service::Query::Keyspace(keyspace::Query::Get { key }));
-    let stored = group.map(|state| state.application().query(Timestamp::default(), &get));
-    let Some(QueryReply::Application(service::QueryReply::Keyspace(OperationReply::Value(list)))) = stored
-    else {
-        return Err(locked());
-    };
-    let list: NodeList = list.and_then(|list| serde_json::from_slice(&list).ok()).unwrap_or_default();
-    Ok(list.iter().map(|(id, _)| id).collect())
-}
-
-fn locked() -> StorageError {
-    StorageError::new(format!("the key {NODES_KEY} is locked by a transaction in doubt"))
+/// The identity of the only node of a new cluster. Its ID is greater than those of the `old` nodes, which the state may name.
+fn first_identity(
+    old: &BTreeSet<NodeId>,
+    cluster: ClusterId,
+    address: &str,
+    groups: u64,
+    version: u8,
+) -> Identity {
+    let id = old.last().copied().unwrap_or_default().next();
+    Identity::first(cluster, id, &[(id, address.to_owned())].into(), groups, version)
 }
 
 /// The data directory of the first node of a new cluster.
 struct FirstNode {
-    id: NodeId,
-    address: String,
-    /// Nodes of the old cluster.
-    old: BTreeSet<NodeId>,
-    placement: Placement,
+    identity: Identity,
     disk: DiskStorage,
 }
 
 impl FirstNode {
-    fn create(
-        old: BTreeSet<NodeId>,
-        address: &str,
-        groups: u64,
-        cluster: ClusterId,
-        directory: &Path,
-    ) -> Result<Self, DiskError> {
-        let id = old.last().copied().unwrap_or_default().next();
-        let disk = open_disk(directory, cluster, id, [id], groups, false)?;
-        Ok(Self { id, address: address.to_owned(), old, placement: Placement::new(groups), disk })
+    fn create(identity: Identity, directory: &Path) -> Result<Self, StorageError> {
+        Ok(Self {
+            disk: DiskStorage::open(directory, identity.cluster, identity.id, log_options())?,
+            identity,
+        })
     }
 
     /// Writes a group, with this node as its only member.
-    fn add_group(&mut self, id: GroupId, mut state: GroupState) -> Result<(), DiskError> {
+    fn add_group(&mut self, id: GroupId, state: GroupState) -> Result<(), StorageError> {
         let full = |_| StorageError::new("the state cannot be encoded");
-        self.replace_nodes(id, &mut state)?;
         let (mut bytes, mut record) = (Vec::new(), Vec::new());
-        state.snapshot(self.id).write(&mut bytes).map_err(full)?;
+        state.snapshot(self.identity.id).write(&mut bytes).map_err(full)?;
         let (snapshot, inner) = state.checkpoint(&bytes);
-        MultiRaft::<Group>::encode_record(&WithGroup { group: id, inner }, &mut record).map_err(full)?;
+        let checkpoint = cluster::Record::Machine(WithGroup { group: id, inner });
+        Cluster::<MultiRaft<Group>>::encode_record(&checkpoint, &mut record).map_err(full)?;
         self.disk.begin_snapshot(snapshot.in_group(id))?(&bytes)?;
-        self.disk.checkpoint(id, &record, Some(snapshot.in_group(id)))?;
-        Ok(())
+        self.disk.checkpoint(id, &record, Some(snapshot.in_group(id)))
     }
 
-    /// Makes this node the only one in the replicated list of nodes, as far as this group has it.
-    fn replace_nodes(&self, id: GroupId, state: &mut GroupState) -> Result<(), StorageError> {
-        let mut write = |operation| {
-            let command = keyspace::Command::Write(operation);
-            state.apply(&Command::Application(service::Command::Keyspace(command)))
-        };
-        let addresses = self.old.iter().map(|node| address_key(*node));
-        for key in addresses.filter(|key| self.placement.group(key) == id) {
-            write(WriteOperation::Delete { keys: [key].into() });
-        }
-        let key = Blob::from(NODES_KEY);
-        if self.placement.group(&key) != id {
-            return Ok(());
-        }
-        let list = serde_json::to_string(&NodeList::new([(self.id, self.address.clone())]))
-            .map_err(StorageError::new)?;
-        let set = WriteOperation::Set {
-            key,
-            value: Blob::from(list.as_str()),
-            condition: Condition::Always,
-            expiry: Expiry::Never,
-            return_previous: false,
-        };
-        let done =
-            Reply::Application(service::Reply::Keyspace(keyspace::Reply::Operation(OperationReply::Done)));
-        if write(set) == done { Ok(()) } else { Err(locked()) }
-    }
-
-    fn finish(mut self) -> Result<NodeId, DiskError> {
+    /// Stores the identity last, so that an interrupted command leaves no directory that starts.
+    fn finish(mut self) -> Result<NodeId, StorageError> {
+        let id = self.identity.id;
         self.disk.sync()?;
-        Ok(self.id)
+        self.disk.store_identity(&IdentityFile::Member(self.identity)).map(|()| id)
     }
 }
 
@@ -299,6 +256,9 @@ impl fmt::Debug for SurvivingState {
 mod tests {
     use super::*;
     use lz4_flex::frame::FrameDecoder;
+    use quorate::transaction::Command;
+    use quorate_kv::keyspace::{self, WriteOperation};
+    use quorate_kv::service;
 
     /// A backup of a cluster with keys, locks, sessions and sagas.
     const BACKUP: &[u8] = include_bytes!("../e2e/golden/version-1.backup");

@@ -1,95 +1,51 @@
 //! A replicated store: one node of a cluster.
 
-mod peers;
+mod facts;
+mod node;
 
-use crate::admission::Admission;
+pub use node::ReplicaConfig;
+
+use crate::admission::{Admission, REQUEST_TIMEOUT};
 use crate::backup::FrozenGroup;
 use crate::channels::Channels;
-use crate::comparison::{Differences, MAX_DIGESTS, compare};
-use crate::disk::VersionNote;
-use crate::disk_monitor::DiskUsage;
-use crate::events::{EventCounters, EventHandler};
 use crate::group_admission::{GroupAdmission, TRANSACTIONS_BYTES, weight};
-use crate::machine::{Group, MAX_TRANSACTIONS, Machine, settings};
-use crate::node_list::NodeList;
+use crate::machine::{Group, MAX_TRANSACTIONS, Machine};
+use crate::observation::DiskStatus;
 use crate::observed_node::{NodeCounters, ObservedNode};
 use crate::placement::{Placement, group_index};
-use crate::round_trips::{self, RoundTrips};
 use crate::sagas::ReadyQueues;
 use crate::store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
-use crate::tls::Tls;
 use crate::upgrade::Release;
 use crate::waiters::{self, Waiters};
 use futures_util::future::{BoxFuture, FutureExt, try_join_all};
+use node::RunningNode;
+use quorate::cluster::{self, DiskState, Operation};
 use quorate::lock_service;
 use quorate::raft::{Member, Status};
 use quorate::replicated::Replicated;
 use quorate::transaction::{self, Failure, Outcome, Reason, Request};
 use quorate::{ClusterId, GroupId, Index, NodeId, Timestamp, TxId, saga};
-use quorate_disk::DiskSpace;
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction, WriteSet};
 use quorate_kv::service::{self, LockCommand, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
-use quorate_tokio::{
-    ClusterKey, DiskStorage, Handle, Histogram, Limits, Node, RequestError, StartError, StopReason,
-};
-use std::collections::BTreeMap;
+use quorate_tokio::{Handle, Histogram, RequestError, StartError, StopReason};
 use std::fmt;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc;
+use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
 
-/// Longest pause between two attempts to connect to a peer.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// Time in which each peer tries to connect.
-const FOUNDING_TIME: Duration = MAX_BACKOFF.saturating_mul(2);
-
-/// Settings of a [`Replica`].
-#[derive(Debug)]
-pub struct ReplicaConfig {
-    /// Cluster ID; peers with another one are rejected.
-    pub cluster: ClusterId,
-    /// ID of this node.
-    pub id: NodeId,
-    /// Peer addresses of all nodes, including this one.
-    pub peers: BTreeMap<NodeId, String>,
-    /// The running cluster that this node joins, if it was never a member before.
-    pub joins: Option<ClusterKey>,
-    /// Address at which this node serves clients.
-    pub client_address: String,
-    /// Number of groups; the same on all nodes.
-    pub groups: u64,
-    /// Socket for connections from peers.
-    pub listener: TcpListener,
-    /// Certificates for the connections to peers and from them. `None` if they are not encrypted.
-    pub tls: Option<Arc<Tls>>,
-    /// Data directory of this node.
-    pub disk: DiskStorage,
-}
-
-/// One node of a replicated store. Dropping it stops the node as a crash would.
+/// One node of a replicated store, under one ID. Dropping it stops the node as a crash would.
+///
+/// A replica may begin without an ID. It [ends](Self::ended) if its node gives up its data, so a server never sees the
+/// state go back. Its [`successor`](Self::successor) then waits for the next ID.
 pub struct Replica {
-    node: Node<Machine>,
+    node: Arc<RunningNode>,
+    status: watch::Receiver<cluster::Status>,
+    /// The first ID that this replica has seen.
+    member: OnceLock<(ClusterId, NodeId)>,
     placement: Placement,
     /// Indexed by group.
     admission: Vec<GroupAdmission>,
     transactions: Admission,
-    /// The time at which this node saw that a node was removed from all groups.
-    removed_at: Mutex<BTreeMap<NodeId, Instant>>,
-    differences: Differences,
-    ready_queues: Arc<ReadyQueues>,
-    channels: Arc<Channels>,
-    counters: Arc<EventCounters>,
-    round_trips: RoundTrips,
-    /// The data directory.
-    data: PathBuf,
-    pub(crate) release: Release,
-    /// The version of the commands that the cluster uses, as far as this node knows.
-    pub(crate) version: AtomicU8,
-    pub(crate) version_note: Arc<VersionNote>,
 }
 
 impl fmt::Debug for Replica {
@@ -109,67 +65,51 @@ impl Replica {
     }
 
     pub(crate) async fn start_release(config: ReplicaConfig, release: Release) -> Result<Self, StartError> {
-        let ReplicaConfig { cluster, id, peers, joins, client_address, groups, listener, tls, disk } = config;
-        let nodes: Vec<_> = peers.keys().copied().collect();
-        let settings = settings(id, &nodes, joins.is_some(), groups);
-        let admission: Vec<_> = (0..groups).map(|_| GroupAdmission::default()).collect();
-        let (ready_queues, counters) = (Arc::<ReadyQueues>::default(), Arc::<EventCounters>::default());
-        let channels = Arc::<Channels>::default();
-        let (digests, received) = mpsc::channel(MAX_DIGESTS);
-        let mut events = EventHandler {
-            waiters: admission.iter().map(|group| Arc::clone(&group.waiters)).collect(),
-            ready_queues: Arc::clone(&ready_queues),
-            channels: Arc::clone(&channels),
-            digests,
-            counters: Arc::clone(&counters),
-            leaders: BTreeMap::new(),
-        };
-        let node =
-            Node::builder(wire_cluster_id(cluster, groups), id, settings).peers(peers).listener(listener);
-        let limits = Limits { max_backoff: MAX_BACKOFF, ..Limits::default() };
-        let node = node.client_address(client_address).command_version(release.version).limits(limits);
-        let node = node.observe(move |event| events.handle(event));
-        let node = if let Some(cluster) = joins { node.joining(cluster) } else { node };
-        let node = if let Some(tls) = tls { node.security(tls) } else { node };
-        let transactions = Admission::new(MAX_TRANSACTIONS, TRANSACTIONS_BYTES);
-        let data = disk.directory().to_owned();
-        let started = node_runtime().spawn(node.start(disk)).await;
-        let node = started.map_err(|_| StartError::RestorePanicked)??;
-        let differences = Differences::default();
-        tokio::spawn(compare(node.handle().clone(), received, Arc::clone(&differences)));
-        let round_trips = RoundTrips::default();
-        tokio::spawn(round_trips::measure(node.handle().clone(), Arc::clone(&round_trips)));
-        let removed_at = Mutex::default();
-        let version_note = Arc::new(VersionNote::new(&data, groups));
-        Ok(Self {
-            node,
-            placement: Placement::new(groups),
-            admission,
-            transactions,
-            removed_at,
-            differences,
-            ready_queues,
-            channels,
-            counters,
-            round_trips,
-            data,
-            release,
-            version: AtomicU8::new(1),
-            version_note,
-        })
+        let groups = config.cluster.groups;
+        Ok(Self::new(Arc::new(RunningNode::start(config, release).await?), groups))
     }
 
-    /// Transfers the leadership of all groups to other nodes, as far as that is possible within four election timeouts.
+    /// The replica for the next ID of this node.
+    #[must_use]
+    pub fn successor(&self) -> Self {
+        Self::new(Arc::clone(&self.node), self.placement.count())
+    }
+
+    /// A replica with the groups of its cluster, or with `expected_groups` while it has none.
+    fn new(node: Arc<RunningNode>, expected_groups: u64) -> Self {
+        let status = node.handle().status();
+        let groups = Some(status.borrow().groups).filter(|groups| *groups > 0).unwrap_or(expected_groups);
+        Self {
+            node,
+            status,
+            member: OnceLock::new(),
+            placement: Placement::new(groups),
+            admission: (0..groups).map(|_| GroupAdmission::default()).collect(),
+            transactions: Admission::new(MAX_TRANSACTIONS, TRANSACTIONS_BYTES),
+        }
+    }
+
+    /// Waits until the node has an ID, and returns it.
+    ///
+    /// # Errors
+    /// The replica has ended.
+    pub async fn joined(&self) -> Result<NodeId, Unavailable> {
+        let mut status = self.status.clone();
+        let joined = status.wait_for(|status| self.id(status) != Err(Unavailable::NotMember)).await;
+        self.id(&*joined.map_err(|_| Unavailable::Stopped)?)
+    }
+
+    /// Waits until the node has stopped, and returns the reason; or until it needs a [`successor`](Self::successor).
+    pub async fn ended(&self) -> Option<StopReason> {
+        let mut status = self.status.clone();
+        let runs = status.wait_for(|status| self.id(status) == Err(Unavailable::Stopped)).await.is_ok();
+        if runs { None } else { Some(self.handle().stopped().await) }
+    }
+
+    /// Transfers the leadership of all groups to other nodes, as far as that is possible within six election timeouts.
     /// Call it before the clients of a node that stops are disconnected.
     pub async fn resign(&self) {
         self.handle().hand_over().await;
-    }
-
-    /// A node of a new cluster may be an earlier one that has lost its data: gives the others time to tell it.
-    pub async fn found_cluster(&self) {
-        self.handle().lineage().set_founding(true);
-        tokio::time::sleep(FOUNDING_TIME).await;
-        self.handle().lineage().set_founding(false);
     }
 
     /// Stops the node after its accepted writes are durable. Pending requests fail with an error.
@@ -185,40 +125,28 @@ impl Replica {
         handle.stopped().await
     }
 
-    /// Waits until the node has stopped, and returns the reason.
-    pub async fn stopped(&self) -> StopReason {
-        self.handle().stopped().await
-    }
-
-    /// Peers that a node with a new data directory must connect to before it votes. Empty for any other node.
-    #[must_use]
-    pub fn waiting_for(&self) -> Vec<NodeId> {
-        self.handle().lineage().waiting_for()
-    }
-
     pub(crate) fn handle(&self) -> &Handle<Machine> {
         self.node.handle()
+    }
+
+    /// The ID of this replica, if the node has it in this status.
+    fn id(&self, status: &cluster::Status) -> Result<NodeId, Unavailable> {
+        let is_own =
+            |member| status.groups == self.placement.count() && *self.member.get_or_init(|| member) == member;
+        match status.member {
+            Some(member @ (_, id)) if is_own(member) => Ok(id),
+            None if self.member.get().is_none() => Err(Unavailable::NotMember),
+            Some(_) | None => Err(Unavailable::Stopped),
+        }
     }
 
     fn admission(&self, group: GroupId) -> &GroupAdmission {
         &self.admission[group_index(group)]
     }
-}
 
-/// The threads of the nodes of this process. Heartbeats therefore do not wait for the requests of thousands of clients.
-fn node_runtime() -> &'static Runtime {
-    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-        let threads =
-            Builder::new_multi_thread().worker_threads(1).thread_name("quorate-node").enable_all().build();
-        threads.expect("the system can start threads")
-    });
-    &RUNTIME
-}
-
-/// The cluster ID in the handshake. It includes the number of groups, so that nodes with different numbers
-/// reject each other.
-const fn wire_cluster_id(cluster: ClusterId, groups: u64) -> ClusterId {
-    ClusterId::new(cluster.get() ^ (groups << 48))
+    fn waiters(&self, group: GroupId) -> &Arc<Waiters> {
+        &self.node.listeners.waiters[group_index(group)]
+    }
 }
 
 impl Replica {
@@ -256,20 +184,44 @@ impl Replica {
         admission: &Admission,
         request: Request<Service>,
     ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
-        let version = (self.release.version_of)(&request);
-        if version > self.version.load(Ordering::Relaxed) {
-            self.use_version(version).await?;
+        let version = (self.node.release.version_of)(&request);
+        if self.id(&self.status.borrow()).is_err() || version > self.status.borrow().version {
+            self.prepare_for(version).await?;
         }
         let permit = admission.acquire(weight(&request)).await?;
         let submitted = self.handle().submit(request).await?;
         Ok(permit.wait_for(submitted.outcome()))
     }
 
+    /// Waits for a cluster that begins at this moment, and makes it use a version.
+    fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
+        Box::pin(async move {
+            tokio::time::timeout(REQUEST_TIMEOUT, self.joined())
+                .await
+                .map_err(|_| Unavailable::NotMember)??;
+            if version > self.status.borrow().version { self.use_version(version).await } else { Ok(()) }
+        })
+    }
+
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        self.handle().inspect(read).await.map_err(|_| Unavailable::Stopped)
+        let seen = self.handle().inspect(read).await;
+        // Afterwards: an ID that has ended does not return, so the machine was that of this replica.
+        self.id(&self.status.borrow())?;
+        seen.map_err(Unavailable::from)
+    }
+
+    /// Like [`inspect`](Self::inspect), for what a node without an ID has none of.
+    async fn inspect_or_default<T: Default + Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        match self.inspect(read).await {
+            Err(Unavailable::NotMember) => Ok(T::default()),
+            seen => seen,
+        }
     }
 }
 
@@ -365,8 +317,8 @@ impl Store for Replica {
     ) -> Result<lock_service::Reply, Unavailable> {
         let table = GroupLocks(self, group);
         tokio::select! {
-            ended = self.admission(group).waiters.acquire(&table, command) => ended,
-            _ = self.stopped() => Err(Unavailable::Stopped),
+            ended = self.waiters(group).acquire(&table, command) => ended,
+            _ = self.ended() => Err(Unavailable::Stopped),
         }
     }
 
@@ -396,7 +348,7 @@ impl Store for Replica {
     }
 
     fn lock_waiters(&self, group: GroupId) -> Arc<Waiters> {
-        Arc::clone(&self.admission(group).waiters)
+        Arc::clone(self.waiters(group))
     }
 
     async fn saga_command(
@@ -422,49 +374,37 @@ impl Store for Replica {
     }
 
     fn ready_queues(&self) -> Arc<ReadyQueues> {
-        Arc::clone(&self.ready_queues)
+        Arc::clone(&self.node.listeners.ready_queues)
     }
 
     fn channels(&self) -> Arc<Channels> {
-        Arc::clone(&self.channels)
+        Arc::clone(&self.node.listeners.channels)
     }
 
     async fn status(&self) -> Result<Vec<(GroupId, Status)>, Unavailable> {
         let status = |(group, machine): (GroupId, &Group)| (group, Replicated::status(machine));
-        self.inspect(move |machine| machine.groups().iter().map(status).collect()).await
+        self.inspect_or_default(move |machine| machine.groups().iter().map(status).collect()).await
     }
 
     async fn members(&self) -> Result<Vec<(GroupId, Vec<Member>)>, Unavailable> {
-        let members = |(group, machine): (GroupId, &Group)| (group, machine.members().to_vec());
-        self.inspect(move |machine| machine.groups().iter().map(members).collect()).await
+        let members = |(group, machine): (GroupId, &Group)| (group, machine.applied_members().to_vec());
+        self.inspect_or_default(move |machine| machine.groups().iter().map(members).collect()).await
     }
 
-    async fn applied_members(&self) -> Result<Vec<(GroupId, Vec<Member>)>, Unavailable> {
-        let members = |(group, machine): (GroupId, &Group)| (group, machine.applied_members().to_vec());
-        self.inspect(move |machine| machine.groups().iter().map(members).collect()).await
+    fn cluster(&self) -> cluster::Status {
+        self.status.borrow().clone()
+    }
+
+    fn refuses_data(&self) -> bool {
+        self.status.borrow().refuses_data
+    }
+
+    async fn operate(&self, operation: Operation) -> Result<(), cluster::Reason> {
+        self.handle().operate(operation).await
     }
 
     async fn finish_upgrade(&self) -> Result<(), Unavailable> {
-        self.use_version(self.release.version).await
-    }
-
-    fn version(&self) -> u8 {
-        self.version.load(Ordering::Relaxed)
-    }
-
-    fn met_nodes(&self) -> BTreeMap<NodeId, String> {
-        let met = self.peer_addresses().into_iter().map(|(id, addresses)| (id, addresses.peers));
-        met.filter(|(_, address)| !address.is_empty()).collect()
-    }
-
-    async fn connect(&self, nodes: &NodeList) -> Result<(), Unavailable> {
-        self.connect_to(nodes).await?;
-        self.report_divergence().await?;
-        self.follow_version().await
-    }
-
-    async fn set_members(&self, nodes: &NodeList) -> Result<(), Unavailable> {
-        self.set_roles(nodes).await
+        self.use_version(self.node.release.version).await
     }
 
     async fn observe(&self) -> Result<ObservedNode, Unavailable> {
@@ -479,13 +419,13 @@ impl Store for Replica {
             syncs: metrics.sync_timer.finished.read(),
             sync_running_for: metrics.sync_timer.running_for(),
             commits,
-            leader_changes: self.counters.leader_changes.read(),
-            expired_sessions: self.counters.expired_sessions.read(),
+            leader_changes: self.node.listeners.leader_changes.read(),
+            expired_sessions: self.node.listeners.expired_sessions.read(),
         };
-        let waits = self.admission.iter().map(|group| group.waiters.longest_wait());
+        let waits = self.placement.groups().map(|group| self.waiters(group).longest_wait());
         let longest_wait = waits.max().unwrap_or_default();
-        let mut observed = self.inspect(ObservedNode::of).await?;
-        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observed = self.inspect_or_default(ObservedNode::of).await?;
+        let round_trips = self.node.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         for peer in &mut observed.peers {
             peer.round_trips =
                 round_trips.get(&NodeId::new(peer.node)).map(Histogram::read).unwrap_or_default();
@@ -493,44 +433,29 @@ impl Store for Replica {
         Ok(ObservedNode { longest_wait, counters, ..observed })
     }
 
-    fn differing_nodes(&self) -> Vec<(GroupId, NodeId)> {
-        self.differences.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
-    }
-
     async fn silent_nodes(&self) -> Result<Vec<(NodeId, Duration)>, Unavailable> {
-        self.inspect(|machine| machine.groups().silent_peers().collect()).await
+        self.inspect_or_default(|machine| machine.groups().silent_peers().collect()).await
     }
 
     fn is_connected(&self, node: NodeId) -> bool {
         self.handle().is_connected(node)
     }
 
-    async fn disk_usage(&self) -> Option<DiskUsage> {
-        let data = self.data.clone();
-        // A disk may hang.
-        let space = tokio::task::spawn_blocking(move || DiskSpace::of(&data)).await.ok()?.ok()?;
-        Some(DiskUsage { space, rejected_writes: self.handle().counters().storage_full })
+    fn disk(&self) -> Option<DiskStatus> {
+        let cluster::DiskSpace { total_bytes, free_bytes, .. } = (*self.node.disk.borrow())?;
+        Some(DiskStatus {
+            total_bytes,
+            free_bytes,
+            almost_full: self.status.borrow().disk != DiskState::Ample,
+        })
     }
 
-    async fn free_storage(&self) {
-        self.handle().free_storage().await;
-    }
-
-    async fn transfer_leaderships(&self, to: Option<NodeId>) -> Result<(), Unavailable> {
-        let transferred = self.handle().request(Request::TransferLeaderships { to }).await;
-        transferred.map(|_| ()).map_err(|_| Unavailable::Stopped)
+    async fn transfer_leaderships(&self, to: NodeId) {
+        self.handle().transfer_leaderships(to).await;
     }
 
     async fn freeze(&self) -> Result<Option<Vec<FrozenGroup>>, Unavailable> {
         self.freeze_groups().await
-    }
-
-    fn cluster(&self) -> ClusterKey {
-        self.handle().lineage().cluster()
-    }
-
-    fn lost_nodes(&self) -> Vec<NodeId> {
-        self.handle().lineage().lost_peers()
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubt>, Unavailable> {
@@ -556,7 +481,7 @@ impl Store for Replica {
             };
             machine.in_doubt().map(entry).collect()
         };
-        self.inspect(read).await
+        self.inspect_or_default(read).await
     }
 
     async fn decide_heuristically(
@@ -604,9 +529,19 @@ fn outcome_error(outcome: Outcome<Service>) -> Unavailable {
     }
 }
 
+impl From<StopReason> for Unavailable {
+    fn from(reason: StopReason) -> Self {
+        if matches!(reason, StopReason::NotMember) { Self::NotMember } else { Self::Stopped }
+    }
+}
+
 impl From<RequestError<Machine>> for Unavailable {
     fn from(error: RequestError<Machine>) -> Self {
-        let RequestError::Refused(refusal) = error else { return Self::Stopped };
+        let refusal = match error {
+            RequestError::Refused(refusal) => refusal,
+            RequestError::NotTaken { reason, .. } => return reason.into(),
+            _ => return Self::Stopped,
+        };
         assert!(
             refusal.reason == Reason::Busy,
             "parsing checks all limits, so the machine refuses only for lack of capacity: {:?}",

@@ -1,7 +1,6 @@
-//! Changes to the values of the cluster's own keys, such as the list of nodes.
+//! Changes to the values of the cluster's own keys, such as the list of users.
 
 use crate::store::{Store, Unavailable};
-use quorate::GroupId;
 use quorate_kv::keyspace::{
     Blob, Command, Condition, Expiry, Operation, OperationError, OperationReply, Query, Reply, Transaction,
     WriteOperation,
@@ -17,17 +16,7 @@ pub(crate) async fn change<S: Store, T, E: From<Unavailable>>(
     key: &str,
     change: impl Fn(OperationReply) -> Result<(String, T), E>,
 ) -> Result<T, E> {
-    change_in(store, store.placement().group(key.as_bytes()), key, change).await
-}
-
-/// The same for a key that each group has.
-pub(crate) async fn change_in<S: Store, T, E: From<Unavailable>>(
-    store: &S,
-    group: GroupId,
-    key: &str,
-    change: impl Fn(OperationReply) -> Result<(String, T), E>,
-) -> Result<T, E> {
-    let key = Blob::from(key);
+    let (group, key) = (store.placement().group(key.as_bytes()), Blob::from(key));
     for _ in 0..MAX_ATTEMPTS {
         let OperationReply::Revision(revision) =
             store.query(group, Query::Revision { key: key.clone() }).await?

@@ -3,7 +3,7 @@
 use crate::machine::Machine;
 use quorate::raft::FollowerStatus;
 use quorate::{GroupId, NodeId};
-use quorate_tokio::{Handle, Histogram};
+use quorate_tokio::{Handle, Histogram, StopReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,12 @@ pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
 /// Records the latest round trip to each follower, in each group that this node leads. Ends with the node.
 pub(crate) async fn measure(node: Handle<Machine>, round_trips: RoundTrips) {
     let mut before = BTreeMap::<_, FollowerStatus>::new();
-    while let Ok((members, followers)) = node.inspect(look).await {
+    loop {
+        let (members, followers) = match node.inspect(look).await {
+            Ok(seen) => seen,
+            Err(StopReason::NotMember) => Default::default(),
+            Err(_) => return,
+        };
         {
             let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
             round_trips.retain(|id, _| members.contains(id));

@@ -2,11 +2,9 @@
 
 use crate::admission::Admission;
 use crate::connection::{Connection, SMALL_BYTES};
-use crate::disk_monitor::DiskMonitor;
 use crate::http;
 use crate::leader_monitor;
 use crate::lock_groups::StoreGroups;
-use crate::members::Members;
 use crate::metrics::ClientMetrics;
 use crate::scripts::{Interpreters, ScriptCache};
 use crate::store::Store;
@@ -50,10 +48,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Server<S> {
     pub(crate) store: Arc<S>,
-    pub(crate) members: Members,
     pub(crate) scripts: Arc<ScriptCache>,
     pub(crate) interpreters: Interpreters,
-    pub(crate) disk: DiskMonitor,
     /// A permit for each backup.
     pub(crate) backups: Arc<Semaphore>,
     /// Random number of this server, by which clients recognize it at several addresses.
@@ -78,14 +74,12 @@ pub struct Server<S> {
 impl<S: Store> Server<S> {
     /// A server of `store` with at most [`MAX_CONNECTIONS`] clients.
     #[must_use]
-    pub fn new(store: Arc<S>, members: Members) -> Self {
+    pub fn new(store: Arc<S>) -> Self {
         let interpreters = Interpreters::new(store.placement().groups().count());
         Self {
             store,
-            members,
             scripts: Arc::default(),
             interpreters,
-            disk: DiskMonitor::default(),
             backups: Arc::new(Semaphore::new(1)),
             run_id: RandomState::new().build_hasher().finish(),
             numbers: AtomicU64::new(0),
@@ -163,20 +157,13 @@ impl<S: Store> Server<S> {
         let server = Arc::new(self);
         let mut clients = JoinSet::new();
         // A set of one, so that it ends with this future, also if that is dropped.
-        let (mut announcer, announced) = (JoinSet::new(), Arc::clone(&server));
-        announcer.spawn(async move {
-            let Self { members, store, disk, users, .. } = &*announced;
-            tokio::join!(
-                members.announce(&**store),
-                members.follow(&**store),
-                users.follow(&**store),
-                disk.watch(&**store, members.own_id()),
-                leader_monitor::watch(&**store)
-            );
+        let (mut background, watched) = (JoinSet::new(), Arc::clone(&server));
+        background.spawn(async move {
+            tokio::join!(watched.users.follow(&*watched.store), leader_monitor::watch(&*watched.store));
         });
         if let Some(http) = http {
             let server = Arc::clone(&server);
-            announcer.spawn(async move { http::serve(&server, http).await });
+            background.spawn(async move { http::serve(&server, http).await });
         }
         let mut id = 0;
         let (mut refused, mut failed) = (Repeated::default(), Repeated::default());
@@ -224,7 +211,7 @@ impl<S: Store> Server<S> {
                 }
             }
         }
-        announcer.abort_all();
+        background.abort_all();
         let drained = async { while clients.join_next().await.is_some() {} };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await.is_err() {
             tracing::info!(clients = clients.len(), "stopped before all clients received their replies");

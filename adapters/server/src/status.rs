@@ -25,23 +25,27 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 struct ClusterStatus {
     groups: Vec<GroupLeader>,
     nodes: Vec<NodeStatus>,
-    differing_states: BTreeSet<DifferingStates>,
+    #[serde(flatten)]
+    findings: Findings,
 }
 
-/// Two nodes with different states after the same entry of a group. A node that is named twice has committed
-/// entries that its leader lacks.
+/// What the nodes report about each other.
+#[derive(Debug, Default, Serialize)]
+struct Findings {
+    #[serde(skip)]
+    lost: BTreeSet<u64>,
+    differing_states: BTreeSet<DifferingStates>,
+    /// Nodes that have committed entries that their leader lacks.
+    diverged_nodes: BTreeSet<u64>,
+    /// Peer addresses at which nodes of other clusters run.
+    other_clusters: BTreeSet<String>,
+}
+
+/// Two nodes with different states after the same entry of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct DifferingStates {
     group: u64,
     nodes: [u64; 2],
-}
-
-/// The answer of a node.
-struct Answer {
-    node: NodeStatus,
-    /// Nodes that have lost their data.
-    lost: Vec<u64>,
-    differing: Vec<DifferingStates>,
 }
 
 #[derive(Debug, Serialize)]
@@ -74,25 +78,31 @@ async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> 
     let StatusArgs { contact, output } = arguments;
     let node = contact.node()?;
     let members = fetch_members(&node).await?;
-    let answers = members.iter().map(|(id, address)| fetch_node_status(&node, *id, address.clone()));
-    let answers = join_all(answers).await;
-    if !answers.iter().any(|answer| answer.node.reachable) {
+    let fetch = async |node: &Endpoint| send_request(node, &["QUORATE.STATUS"]).await.ok();
+    let cluster = fetch(&node).await.and_then(|reply| text(field(&reply, "cluster")?));
+    let replies = members.iter().map(async |(_, address)| fetch(&node.at(address.as_ref()?)).await);
+    let (mut nodes, mut findings) = (Vec::new(), Findings::default());
+    for ((id, address), reply) in members.iter().zip(join_all(replies).await) {
+        // Another node may listen at this address by now.
+        let is_member = |reply: &OwnedFrame| {
+            field(reply, "id").and_then(number) == Some(*id)
+                && field(reply, "cluster").and_then(text) == cluster
+        };
+        let silent = NodeStatus::unreachable(*id, address.clone());
+        let answered =
+            reply.filter(is_member).and_then(|reply| parse_node_status(&reply, &silent, &mut findings));
+        nodes.push(answered.unwrap_or(silent));
+    }
+    if !nodes.iter().any(|node| node.reachable) {
         return Err(no_member_answers(&node, &members).into());
     }
-    let lost: BTreeSet<_> = answers.iter().flat_map(|answer| answer.lost.iter().copied()).collect();
-    let mut differing_states: BTreeSet<_> =
-        answers.iter().flat_map(|answer| answer.differing.iter().copied()).collect();
-    let mut nodes: Vec<_> = answers.into_iter().map(|answer| answer.node).collect();
-    // A node that was replaced is not listed.
-    differing_states
-        .retain(|differing| differing.nodes.iter().all(|id| nodes.iter().any(|node| node.id == *id)));
     for node in nodes.iter_mut().filter(|node| !node.reachable) {
-        node.data_lost = lost.contains(&node.id);
+        node.data_lost = findings.lost.contains(&node.id);
     }
     let groups = group_leaders(&nodes);
     let leaderless: Vec<_> =
         groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
-    let has_two_histories = differing_states.iter().any(|differing| differing.nodes[0] == differing.nodes[1]);
+    let has_two_histories = !findings.diverged_nodes.is_empty() || !findings.other_clusters.is_empty();
     let exit_code = match leaderless.is_empty() {
         false => ExitCode::from(NO_LEADER_STATUS),
         true if has_two_histories => ExitCode::FAILURE,
@@ -100,10 +110,10 @@ async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> 
     };
     let lines = match output {
         Some(Output::Json) => {
-            vec![serde_json::to_string(&ClusterStatus { groups, nodes, differing_states })?]
+            vec![serde_json::to_string(&ClusterStatus { groups, nodes, findings })?]
         }
         None => {
-            let problems = problems(&nodes, &leaderless, &differing_states);
+            let problems = problems(&nodes, &leaderless, &findings);
             [table_heading()].into_iter().chain(status_rows(&nodes)).chain(problems).collect()
         }
     };
@@ -111,11 +121,7 @@ async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> 
 }
 
 /// What an operator should know, and what to do about it.
-fn problems(
-    nodes: &[NodeStatus],
-    leaderless: &[String],
-    differing_states: &BTreeSet<DifferingStates>,
-) -> Vec<String> {
+fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) -> Vec<String> {
     let mut lines = Vec::new();
     if !leaderless.is_empty() {
         lines.push(format!(
@@ -137,15 +143,21 @@ fn problems(
     if !leaderless.is_empty() && nodes.iter().any(|node| node.data_lost) {
         lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
     }
-    for DifferingStates { group, nodes: [one, other] } in differing_states {
-        if one == other {
-            lines.push(format!(
-                "\nnode {one} has acknowledged writes in group {group} that the others have lost. To keep\n\
-                 them, stop all nodes and run `quorate recover --from` with its directory. To\n\
-                 keep what the others have done since, run `quorate members remove {one}`."
-            ));
-            continue;
-        }
+    for node in &findings.diverged_nodes {
+        lines.push(format!(
+            "\nnode {node} has acknowledged data that the others have lost. To keep these,\n\
+             stop all nodes and run `quorate recover --from` with its directory. To keep\n\
+             what the others have done since, run `quorate members remove {node}`."
+        ));
+    }
+    for address in &findings.other_clusters {
+        lines.push(format!(
+            "\nthe node at {address} belongs to another cluster, with other data and\n\
+             locks. Stop the nodes of the cluster that should not exist, and empty their\n\
+             directories. If both should exist, correct their peer addresses."
+        ));
+    }
+    for DifferingStates { group, nodes: [one, other] } in &findings.differing_states {
         lines.push(format!(
             "\nnodes {one} and {other} have different data in group {group}: the memory of one may have\n\
              failed. A node that differs from a majority replaces itself: start all nodes.\n\
@@ -176,35 +188,19 @@ fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
     led.map(|(group, leader)| GroupLeader { group, leader: leader.map(|(_, node)| node) }).collect()
 }
 
-async fn fetch_node_status(contact: &Endpoint, id: u64, address: Option<String>) -> Answer {
-    let unreachable = |address| Answer {
-        node: NodeStatus::unreachable(id, address),
-        lost: Vec::new(),
-        differing: Vec::new(),
-    };
-    let Some(address) = address else { return unreachable(None) };
-    match send_request(&contact.at(&address), &["QUORATE.STATUS"])
-        .await
-        .ok()
-        .and_then(|answer| parse_node_status(&answer, &address))
-    {
-        // Another node may listen at this address by now.
-        Some(answer) if answer.node.id == id => answer,
-        Some(_) | None => unreachable(Some(address)),
-    }
-}
-
-fn parse_node_status(reply: &OwnedFrame, address: &str) -> Option<Answer> {
-    let groups = items(field(reply, "groups")?)?.iter().map(parse_group_status).collect::<Option<_>>()?;
-    let (id, address) = (number(field(reply, "id")?)?, Some(address.to_owned()));
-    let lost = items(field(reply, "data-lost")?)?.iter().map(number).collect::<Option<_>>()?;
-    let differing = items(field(reply, "state-differs")?)?.iter().map(|differing| {
+/// Completes what is known of a node by its reply, and adds what it says about others to `findings`.
+fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findings) -> Option<NodeStatus> {
+    let list = |name| field(reply, name).and_then(items).unwrap_or_default().iter();
+    let groups = list("groups").map(parse_group_status).collect::<Option<_>>()?;
+    findings.lost.extend(list("data-lost").filter_map(number));
+    findings.diverged_nodes.extend(list("diverged").filter_map(number));
+    findings.other_clusters.extend(list("other-clusters").filter_map(text));
+    findings.differing_states.extend(list("state-differs").filter_map(|differing| {
         let [group, other] = ["group", "node"].map(|name| field(differing, name).and_then(number));
-        Some(DifferingStates { group: group?, nodes: [id.min(other?), id.max(other?)] })
-    });
+        Some(DifferingStates { group: group?, nodes: [node.id.min(other?), node.id.max(other?)] })
+    }));
     let disk = field(reply, "disk").and_then(parse_disk_status);
-    let node = NodeStatus { id, address, reachable: true, data_lost: false, disk, groups };
-    Some(Answer { node, lost, differing: differing.collect::<Option<_>>()? })
+    Some(NodeStatus { reachable: true, disk, groups, ..node.clone() })
 }
 
 /// `None` if the node has no disk or has not measured it yet.

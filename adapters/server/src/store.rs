@@ -2,26 +2,27 @@
 
 use crate::backup::FrozenGroup;
 use crate::channels::Channels;
-use crate::disk_monitor::DiskUsage;
-use crate::node_list::NodeList;
+use crate::observation::DiskStatus;
 use crate::observed_node::ObservedNode;
 use crate::placement::Placement;
 use crate::sagas::ReadyQueues;
 use crate::waiters::Waiters;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use quorate::cluster::{self, Operation};
 use quorate::lock_service;
 use quorate::raft::{Member, Status};
 use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp, saga};
-use quorate_kv::VERSION;
 use quorate_kv::keyspace::{AbortReason, Blob, Command, OperationReply, Query, Reply, WriteSet};
 use quorate_kv::service::{LockCommand, LockTable, Pipeline, SagaCommand, SagaQueryReply};
-use quorate_tokio::ClusterKey;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Reply to a write that adds data while [`Store::refuses_data`]. Redis clients know its first word.
+pub(crate) const DISKS_FULL: &str = "OOM disks are almost full, so writes that add data are refused; nothing was changed; \
+                                     delete keys, or free space on the disks that `quorate status` names";
 
 /// Groups that each hold a keyspace, a lock table and a saga table, replicated or in memory.
 ///
@@ -158,33 +159,24 @@ pub trait Store: Send + Sync + 'static {
     /// Raft status of this node in each group, without contacting other nodes.
     fn status(&self) -> impl Future<Output = Result<Vec<(GroupId, Status)>, Unavailable>> + Send;
 
-    /// Members of each group, as this node knows them.
+    /// Members of each group after the changes that this node has applied. The groups keep these changes, even if nodes fail.
     fn members(&self) -> impl Future<Output = Result<Vec<(GroupId, Vec<Member>)>, Unavailable>> + Send {
         std::future::ready(Ok(Vec::new()))
     }
 
-    /// Members of each group after the changes that this node has applied. The groups keep these changes, even if nodes fail.
-    fn applied_members(
-        &self,
-    ) -> impl Future<Output = Result<Vec<(GroupId, Vec<Member>)>, Unavailable>> + Send {
-        std::future::ready(Ok(Vec::new()))
+    /// The cluster as this node sees it.
+    fn cluster(&self) -> cluster::Status;
+
+    /// Returns true while the disks of the cluster have no room for more data. Reads, deletes and renewals of locks go on:
+    /// the space that is left suffices for them, since snapshots replace the log again and again.
+    fn refuses_data(&self) -> bool {
+        self.cluster().refuses_data
     }
 
-    /// Nodes that this one has met, with the peer addresses that they stated.
-    fn met_nodes(&self) -> BTreeMap<NodeId, String> {
-        BTreeMap::new()
-    }
-
-    /// Connects to the nodes of a list, and closes the connections to removed ones.
-    fn connect(&self, nodes: &NodeList) -> impl Future<Output = Result<(), Unavailable>> + Send {
-        let _ = nodes;
-        std::future::ready(Ok(()))
-    }
-
-    /// Brings the members of all groups in line with a list of nodes. Stops this node if it was removed.
-    fn set_members(&self, nodes: &NodeList) -> impl Future<Output = Result<(), Unavailable>> + Send {
-        let _ = nodes;
-        std::future::ready(Ok(()))
+    /// Changes the members.
+    fn operate(&self, operation: Operation) -> impl Future<Output = Result<(), cluster::Reason>> + Send {
+        let _ = operation;
+        std::future::ready(Err(cluster::Reason::Fixed))
     }
 
     /// Nodes that leave messages unanswered, and for how long.
@@ -198,23 +190,15 @@ pub trait Store: Send + Sync + 'static {
         true
     }
 
-    /// The disk of this node, if it has one and it can be read.
-    fn disk_usage(&self) -> impl Future<Output = Option<DiskUsage>> + Send {
-        std::future::ready(None)
+    /// The disk of this node, if it has one and has measured it.
+    fn disk(&self) -> Option<DiskStatus> {
+        None
     }
 
-    /// Replaces the logs by snapshots, so that the previous ones can be deleted.
-    fn free_storage(&self) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
-
-    /// Transfers the leadership of all groups that this node leads to another node, or to any that can take it.
-    fn transfer_leaderships(
-        &self,
-        to: Option<NodeId>,
-    ) -> impl Future<Output = Result<(), Unavailable>> + Send {
+    /// Begins to transfer the leadership of all groups that this node leads to another node.
+    fn transfer_leaderships(&self, to: NodeId) -> impl Future<Output = ()> + Send {
         let _ = to;
-        std::future::ready(Ok(()))
+        std::future::ready(())
     }
 
     /// Copies the state of all groups at one moment, with everything that was acknowledged before the call. Returns
@@ -226,25 +210,6 @@ pub trait Store: Send + Sync + 'static {
     /// Makes the cluster use the latest version of the commands, so that earlier releases can no longer read its data.
     fn finish_upgrade(&self) -> impl Future<Output = Result<(), Unavailable>> + Send {
         std::future::ready(Ok(()))
-    }
-
-    /// The version of the commands that the cluster uses, as far as this node knows.
-    fn version(&self) -> u8 {
-        VERSION
-    }
-
-    /// The cluster of this node.
-    fn cluster(&self) -> ClusterKey {
-        ClusterKey::default()
-    }
-
-    /// Nodes that restarted without data that this node remembers. They neither vote nor count towards a
-    /// majority.
-    fn lost_nodes(&self) -> Vec<NodeId>;
-
-    /// Nodes whose state of a group differs from that of this node.
-    fn differing_nodes(&self) -> Vec<(GroupId, NodeId)> {
-        Vec::new()
     }
 
     /// The groups and peers of this node and its counters, without contacting other nodes.
@@ -307,7 +272,7 @@ pub enum Unavailable {
     Busy,
     /// The transaction was aborted: it did not get its locks in time. It had no effect.
     Aborted,
-    /// A group has no room for a change of the members, users or version of the cluster. The request had no effect.
+    /// A group has no room for a change of the users or settings of the cluster. The request had no effect.
     KeyspaceFull,
     /// Other clients changed the same keys in each attempt. The request had no effect.
     Conflict,
@@ -315,7 +280,9 @@ pub enum Unavailable {
     Outdated(NodeId),
     /// No quorum confirmed the request in time. A command may still take effect, once.
     Unconfirmed,
-    /// The node is stopping. A command may still take effect, once.
+    /// The node has no ID yet. The request had no effect.
+    NotMember,
+    /// The node is stopping, or has given up its data. A command may still take effect, once.
     Stopped,
 }
 
@@ -342,6 +309,10 @@ impl fmt::Display for Unavailable {
             Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
             Self::Unconfirmed => {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"
+            }
+            Self::NotMember => {
+                "CLUSTERDOWN this node is not a member of a cluster yet; nothing was changed; `quorate status` says what it \
+                 waits for"
             }
             Self::Stopped => {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"

@@ -1,6 +1,8 @@
 //! Tests of the `quorate` binary: nodes, `status`, `transactions`, `dev` and error messages.
 
-use quorate_disk::{Identity, Log, LogReader, Options};
+use quorate::cluster::Identity;
+use quorate::{ClusterId, NodeId};
+use quorate_disk::{Log, LogReader, Options};
 use quorate_kv::digest::INTERVAL;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
@@ -120,6 +122,12 @@ fn request(address: &str, command: &str, reply: usize) -> String {
 fn serve<'a>(id: &'a str, cluster: &'a str, listen: &'a str, data: &'a Path) -> Vec<&'a str> {
     let data = data.to_str().expect("a plain name");
     vec!["serve", "--id", id, "--cluster", cluster, "--listen", listen, "--data", data]
+}
+
+/// Begins a cluster of one node.
+fn init(peer: &str, listen: &str, data: &Path) {
+    let data = data.to_str().expect("a plain name");
+    assert!(run(&["init", "--peer-address", peer, "--listen", listen, "--data", data]).status.success());
 }
 
 /// A command that holds a lock for the duration of two leases.
@@ -286,7 +294,7 @@ fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     let mut back = start(2);
     wait_for_member(&clients[0], 5);
     assert_eq!(request_until_available(&clients[2], "GET k", 19), "$12\r\nacknowledged\r\n");
-    assert!(directory(2).join("node-3").join("incarnations").exists(), "its data are kept");
+    assert!(directory(2).join("node-3").join("identity.json").exists(), "its data are kept");
 
     // A service manager does not restart a node that was removed, also if its data are lost.
     assert!(run(&["members", "remove", "5", "--connect", &clients[0]]).status.success());
@@ -318,13 +326,14 @@ fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
     wait_for_member(&clients[0], 4);
     assert_eq!(request_until_available(&clients[2], "GET k", 19), "$12\r\nacknowledged\r\n");
 
-    // Without its settings, the node does not know its latest ID.
+    // Without its settings and its file of identity, the node finds its latest ID in its log.
     nodes.pop();
-    std::fs::remove_file(directory(2).join("node.json")).expect("it is there");
+    for file in ["node.json", "identity.json"] {
+        std::fs::remove_file(directory(2).join(file)).expect("it is there");
+    }
     nodes.push(start(2));
-    wait_for_member(&clients[0], 5);
     assert_eq!(request_until_available(&clients[2], "GET k", 19), "$12\r\nacknowledged\r\n");
-    assert!(directory(2).join("node-4").join("incarnations").exists(), "its data are kept");
+    assert!(request(&clients[2], "QUORATE.STATUS", 16).ends_with("id\r\n:4\r"), "it has kept its ID");
 }
 
 /// Writes to the group of the key `k` until its replicas have been compared.
@@ -344,8 +353,8 @@ fn write_for_an_interval(address: &str) {
 }
 
 /// Replaces a value in the log of a node that does not run. The checksums are right, as if the node's memory had failed.
-fn change_log(directory: &Path, node: u64, from: &[u8], to: &[u8]) {
-    let identity = Identity { cluster: 1, node };
+fn change_log(directory: &Path, from: &[u8], to: &[u8]) {
+    let identity = quorate_disk::owner(directory).expect("a directory").expect("a log");
     let reader = LogReader::open(directory, identity).expect("a log");
     let records: Vec<_> = reader.records().collect::<Result<_, _>>().expect("valid records");
     assert!(reader.snapshots().is_empty());
@@ -382,6 +391,14 @@ fn node_with_other_data_than_a_majority_replaces_itself() {
         let start = |node: usize| {
             Process::start(&serve(&(node + 1).to_string(), &cluster, &clients[node], &directory(node)))
         };
+        if size == 2 {
+            let listed = (1..).map(NodeId::new).zip(peers.clone()).collect();
+            for node in 0..size {
+                let identity =
+                    Identity::first(ClusterId::new(7), NodeId::new(node as u64 + 1), &listed, 1, 1);
+                quorate_server::create_node(&directory(node), identity).expect("a new directory");
+            }
+        }
         let mut nodes: Vec<_> = (0..size).map(start).collect();
         let last = size - 1;
         assert_eq!(request_until_available(&clients[0], "SET k original", 5), "+OK\r\n");
@@ -389,14 +406,18 @@ fn node_with_other_data_than_a_majority_replaces_itself() {
         assert_eq!(wait_for_status(&clients[0], size)["differing_states"], json!([]));
 
         nodes.pop();
-        change_log(&directory(last), size as u64, b"original", b"0riginal");
+        change_log(&directory(last), b"original", b"0riginal");
         nodes.push(start(last));
         wait_for_status(&clients[0], size);
         write_for_an_interval(&clients[0]);
         if size == 3 {
             wait_for_member(&clients[0], 4);
             assert_eq!(request_until_available(&clients[last], "GET k", 14), "$8\r\noriginal\r\n");
-            assert_eq!(wait_for_status(&clients[0], size)["differing_states"], json!([]));
+            // The difference is reported until the old ID has left.
+            let started = Instant::now();
+            while wait_for_status(&clients[0], size)["differing_states"] != json!([]) {
+                assert!(started.elapsed() < TIMEOUT, "the difference stays");
+            }
             let (mut replaced, mut log) = (nodes.remove(last), String::new());
             assert!(replaced.terminate());
             replaced.0.stderr.take().expect("piped").read_to_string(&mut log).expect("text");
@@ -467,24 +488,25 @@ fn wait_for_member(address: &str, id: u64) {
 #[test]
 fn nodes_with_other_group_counts_reject_each_other() {
     let data = TempDir::new().expect("a directory");
-    let (peers, clients): (Vec<_>, Vec<_>) = (0..2).map(|_| (free_address(), free_address())).unzip();
-    let cluster = format!("1={},2={}", peers[0], peers[1]);
+    let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
+    let cluster = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
     let directories = ["one", "two"].map(|name| data.path().join(name));
     let mut other = serve("2", &cluster, &clients[1], &directories[1]);
     other.extend(["--groups", "5"]);
     let (mut one, _two) =
         (Process::start(&serve("1", &cluster, &clients[0], &directories[0])), Process::start(&other));
     let mut said = BufReader::new(one.0.stderr.take().expect("piped")).lines();
-    let refused = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("belongs to cluster")));
+    let refused = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("another number of groups")));
     let refused = refused.expect("it was refused").expect("text");
-    assert!(refused.contains("start both with the same settings"), "{refused}");
+    assert!(refused.contains("start all with the same"), "{refused}");
 }
 
 #[test]
 fn status_fails_if_no_node_answers_at_its_advertised_address() {
     let data = TempDir::new().expect("a directory");
-    let [own, other, listen, advertised] = [(); 4].map(|()| free_address());
-    let cluster = format!("1={own},2={other}");
+    let [own, listen, advertised] = [(); 3].map(|()| free_address());
+    let cluster = format!("1={own}");
+    init(&own, &listen, data.path());
     let mut arguments = serve("1", &cluster, &listen, data.path());
     arguments.extend(["--advertise", &advertised]);
     let _node = Process::start(&arguments);
@@ -495,10 +517,11 @@ fn status_fails_if_no_node_answers_at_its_advertised_address() {
 }
 
 #[test]
-fn spare_joins_again_without_its_settings_and_makes_no_backup() {
+fn spare_keeps_its_id_without_its_settings_and_makes_no_backup() {
     let data = TempDir::new().expect("a directory");
     let [peer, client, spare_peer, spare] = std::array::from_fn(|_| free_address());
     let [first, second, file] = ["1", "2", "backup"].map(|name| data.path().join(name));
+    init(&peer, &client, &first);
     let _node = Process::start(&serve("1", &format!("1={peer}"), &client, &first));
     wait_for_status(&client, 1);
     let directory = second.to_str().expect("a plain name");
@@ -510,10 +533,50 @@ fn spare_joins_again_without_its_settings_and_makes_no_backup() {
     std::fs::remove_file(second.join("node.json")).expect("it is there");
     let _joined_again = Process::start(&join);
     wait_for_status(&client, 2);
-    assert!(second.join("before-node-3").join("incarnations").exists(), "its data are kept");
 
     let refused = run_failing(&["backup", file.to_str().expect("a plain name"), "--connect", &spare]);
-    assert!(refused.contains("node 3 does not vote"), "{refused}");
+    assert!(refused.contains("node 2 does not vote"), "{refused}");
+}
+
+#[test]
+fn single_listed_node_begins_no_cluster_until_it_is_initialized() {
+    let data = TempDir::new().expect("a directory");
+    let (peer, client) = (free_address(), free_address());
+    let cluster = format!("1={peer}");
+    let arguments = serve("1", &cluster, &client, data.path());
+    let mut node = Process::start(&arguments);
+    let said = run_failing(&["status", "--connect", &client]);
+    assert!(said.contains("not a member of a cluster yet"), "{said}");
+    assert!(node.terminate());
+    let mut log = String::new();
+    node.0.stderr.take().expect("piped").read_to_string(&mut log).expect("text");
+    assert!(log.contains("run `quorate init --data"), "{log}");
+    init(&peer, &client, data.path());
+    let _node = Process::start(&arguments);
+    wait_for_status(&client, 1);
+}
+
+#[test]
+fn member_of_one_cluster_does_not_join_another() {
+    let data = TempDir::new().expect("a directory");
+    let [peer, client, other_peer, other_client] = std::array::from_fn(|_| free_address());
+    let [ours, other] = ["ours", "other"].map(|name| data.path().join(name).display().to_string());
+    init(&peer, &client, Path::new(&ours));
+    init(&other_peer, &other_client, Path::new(&other));
+    let _other = Process::start(&["serve", "--data", &other]);
+    wait_for_status(&other_client, 1);
+    // A busy machine may not answer the check in time. Then the node starts in its own cluster.
+    let join = ["serve", "--join", &other_client, "--data", &ours];
+    let refused = (0..60).find_map(|_| {
+        let mut node = Process(quorate(&join).spawn().expect("it runs"));
+        let started = BufReader::new(node.0.stdout.take().expect("piped")).lines().next();
+        started
+            .is_none()
+            .then(|| std::io::read_to_string(node.0.stderr.take().expect("piped")).expect("text"))
+    });
+    assert!(refused.as_ref().is_some_and(|said| said.contains("start without --join")), "{refused:?}");
+    let _ours = Process::start(&["serve", "--data", &ours]);
+    wait_for_status(&client, 1);
 }
 
 #[test]
@@ -589,11 +652,18 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     assert!(taken.contains(&format!("cannot listen on {address}")), "{taken}");
     assert!(dev.terminate(), "exit status after SIGTERM");
     let other = run_failing(&["dev", "--nodes", "1", "--port", port, "--data", data, "--groups", "7"]);
-    assert!(other.contains("cluster with 1 group but --groups is 7; the number cannot change"), "{other}");
+    assert!(other.contains("start with --nodes 1 --groups 1"), "{other}");
     let more = run_failing(&["dev", "--nodes", "2", "--port", port, "--data", data]);
-    assert!(more.contains("belongs to cluster 1 but this node was started for cluster 1,2"), "{more}");
+    assert!(more.contains("start with --nodes 1 --groups 1"), "{more}");
     let foreign = run_failing(&serve("2", &format!("2={peer}"), &client, &directory));
-    assert!(foreign.contains("belongs to node 1 of cluster 0"), "{foreign}");
+    assert!(foreign.contains("belongs to node 1; start with --id 1"), "{foreign}");
+    let regrouped = run_failing(
+        &[&serve("1", &format!("1={peer}"), &client, &directory)[..], &["--groups", "7"]].concat(),
+    );
+    assert!(
+        regrouped.contains("cluster with 1 group but --groups is 7; the number cannot change"),
+        "{regrouped}"
+    );
 }
 
 #[test]

@@ -1,15 +1,15 @@
 //! Requests to a running node.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate::NodeId;
-use quorate_driver::sync::Arc;
+use quorate::cluster::{Fact, Operation, Reason, Rejection, Status};
+use quorate::{ClusterId, NodeId};
+use quorate_driver::sync::{Arc, Condvar, Mutex, lock, wait};
 use quorate_driver::{
-    Control, Counters, Driven, Lineage, Link, Metrics, OneshotReceiver, OneshotSender, RequestError,
-    RequestResult, Sender, StopReason, StopSignal, TrySendError, oneshot,
+    ClusterReply, Control, Counters, Driven, LinkTable, Metrics, OneshotReceiver, OneshotSender,
+    RequestError, RequestResult, Sender, StopReason, StopSignal, TrySendError, oneshot,
 };
 
 use crate::transport::Route;
@@ -30,12 +30,40 @@ pub struct Handle<M: Driven> {
 /// State that all handles of a node share.
 #[derive(Debug)]
 pub(crate) struct HandleInner {
-    pub(crate) id: NodeId,
     pub(crate) address: Option<SocketAddr>,
-    pub(crate) links: BTreeMap<NodeId, Arc<Link<Route>>>,
-    pub(crate) lineage: Arc<Lineage>,
+    pub(crate) links: Arc<LinkTable<Route>>,
+    pub(crate) status: Arc<SharedStatus>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stopped: Arc<StopSignal<StopReason>>,
+}
+
+/// The latest status of a node.
+#[derive(Debug)]
+pub(crate) struct SharedStatus {
+    /// The status, and whether the machine runs.
+    latest: Mutex<(Status, bool)>,
+    changed: Condvar,
+}
+
+/// Publishes the status of a node, until it is dropped with the machine.
+pub(crate) struct StatusPublisher(pub(crate) Arc<SharedStatus>);
+
+impl StatusPublisher {
+    pub(crate) fn new(status: Status) -> Self {
+        Self(Arc::new(SharedStatus { latest: Mutex::new((status, true)), changed: Condvar::default() }))
+    }
+
+    pub(crate) fn publish(&self, status: &Status) {
+        lock(&self.0.latest).0.clone_from(status);
+        self.0.changed.notify_all();
+    }
+}
+
+impl Drop for StatusPublisher {
+    fn drop(&mut self) {
+        lock(&self.0.latest).1 = false;
+        self.0.changed.notify_all();
+    }
 }
 
 /// Sends the result of a request to its client.
@@ -97,18 +125,18 @@ impl<M: Driven> Handle<M> {
     /// short.
     ///
     /// # Errors
-    /// The node stopped.
+    /// The node has stopped, or has no ID.
     pub fn inspect<T: Send + 'static>(
         &self,
         inspector: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Result<T, StopReason> {
         let (sender, result) = oneshot();
         // The caller waits, so the result is received.
-        let inspect = Box::new(move |machine: &M| _ = sender.send(inspector(machine)));
+        let inspect = Box::new(move |machine: Option<&M>| _ = sender.send(machine.map(inspector)));
         if self.control.send(Control::Inspect(inspect)).is_ok()
             && let Some(result) = result.wait()
         {
-            return Ok(result);
+            return result.ok_or(StopReason::NotMember);
         }
         Err(self.stopped())
     }
@@ -120,13 +148,33 @@ impl<M: Driven> Handle<M> {
         let _ = self.control.send(Control::FreeStorage);
     }
 
-    /// Transfers the leaderships of this node to others, and waits for that, for four election timeouts at most. The
+    /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the change. The groups
+    /// follow after that, and [`status`](Self::status) shows how far they are.
+    ///
+    /// # Errors
+    /// The change is not allowed, or no majority has confirmed it. Only after [`Rejection::Unconfirmed`] may it still
+    /// take effect.
+    pub fn operate(&self, operation: Operation) -> Result<(), Reason> {
+        self.ask(|reply| Control::Operate(operation, reply))
+    }
+
+    /// Tells the cluster about the free space or the state of this node.
+    pub fn report(&self, fact: Fact) {
+        // Fails if the node is stopping.
+        let _ = self.control.send(Control::Report(fact));
+    }
+
+    /// Begins to transfer the leaderships of this node to a voter, as far as that one is ready.
+    pub fn transfer_leaderships(&self, to: NodeId) {
+        // Fails if the node is stopping.
+        let _ = self.control.send(Control::Transfer(to));
+    }
+
+    /// Transfers the leaderships of this node to others, and waits for that, for six election timeouts at most. The
     /// node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
     pub fn hand_over(&self) {
-        let (send, ended) = oneshot();
-        // Each of these fails if the node is stopping.
-        let _ = self.control.send(Control::HandOver(Box::new(move || _ = send.send(()))));
-        let _ = ended.wait();
+        // A node that stops or has no ID leads nothing.
+        let _ = self.ask(Control::HandOver);
     }
 
     /// Shuts the node down, and waits until it has stopped.
@@ -139,7 +187,7 @@ impl<M: Driven> Handle<M> {
     /// [`Limits::connect_timeout`](crate::Limits::connect_timeout) for each address that is being dialled.
     pub fn shutdown(&self) -> StopReason {
         // Fails if the node is already stopping.
-        let _ = self.control.send(Control::Stop(StopReason::Shutdown));
+        let _ = self.control.send(Control::Shutdown);
         self.stopped()
     }
 
@@ -148,10 +196,34 @@ impl<M: Driven> Handle<M> {
         self.inner.stopped.wait()
     }
 
-    /// ID of the node.
+    /// Waits until the node has an ID, and returns it with that of the cluster. A node with fixed members always has one.
+    ///
+    /// Until then, [`Status::problems`] says what the node waits for.
+    ///
+    /// # Errors
+    /// The node has stopped, for example because its cluster does not take it.
+    pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
+        let SharedStatus { latest, changed } = &*self.inner.status;
+        let mut latest = lock(latest);
+        // Bounded by the cluster, and by the end of the node.
+        while let (Status { member: None, .. }, true) = *latest {
+            latest = wait(changed, latest);
+        }
+        let member = latest.0.member;
+        drop(latest);
+        member.ok_or_else(|| self.stopped())
+    }
+
+    /// The cluster as this node sees it: its members, its version and its problems.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        lock(&self.inner.status.latest).0.clone()
+    }
+
+    /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.inner.id
+        lock(&self.inner.status.latest).0.member.map(|(_, id)| id).unwrap_or_default()
     }
 
     /// Address on which the node listens for its peers.
@@ -166,18 +238,25 @@ impl<M: Driven> Handle<M> {
         self.inner.metrics.read()
     }
 
-    /// Tells which nodes have lost data, and which peers a new node waits for.
+    /// Returns true while this node has a connection to a peer.
     #[must_use]
-    pub fn lineage(&self) -> &Lineage {
-        &self.inner.lineage
+    pub fn is_connected(&self, peer: NodeId) -> bool {
+        self.inner.links.is_connected(&self.status(), peer)
     }
 
     /// Begins or stops to drop all messages to and from a peer, like a network partition. Connections stay
     /// open. For tests and drills.
     pub fn set_cut(&self, peer: NodeId, cut: bool) {
-        if let Some(link) = self.inner.links.get(&peer) {
-            link.set_cut(cut);
-        }
+        self.inner.links.set_cut(&self.status(), peer, cut);
+    }
+
+    /// Sends a request to the cluster, and waits for its result.
+    fn ask(&self, control: impl FnOnce(ClusterReply) -> Control<M>) -> Result<(), Reason> {
+        let (send, result) = oneshot();
+        // The caller waits, so the result is received.
+        let reply = Box::new(move |result| _ = send.send(result));
+        self.control.send(control(reply)).map_err(|_| Reason::NotMember)?;
+        result.wait().unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
     }
 
     fn pending_outcome(&self, outcome: OneshotReceiver<RequestResult<M>>) -> PendingOutcome<M> {
@@ -227,7 +306,7 @@ impl<M: Driven> Clone for Handle<M> {
 
 impl<M: Driven> fmt::Debug for Handle<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Handle({})", self.inner.id)
+        write!(f, "Handle({})", self.id())
     }
 }
 

@@ -6,25 +6,25 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(unix)]
 use std::path::PathBuf;
 
+use quorate::cluster::{Config, Configure, Settings};
 use quorate::{ClusterId, NodeId};
-#[cfg(unix)]
-use quorate_driver::DiskStorage;
 use quorate_driver::storage_thread::{self, MAX_COMPLETIONS};
 use quorate_driver::sync::Arc;
 use quorate_driver::sync::atomic::{AtomicBool, Ordering};
 use quorate_driver::sync::thread::{self, JoinHandle};
 use quorate_driver::{
-    Clock, Control, Driven, Engine, Identity, Inputs, Limits, LinkTable, LocalNode, Metrics, Notify,
-    Observer, Peers, StartError, StopReason, StopSignal, Storage, StorageError, mailbox, oneshot, restore,
+    Clock, Driven, Engine, Inputs, Limits, LocalNode, Notify, OpenStorage, Setup, StartError, StopReason,
+    StopSignal, Storage, mailbox, oneshot,
 };
-use tracing::info;
 
-use crate::handle::{Handle, HandleInner};
+use crate::handle::{Handle, HandleInner, StatusPublisher};
 use crate::loopback::Loopback;
 use crate::runner::{self, Inbox};
-use crate::transport::network::{Listen, Network, Transport};
+use crate::transport::Network;
+use crate::transport::accept::Acceptor;
+use crate::transport::dial::Dialers;
 
-/// Capacity for requests to inspect the machine or stop the node.
+/// Capacity for requests to the driver and to the cluster.
 const MAX_CONTROL_REQUESTS: usize = 16;
 
 /// A running node. Dropping it stops the node as in a crash, without waiting for its threads. Use
@@ -60,15 +60,42 @@ pub struct Node<M: Driven> {
 }
 
 impl<M: Driven> Node<M> {
-    /// Configures a node. `settings` are those of the machine.
+    /// Configures a node of a cluster whose members are fixed. `settings` are those of the machine.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<M> {
-        Builder {
-            identity: Identity { cluster, id },
-            settings,
-            network: Network::default(),
-            limits: Limits::default(),
-            observer: Box::new(|_| {}),
-        }
+        Builder::new(Settings::fixed(cluster, id, [].into(), settings))
+    }
+
+    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and gets a new
+    /// ID and the data of the others if it loses its own. The ID and the voters in `settings` do not matter.
+    ///
+    /// The node starts at once, and refuses requests until it has [joined](Handle::joined).
+    ///
+    /// ```
+    /// use quorate::cluster::{Config, Start};
+    /// use quorate::{NodeId, Replicated, replicated::Settings, space::Heap};
+    /// use quorate_threads::{Loopback, MemoryDisk, Node};
+    ///
+    /// type Store = Replicated<quorate_kv::keyspace::Keyspace, Heap<8, 64>>;
+    ///
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// // Three listed nodes begin a cluster when all of them meet empty.
+    /// let listed = [1, 2, 3].map(|id| (NodeId::new(id), format!("host{id}:7511")));
+    /// let (network, mut nodes) = (Loopback::default(), Vec::new());
+    /// for (id, address) in listed.clone() {
+    ///     let config = Config::new(address, Start::Listed { id, nodes: listed.clone().into() });
+    ///     let builder = Node::<Store>::managed(config, Settings::new(id, &[])).loopback(&network, []);
+    ///     nodes.push(builder.start(MemoryDisk::default().open())?);
+    /// }
+    /// let (cluster, _) = nodes[0].handle().joined()?;
+    /// assert_eq!(nodes[2].handle().joined()?, (cluster, NodeId::new(3)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn managed(config: Config, settings: M::Settings) -> Builder<M>
+    where
+        M::Settings: Configure,
+    {
+        Builder::new(Settings::managed(config, settings))
     }
 
     /// Returns the handle of the node, which can be cloned.
@@ -117,48 +144,67 @@ impl<M: Driven> fmt::Debug for Node<M> {
 
 /// Configuration of a node.
 pub struct Builder<M: Driven> {
-    identity: Identity,
-    settings: M::Settings,
-    network: Network<Listen>,
-    limits: Limits,
-    observer: Observer<M>,
+    setup: Setup<M>,
+    listen: Option<Listen>,
+    loopback: Option<Loopback>,
+}
+
+enum Listen {
+    Address(String),
+    Listener(TcpListener),
 }
 
 impl<M: Driven> Builder<M> {
-    /// Sets the addresses of the peers, as `host:port`. Ignores an entry for the node itself.
+    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the usual ones.
+    pub fn new(settings: Settings<M>) -> Self {
+        let setup = Setup::new(settings);
+        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
+        Self { setup, listen, loopback: None }
+    }
+
+    /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself.
     #[must_use]
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
-        self.network.peers = addresses.into_iter().filter(|(id, _)| *id != self.identity.id).collect();
+        self.setup.add_peers(addresses);
         self
     }
 
-    /// Sets the address on which the node listens for its peers, as `host:port`. Without one it receives no
-    /// messages.
+    /// Sets the function that returns the first version of the application that knows a request. The node refuses the
+    /// request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
+    #[must_use]
+    pub fn version_of(mut self, version_of: fn(&M::Request) -> u8) -> Self {
+        self.setup.settings.version_of = version_of;
+        self
+    }
+
+    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node listens on
+    /// the address in its `Config`, and any other receives no messages.
     #[must_use]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
-        self.network.listen = Some(Listen::Address(address.into()));
+        self.listen = Some(Listen::Address(address.into()));
         self
     }
 
     /// Listens for the peers on a bound socket, for example one on a free port.
     #[must_use]
     pub fn listener(mut self, listener: TcpListener) -> Self {
-        self.network.listen = Some(Listen::Listener(listener));
+        self.listen = Some(Listen::Listener(listener));
         self
     }
 
-    /// Connects to these peers in the same process without sockets. Ignores the ID of the node itself.
+    /// Reaches all peers in the same process, without sockets. A node with fixed members needs their IDs, and a managed one
+    /// knows them by their addresses.
     #[must_use]
     pub fn loopback(mut self, loopback: &Loopback, peers: impl IntoIterator<Item = NodeId>) -> Self {
-        let peers = peers.into_iter().filter(|id| *id != self.identity.id).collect();
-        self.network.loopback = Some((loopback.clone(), peers));
+        self.setup.add_peers(peers.into_iter().map(|id| (id, id.to_string())));
+        (self.loopback, self.listen) = (Some(loopback.clone()), None);
         self
     }
 
     /// Replaces the default limits.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.limits = limits;
+        self.setup.limits = limits;
         self
     }
 
@@ -166,7 +212,7 @@ impl<M: Driven> Builder<M> {
     /// and must not call a [`Handle`] of this node.
     #[must_use]
     pub fn observe(mut self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
-        self.observer = Box::new(observer);
+        self.setup.observer = Box::new(observer);
         self
     }
 
@@ -175,7 +221,7 @@ impl<M: Driven> Builder<M> {
     /// # Errors
     /// The node cannot listen on its address, cannot be restored from storage, or cannot start a thread.
     pub fn start(self, storage: impl Storage) -> Result<Node<M>, StartError> {
-        self.start_with(|| Ok(Box::new(storage)))
+        self.start_with(Box::new(|| Ok(Box::new(storage))))
     }
 
     /// Like [`start`](Self::start), with storage in a data directory. Creates the directory if it does not
@@ -189,30 +235,17 @@ impl<M: Driven> Builder<M> {
         directory: impl Into<PathBuf>,
         options: quorate_disk::Options,
     ) -> Result<Node<M>, StartError> {
-        let (Identity { cluster, id }, directory) = (self.identity, directory.into());
-        self.start_with(move || {
-            let storage = DiskStorage::open(&directory, cluster, id, options)?;
-            if let Some(bytes) = storage.truncated_bytes() {
-                info!(
-                    bytes,
-                    "truncated an incomplete write at the end of the log; it was never acknowledged"
-                );
-            }
-            Ok(Box::new(storage) as Box<dyn Storage>)
-        })
+        let open = self.setup.open_directory(directory.into(), options);
+        self.start_with(open)
     }
 
-    fn start_with(
-        self,
-        open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
-    ) -> Result<Node<M>, StartError> {
-        let Self { identity, settings, network, limits, observer } = self;
-        let network = network.bind()?;
-        let (metrics, clock) = (Arc::new(Metrics::default()), Clock::start());
+    fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
+        let Self { setup, listen, loopback } = self;
+        let listener = listen.map(Listen::bind).transpose()?;
+        let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+        let (limits, local) = (setup.limits, Arc::new(LocalNode::new(&setup.settings.members, setup.limits)));
+        let (name, metrics) = (local.name(), Arc::clone(&local.metrics));
         let (killed, notify) = (Arc::<AtomicBool>::default(), Arc::<Notify>::default());
-        // Declared before the mailboxes, so that they are dropped first if the start fails. Otherwise the
-        // threads of the transport could wait for them forever.
-        let mut transport = Transport::new();
         let (completed, completions) = mailbox(MAX_COMPLETIONS, Arc::clone(&notify));
         let (frame_sender, frames) = mailbox(limits.incoming_batches, Arc::clone(&notify));
         let (requests, request_receiver) = mailbox(limits.queued_requests, Arc::clone(&notify));
@@ -221,32 +254,20 @@ impl<M: Driven> Builder<M> {
         let (restored, machine) = oneshot();
         // Fails if the start was cancelled. Then the queue is dropped, and the storage thread ends.
         let restored = |machine| drop(restored.send(machine));
-        let peer_ids: Vec<_> = network.peers.keys().copied().collect();
-        let restore =
-            move |storage: &mut dyn Storage| restore::<M>(&settings, peer_ids, None, clock, storage);
-        let name = format!("quorate-log-{}", identity.id);
         // Fails if the node is stopping, and needs no result.
         let deliver = move |completion| drop(completed.send(completion));
+        let (thread_name, restore) = (format!("quorate-log-{name}"), setup.restorer());
         let (queue, storage) =
-            storage_thread::start(name, Arc::clone(&metrics), deliver, open, restore, restored, ())?;
-        let (machine, lineage) = machine.wait().unwrap_or(Err(StartError::RestorePanicked))?;
-        let lineage = Arc::new(lineage);
+            storage_thread::start(thread_name, Arc::clone(&metrics), deliver, open, restore, restored, ())?;
+        let machine = machine.wait().unwrap_or(Err(StartError::RestorePanicked))?;
 
-        let address = network.address();
-        let stop_sender = control.clone();
-        let local = LocalNode {
-            identity,
-            lineage: Arc::clone(&lineage),
-            limits,
-            metrics: Arc::clone(&metrics),
-            stop: std::sync::Arc::new(move |reason| drop(stop_sender.try_send(Control::Stop(reason)))),
-            reported: Arc::default(),
-        };
-        transport.start(&local, network, frame_sender).map_err(StartError::Thread)?;
-        let links = transport.links.clone();
-        let table = Arc::new(LinkTable::new(links.clone()));
-        let peers = Peers::new(identity, table, limits, Arc::clone(&metrics));
-        let engine = Engine::new(machine, peers, observer, queue);
+        let network = Arc::new(Network::new(Arc::clone(&local), loopback, frame_sender));
+        let acceptor = listener.map(|listener| Acceptor::start(listener, Arc::clone(&network)));
+        let acceptor = acceptor.transpose().map_err(StartError::Thread)?;
+        let (links, publisher) = (Arc::clone(&network.links), StatusPublisher::new(machine.status().clone()));
+        let (status, peers) = (Arc::clone(&publisher.0), (Dialers::new(network), Arc::clone(&links)));
+        let engine =
+            Engine::new((machine, queue), setup, local, peers, move |status| publisher.publish(status));
         let inbox = Inbox {
             inputs: Inputs::default(),
             completions,
@@ -255,30 +276,39 @@ impl<M: Driven> Builder<M> {
             requests: request_receiver,
             notify: Arc::clone(&notify),
             killed: Arc::clone(&killed),
-            clock,
+            clock: Clock::start(),
         };
         let stopped = Arc::new(StopSignal::default());
-        let stopping = Arc::clone(&stopped);
+        let (stopping, thread) =
+            (Arc::clone(&stopped), thread::Builder::new().name(format!("quorate-{name}")));
         let body = move || {
             let running = AssertUnwindSafe(|| runner::run(engine, inbox));
             let reason = catch_unwind(running).unwrap_or_else(|panic| StopReason::of_panic(&*panic));
-            drop(transport);
+            drop(acceptor);
             // Rule node.stop.storage: Storage is closed before the node reports that it stopped.
             let _ = storage.join();
-            reason.log(identity.id);
+            reason.log(&name);
             stopping.set(reason);
         };
-        let thread = thread::Builder::new().name(format!("quorate-{}", identity.id)).spawn(body);
-        let thread = thread.map_err(StartError::Thread)?;
-        info!(node = %identity.id, cluster = %identity.cluster, "started");
-        let inner = Arc::new(HandleInner { id: identity.id, address, links, lineage, metrics, stopped });
-        let handle = Handle { requests, control, inner };
-        Ok(Node { handle, thread: Some(thread), killed, notify })
+        let thread = thread.spawn(body).map_err(StartError::Thread)?;
+        let inner = Arc::new(HandleInner { address, links, status, metrics, stopped });
+        Ok(Node { handle: Handle { requests, control, inner }, thread: Some(thread), killed, notify })
     }
 }
 
 impl<M: Driven> fmt::Debug for Builder<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Builder({}, {:?})", self.identity.id, self.network)
+        write!(f, "Builder({:?})", self.setup)
+    }
+}
+
+impl Listen {
+    fn bind(self) -> Result<TcpListener, StartError> {
+        match self {
+            Self::Listener(listener) => Ok(listener),
+            Self::Address(address) => {
+                TcpListener::bind(&address).map_err(|source| StartError::Listen { address, source })
+            }
+        }
     }
 }

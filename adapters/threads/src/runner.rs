@@ -8,12 +8,12 @@ use quorate_driver::{Budget, Clock, Control, Drained, Driven, Engine, Inputs, No
 use tracing::debug;
 
 use crate::handle::{QueuedRequest, ReplySender};
-use crate::transport::Route;
+use crate::transport::dial::Dialers;
 use crate::transport::stream::ReceivedFrames;
 
 /// Runs the machine until the node stops.
 pub(crate) fn run<M: Driven>(
-    mut engine: Engine<M, ReplySender<M>, Route>,
+    mut engine: Engine<M, ReplySender<M>, Dialers>,
     mut inbox: Inbox<M>,
 ) -> StopReason {
     loop {
@@ -31,7 +31,7 @@ pub(crate) fn run<M: Driven>(
 }
 
 fn step<M: Driven>(
-    engine: &mut Engine<M, ReplySender<M>, Route>,
+    engine: &mut Engine<M, ReplySender<M>, Dialers>,
     inbox: &mut Inbox<M>,
 ) -> Result<Drained, StopReason> {
     if inbox.is_killed() {

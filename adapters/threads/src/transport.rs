@@ -5,59 +5,65 @@
 
 pub(crate) mod accept;
 pub(crate) mod dial;
-pub(crate) mod network;
 pub(crate) mod stream;
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::net::TcpStream;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate::NodeId;
-use quorate_driver::handshake::{Handshake, HandshakeError, HandshakeStep, Next};
 use quorate_driver::sync::{Arc, Mutex, lock};
-use quorate_driver::{Flush, Lane, Link, Metrics, Notify, PerLane, TrySendError};
+use quorate_driver::{
+    Connections, Flush, Lane, Link, LinkTable, LocalNode, Metrics, Notify, PerLane, Sender, TrySendError,
+};
 
 use crate::loopback::Loopback;
-use stream::ReceivedFrames;
+use stream::{Connection, ReceivedFrames};
 
-/// Completes a handshake and returns the peer and the lane. Calls `on_connected` before it sends the last bytes.
-fn shake_hands(
-    mut stream: &TcpStream,
-    (mut handshake, mut step): (Handshake, HandshakeStep),
-    step_timeout: Duration,
-    on_connected: impl Fn(NodeId, Lane),
-) -> Result<(NodeId, Lane), HandshakeError> {
-    loop {
-        if let Ok(Next::Connected(peer, lane)) = step.next {
-            on_connected(peer, lane);
-        }
-        // Does not block: the bytes fit into the send buffer of the new connection.
-        let sent = stream.write_all(&step.send);
-        // An error of the handshake says more than a failed write.
-        let next = step.next?;
-        sent?;
-        match next {
-            Next::Connected(peer, lane) => {
-                stream.set_read_timeout(None)?;
-                return Ok((peer, lane));
-            }
-            Next::Read(length) => {
-                let mut bytes = vec![0; length];
-                read_exact_until(stream, &mut bytes, Instant::now() + step_timeout)?;
-                step = handshake.on_read(&bytes);
-            }
-        }
+/// State that the threads of all connections of a node share.
+pub(crate) struct Network {
+    local: Arc<LocalNode>,
+    /// Takes the place of sockets.
+    loopback: Option<Loopback>,
+    pub(crate) links: Arc<LinkTable<Route>>,
+    /// Connections that peers have dialled.
+    accepted: Connections<Connection>,
+    frames: Sender<ReceivedFrames>,
+}
+
+impl Network {
+    pub(crate) fn new(
+        local: Arc<LocalNode>,
+        loopback: Option<Loopback>,
+        frames: Sender<ReceivedFrames>,
+    ) -> Self {
+        loopback.iter().for_each(|loopback| loopback.register(local.route, frames.clone()));
+        Self { local, loopback, links: Arc::default(), accepted: Connections::default(), frames }
+    }
+
+    /// Closes an accepted connection. Its thread ends, even if it waits for the machine.
+    fn close(&self, connection: &Connection) {
+        connection.close();
+        self.frames.wake_senders();
     }
 }
 
 /// Sends the buffered frames of a link.
 #[derive(Debug)]
 pub(crate) enum Route {
-    /// Wakes the threads that write to the sockets.
-    Socket(PerLane<Notify>),
+    /// Wakes the threads of the sockets.
+    Socket(Wakers),
     /// Puts the frames into the mailbox of the peer.
     Loopback(LoopbackLink),
+}
+
+/// Wakes the threads of a link.
+#[derive(Debug, Default)]
+pub(crate) struct Wakers {
+    writers: PerLane<Notify>,
+    /// Ends the delay before the next attempt to connect.
+    dialer: Notify,
 }
 
 /// A link to a peer in this process.
@@ -74,7 +80,7 @@ pub(crate) struct LoopbackLink {
 impl Flush for Route {
     fn flush(&self, link: &Link<Self>) {
         match self {
-            Self::Socket(writers) => {
+            Self::Socket(Wakers { writers, .. }) => {
                 for lane in Lane::ALL.into_iter().filter(|lane| !link.is_empty(*lane)) {
                     writers[lane].notify();
                 }
@@ -134,7 +140,7 @@ fn read_exact_until(mut stream: &TcpStream, bytes: &mut [u8], deadline: Instant)
             Err(error) => return Err(error),
         }
     }
-    Ok(())
+    stream.set_read_timeout(None)
 }
 
 /// Waits until threads have ended. A panic also ends a thread.
@@ -148,7 +154,7 @@ pub(crate) fn join_all(threads: impl IntoIterator<Item = JoinHandle<()>>) {
 mod tests {
     use super::*;
     use quorate::ClusterId;
-    use quorate::codec::FrameHeader;
+    use quorate::cluster::Members;
     use quorate_driver::{Limits, Receiver, mailbox};
 
     /// A link to a mailbox for `capacity` batches.
@@ -158,14 +164,15 @@ mod tests {
         let (sender, frames) = mailbox(capacity, Arc::new(Notify::default()));
         loopback.register(to, sender);
         let (held, counted) = (Mutex::default(), Arc::clone(&metrics));
-        let link = Link::new(Route::Loopback(LoopbackLink { loopback, from, to, metrics: counted, held }));
+        let members = Members::Fixed { cluster: ClusterId::new(7), id: from, peers: [].into() };
+        let route = Route::Loopback(LoopbackLink { loopback, from, to, metrics: counted, held });
+        let link = Link::new(&LocalNode::new(&members, Limits::default()), to, "", route);
         link.set_connected(true);
         (link, frames, metrics)
     }
 
     fn send(link: &Link<Route>, byte: u8, metrics: &Metrics) {
-        let header = FrameHeader { cluster: ClusterId::new(7), from: NodeId::new(1), to: NodeId::new(2) };
-        link.enqueue(Lane::Data, header, &Limits::default(), metrics, |buffer| {
+        link.enqueue(Lane::Data, false, &Limits::default(), metrics, |buffer| {
             buffer.push(byte);
             Ok(())
         });

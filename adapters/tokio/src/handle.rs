@@ -1,12 +1,12 @@
 //! Requests to a running node.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate::NodeId;
-use quorate_driver::{Counters, Lineage, LinkTable, Metrics, RequestResult};
+use quorate::cluster::{Fact, Operation, Reason, Rejection, Status};
+use quorate::{ClusterId, NodeId};
+use quorate_driver::{ClusterReply, Counters, LinkTable, Metrics, RequestResult};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -29,11 +29,9 @@ pub struct Handle<M: Driven> {
 /// State that all handles of a node share.
 #[derive(Debug)]
 pub(crate) struct HandleInner {
-    pub(crate) id: NodeId,
     pub(crate) address: Option<SocketAddr>,
     pub(crate) links: Arc<LinkTable<ConnectionWaker>>,
-    pub(crate) addresses: watch::Sender<BTreeMap<NodeId, String>>,
-    pub(crate) lineage: Arc<Lineage>,
+    pub(crate) status: watch::Receiver<Status>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stopped: watch::Receiver<Option<StopReason>>,
 }
@@ -100,20 +98,20 @@ impl<M: Driven> Handle<M> {
     /// short.
     ///
     /// # Errors
-    /// The node stopped.
+    /// The node has stopped, or has no ID.
     pub async fn inspect<T: Send + 'static>(
         &self,
         inspector: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Result<T, StopReason> {
         let (send, result) = oneshot::channel();
-        let inspect = Box::new(move |machine: &M| {
+        let inspect = Box::new(move |machine: Option<&M>| {
             // Fails if the future was dropped.
-            let _ = send.send(inspector(machine));
+            let _ = send.send(machine.map(inspector).ok_or(StopReason::NotMember));
         });
         if self.control.send(Control::Inspect(inspect)).await.is_ok()
             && let Ok(result) = result.await
         {
-            return Ok(result);
+            return result;
         }
         Err(self.stopped().await)
     }
@@ -125,13 +123,33 @@ impl<M: Driven> Handle<M> {
         let _ = self.control.send(Control::FreeStorage).await;
     }
 
-    /// Transfers the leaderships of this node to others, and waits for that, for four election timeouts at most. The
+    /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the change. The groups
+    /// follow after that, and [`status`](Self::status) shows how far they are.
+    ///
+    /// # Errors
+    /// The change is not allowed, or no majority has confirmed it. Only after [`Rejection::Unconfirmed`] may it still
+    /// take effect.
+    pub async fn operate(&self, operation: Operation) -> Result<(), Reason> {
+        self.ask(|reply| Control::Operate(operation, reply)).await
+    }
+
+    /// Tells the cluster about the free space or the state of this node.
+    pub async fn report(&self, fact: Fact) {
+        // Fails if the node is stopping.
+        let _ = self.control.send(Control::Report(fact)).await;
+    }
+
+    /// Begins to transfer the leaderships of this node to a voter, as far as that one is ready.
+    pub async fn transfer_leaderships(&self, to: NodeId) {
+        // Fails if the node is stopping.
+        let _ = self.control.send(Control::Transfer(to)).await;
+    }
+
+    /// Transfers the leaderships of this node to others, and waits for that, for six election timeouts at most. The
     /// node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
     pub async fn hand_over(&self) {
-        let (send, ended) = oneshot::channel();
-        // Each of these fails if the node is stopping, or the future was dropped.
-        let _ = self.control.send(Control::HandOver(Box::new(move || _ = send.send(())))).await;
-        let _ = ended.await;
+        // A node that stops or has no ID leads nothing.
+        let _ = self.ask(Control::HandOver).await;
     }
 
     /// Shuts the node down, and waits until it has stopped.
@@ -140,18 +158,8 @@ impl<M: Driven> Handle<M> {
     /// durable, and closes its connections and files. Requests in flight get an error. Returns another reason than
     /// [`StopReason::Shutdown`] if the node had already stopped.
     pub async fn shutdown(&self) -> StopReason {
-        self.stop(StopReason::Shutdown).await
-    }
-
-    /// Stops the node because it was removed from its cluster. It does not hand over.
-    pub async fn retire(&self) -> StopReason {
-        self.stop(StopReason::Removed).await
-    }
-
-    /// Stops the node for another reason. Queued records may be lost, as in a crash.
-    pub async fn stop(&self, reason: StopReason) -> StopReason {
         // Fails if the node is already stopping.
-        let _ = self.control.send(Control::Stop(reason)).await;
+        let _ = self.control.send(Control::Shutdown).await;
         self.stopped().await
     }
 
@@ -160,10 +168,31 @@ impl<M: Driven> Handle<M> {
         stopped(self.inner.stopped.clone()).await
     }
 
-    /// ID of the node.
+    /// Waits until the node has an ID, and returns it with that of the cluster. A node with fixed members always has one.
+    ///
+    /// Until then, [`Status::problems`] says what the node waits for.
+    ///
+    /// # Errors
+    /// The node has stopped, for example because its cluster does not take it.
+    pub async fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
+        let member =
+            self.status().wait_for(|status| status.member.is_some()).await.map(|status| status.member);
+        match member {
+            Ok(Some(member)) => Ok(member),
+            Ok(None) | Err(_) => Err(self.stopped().await),
+        }
+    }
+
+    /// The cluster as this node sees it, now and after each change: its members, its version and its problems.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.inner.status.clone()
+    }
+
+    /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.inner.id
+        self.inner.status.borrow().member.map(|(_, id)| id).unwrap_or_default()
     }
 
     /// Address on which the node listens for its peers.
@@ -184,35 +213,25 @@ impl<M: Driven> Handle<M> {
         &self.inner.metrics
     }
 
-    /// Tells which nodes have lost data, and which peers a new node waits for.
-    #[must_use]
-    pub fn lineage(&self) -> &Lineage {
-        &self.inner.lineage
-    }
-
     /// Returns true while this node has a connection to a peer.
     #[must_use]
     pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.inner.links.get().get(&peer).is_some_and(|link| link.is_connected())
+        self.inner.links.is_connected(&self.inner.status.borrow(), peer)
     }
 
     /// Begins or stops to drop all messages to and from a peer, like a network partition. Connections stay
     /// open. For tests and drills.
     pub fn set_cut(&self, peer: NodeId, cut: bool) {
-        if let Some(link) = self.inner.links.get().get(&peer) {
-            link.set_cut(cut);
-        }
+        self.inner.links.set_cut(&self.inner.status.borrow(), peer, cut);
     }
 
-    /// Replaces the addresses of the peers, as `host:port`. The node connects to new peers, and closes its connections
-    /// to those that are not listed. Ignores an entry for the node itself.
-    pub fn set_peers(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
-        let peers = addresses.into_iter().filter(|(id, _)| *id != self.inner.id).collect();
-        self.inner.addresses.send_if_modified(|current| {
-            let is_changed = *current != peers;
-            *current = peers;
-            is_changed
-        });
+    /// Sends a request to the cluster, and waits for its result.
+    async fn ask(&self, control: impl FnOnce(ClusterReply) -> Control<M>) -> Result<(), Reason> {
+        let (send, result) = oneshot::channel();
+        // Fails if the future was dropped.
+        let reply = Box::new(move |result| _ = send.send(result));
+        self.control.send(control(reply)).await.map_err(|_| Reason::NotMember)?;
+        result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
     }
 
     fn pending_outcome(&self, outcome: oneshot::Receiver<RequestResult<M>>) -> PendingOutcome<M> {
@@ -260,7 +279,7 @@ impl<M: Driven> Clone for Handle<M> {
 
 impl<M: Driven> fmt::Debug for Handle<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Handle({})", self.inner.id)
+        write!(f, "Handle({})", self.id())
     }
 }
 

@@ -4,6 +4,9 @@
 //! each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests. Each request returns its
 //! outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are fixed. With
+//! [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost their data.
+//!
 //! Guarantees:
 //!
 //! 1. The machine gets the receipt of a record only after the record was synced. Records that are queued
@@ -25,11 +28,11 @@ pub use cluster::TestCluster;
 pub use handle::{Handle, PendingOutcome};
 pub use node::{Builder, Node};
 pub use quorate_driver::{
-    Addresses, BUCKETS, ClusterKey, Contents, Counter, Counters, Credential, Driven, Durations, Histogram,
-    Limits, MemoryDisk, Metrics, RequestError, SnapshotWriter, StartError, StopReason, Storage, StorageError,
+    BUCKETS, Contents, Counter, Counters, Credential, Driven, Durations, Histogram, Limits, MemoryDisk,
+    Metrics, RequestError, SnapshotWriter, StartError, StopReason, Storage, StorageError,
 };
 #[cfg(unix)]
-pub use quorate_driver::{DiskReader, DiskStorage, INCARNATIONS_FILE};
+pub use quorate_driver::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use transport::security::{Security, SecurityFuture, Stream};
 
 /// Compiles and runs the examples of the README.

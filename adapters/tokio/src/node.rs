@@ -1,31 +1,25 @@
 //! A node: a machine with its storage and its connections.
 
-use std::collections::BTreeMap;
 use std::fmt;
 #[cfg(unix)]
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate::cluster::{Config, Configure, Settings, Status};
 use quorate::{ClusterId, NodeId};
-#[cfg(unix)]
-use quorate_driver::DiskStorage;
 use quorate_driver::storage_thread::{self, MAX_COMPLETIONS};
-use quorate_driver::{
-    Addresses, Clock, ClusterKey, Connections, Engine, Identity, Limits, Lineage, LinkTable, LocalNode,
-    Metrics, Observer, Peers, StartError, StopReason, Storage, StorageError, restore,
-};
+use quorate_driver::{Clock, Engine, Limits, LocalNode, OpenStorage, Setup, StartError, StopReason, Storage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet, spawn_blocking};
-use tracing::info;
+use tokio::task::{AbortHandle, JoinError, JoinHandle};
 
-use crate::handle::{Control, Driven, Handle, HandleInner};
+use crate::handle::{Driven, Handle, HandleInner};
 use crate::runner::{self, Inbox, InboxReceivers};
-use crate::transport::accept::{self, AcceptContext};
 use crate::transport::dial::Dialers;
 use crate::transport::security::{OptionalSecurity, Security};
+use crate::transport::{Network, accept};
 
-/// Capacity for requests to inspect the machine or stop the node.
+/// Capacity for requests to the driver and to the cluster.
 const MAX_CONTROL_REQUESTS: usize = 16;
 
 /// A running node. Dropping it stops the node at once, as in a crash. Use [`shutdown`](Self::shutdown) to
@@ -60,19 +54,49 @@ pub struct Node<M: Driven> {
 }
 
 impl<M: Driven> Node<M> {
-    /// Configures a node. `settings` are those of the machine.
+    /// Configures a node of a cluster whose members are fixed. `settings` are those of the machine.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<M> {
-        Builder {
-            identity: Identity { cluster, id },
-            settings,
-            peers: BTreeMap::new(),
-            joins: None,
-            addresses: Addresses::default(),
-            listen: None,
-            security: None,
-            limits: Limits::default(),
-            observer: Box::new(|_| {}),
-        }
+        Builder::new(Settings::fixed(cluster, id, [].into(), settings))
+    }
+
+    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and gets a new
+    /// ID and the data of the others if it loses its own. The ID and the voters in `settings` do not matter.
+    ///
+    /// The node starts at once, and refuses requests until it has [joined](Handle::joined).
+    ///
+    /// ```
+    /// use quorate::cluster::{Config, Identity, Start};
+    /// use quorate::{ClusterId, NodeId, Replicated, replicated::Settings, space::Heap};
+    /// use quorate_tokio::{MemoryDisk, Node, Storage};
+    ///
+    /// type Store = Replicated<quorate_kv::keyspace::Keyspace, Heap<8, 64>>;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let bind = || tokio::net::TcpListener::bind("127.0.0.1:0");
+    /// let (first, second) = (bind().await?, bind().await?);
+    /// let (id, address) = (NodeId::new(1), first.local_addr()?.to_string());
+    /// let settings = Settings::new(id, &[]);
+    ///
+    /// // Once in the life of a cluster. Three nodes with `Start::Listed` need no such act.
+    /// let mut storage = MemoryDisk::default().open();
+    /// storage.init(Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.clone())].into(), 1, 1))?;
+    /// let config = Config::new(&address, Start::Wait);
+    /// let _first = Node::<Store>::managed(config, settings.clone()).listener(first).start(storage).await?;
+    ///
+    /// let start = Start::Join { cluster: None, role: quorate::cluster::Role::Voter, replaces: None };
+    /// let config = Config { seeds: vec![address], ..Config::new(second.local_addr()?.to_string(), start) };
+    /// let second = Node::<Store>::managed(config, settings).listener(second);
+    /// let second = second.start(MemoryDisk::default().open()).await?;
+    /// assert_eq!(second.handle().joined().await?, (ClusterId::new(0x7f3a), NodeId::new(2)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn managed(config: Config, settings: M::Settings) -> Builder<M>
+    where
+        M::Settings: Configure,
+    {
+        Builder::new(Settings::managed(config, settings))
     }
 
     /// Returns the handle of the node, which can be cloned.
@@ -108,15 +132,9 @@ impl<M: Driven> fmt::Debug for Node<M> {
 
 /// Configuration of a node.
 pub struct Builder<M: Driven> {
-    identity: Identity,
-    settings: M::Settings,
-    peers: BTreeMap<NodeId, String>,
-    joins: Option<ClusterKey>,
-    addresses: Addresses,
+    setup: Setup<M>,
     listen: Option<Listen>,
     security: OptionalSecurity,
-    limits: Limits,
-    observer: Observer<M>,
 }
 
 enum Listen {
@@ -125,38 +143,30 @@ enum Listen {
 }
 
 impl<M: Driven> Builder<M> {
-    /// Sets the addresses of the nodes, as `host:port`. Peers that do not know this node yet connect to its own entry.
+    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the usual ones.
+    pub fn new(settings: Settings<M>) -> Self {
+        let setup = Setup::new(settings);
+        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
+        Self { setup, listen, security: None }
+    }
+
+    /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself.
     #[must_use]
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
-        self.peers = addresses.into_iter().collect();
-        self.addresses.peers = self.peers.remove(&self.identity.id).unwrap_or_default();
+        self.setup.add_peers(addresses);
         self
     }
 
-    /// Joins a running cluster as a new node, whose ID no other node has had. The nodes of a new cluster wait for each
-    /// other instead, so that an emptied directory is noticed.
+    /// Sets the function that returns the first version of the application that knows a request. The node refuses the
+    /// request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
     #[must_use]
-    pub fn joining(mut self, cluster: ClusterKey) -> Self {
-        self.joins = Some(cluster);
+    pub fn version_of(mut self, version_of: fn(&M::Request) -> u8) -> Self {
+        self.setup.settings.version_of = version_of;
         self
     }
 
-    /// Sets the address at which this node serves its own clients, which its peers learn.
-    #[must_use]
-    pub fn client_address(mut self, address: impl Into<String>) -> Self {
-        self.addresses.clients = address.into();
-        self
-    }
-
-    /// Sets the highest version of the application's commands that this node can read, which its peers learn.
-    #[must_use]
-    pub fn command_version(mut self, version: u8) -> Self {
-        self.addresses.version = version;
-        self
-    }
-
-    /// Sets the address on which the node listens for its peers, as `host:port`. Without one it receives no
-    /// messages.
+    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node listens on
+    /// the address in its `Config`, and any other receives no messages.
     #[must_use]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(Listen::Address(address.into()));
@@ -180,14 +190,14 @@ impl<M: Driven> Builder<M> {
     /// Replaces the default limits.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.limits = limits;
+        self.setup.limits = limits;
         self
     }
 
     /// Sets a callback for events other than outcomes. The machine waits for it, so it must return quickly.
     #[must_use]
     pub fn observe(mut self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
-        self.observer = Box::new(observer);
+        self.setup.observer = Box::new(observer);
         self
     }
 
@@ -199,7 +209,7 @@ impl<M: Driven> Builder<M> {
     /// # Panics
     /// The current thread is not in a tokio runtime with time and network enabled.
     pub async fn start(self, storage: impl Storage) -> Result<Node<M>, StartError> {
-        self.start_with(|| Ok(Box::new(storage))).await
+        self.start_with(Box::new(|| Ok(Box::new(storage)))).await
     }
 
     /// Like [`start`](Self::start), with storage in a data directory. Creates the directory if it does not
@@ -216,98 +226,62 @@ impl<M: Driven> Builder<M> {
         directory: impl Into<PathBuf>,
         options: quorate_disk::Options,
     ) -> Result<Node<M>, StartError> {
-        let (Identity { cluster, id }, directory) = (self.identity, directory.into());
-        let open = move || {
-            let storage = DiskStorage::open(&directory, cluster, id, options)?;
-            if let Some(bytes) = storage.truncated_bytes() {
-                info!(
-                    bytes,
-                    "truncated an incomplete write at the end of the log; it was never acknowledged"
-                );
-            }
-            Ok(Box::new(storage) as Box<dyn Storage>)
-        };
+        let open = self.setup.open_directory(directory.into(), options);
         self.start_with(open).await
     }
 
-    async fn start_with(
-        self,
-        open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
-    ) -> Result<Node<M>, StartError> {
-        let Self { identity, settings, peers, joins, addresses, listen, security, limits, observer } = self;
+    async fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
+        let Self { setup, listen, security } = self;
         let listener = bind(listen).await?;
         let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-        let (metrics, clock) = (Arc::new(Metrics::default()), Clock::start());
-        let name = format!("quorate-log-{}", identity.id);
-        let peer_ids: Vec<_> = peers.keys().copied().filter(|_| joins.is_none()).collect();
-        let restore =
-            move |storage: &mut dyn Storage| restore::<M>(&settings, peer_ids, joins, clock, storage);
+        let (limits, local) = (setup.limits, Arc::new(LocalNode::new(&setup.settings.members, setup.limits)));
+        let (name, metrics) = (local.name(), Arc::clone(&local.metrics));
+
         let (completed, completions) = mpsc::channel(MAX_COMPLETIONS);
         let (restored, machine) = oneshot::channel();
-        let (closing, closed) = oneshot::channel::<()>();
+        // Storage and the network each have a sender, which they drop after all their files and sockets.
+        let (open_files, closed) = mpsc::channel(1);
         // Fails if the start was cancelled. Then the queue is dropped, and the storage thread ends.
         let restored = |machine| drop(restored.send(machine));
         // Fails if the node is stopping, and needs no result.
         let deliver = move |completion| drop(completed.blocking_send(completion));
-        let (queue, _) =
-            storage_thread::start(name, Arc::clone(&metrics), deliver, open, restore, restored, closing)?;
-        let (machine, lineage) = machine.await.map_err(|_| StartError::RestorePanicked)??;
-        lineage.set_addresses(addresses);
-        let lineage = Arc::new(lineage);
+        let (queue, _) = storage_thread::start(
+            format!("quorate-log-{name}"),
+            Arc::clone(&metrics),
+            deliver,
+            open,
+            setup.restorer(),
+            restored,
+            open_files.clone(),
+        )?;
+        let machine = machine.await.map_err(|_| StartError::RestorePanicked)??;
 
-        let links = Arc::new(LinkTable::new(BTreeMap::new()));
-        let (addresses, peers) = watch::channel(peers);
         let (frame_sender, frames) = mpsc::channel(limits.incoming_batches);
-        let (control, control_receiver) = mpsc::channel(MAX_CONTROL_REQUESTS);
-        let stop_sender = control.clone();
-        let local = LocalNode {
-            identity,
-            lineage: Arc::clone(&lineage),
-            limits,
-            metrics: Arc::clone(&metrics),
-            stop: Arc::new(move |reason| drop(stop_sender.try_send(Control::Stop(reason)))),
-            reported: Arc::default(),
-        };
-        // Before the first connection is accepted, which must be from a peer with a link.
-        let accepted = Arc::new(Connections::default());
-        let dialers =
-            Dialers::start(local.clone(), security.clone(), Arc::clone(&links), Arc::clone(&accepted), peers);
-        let mut connections = JoinSet::new();
-        connections.spawn(dialers.run());
-        if let Some(listener) = listener {
-            let links = Arc::clone(&links);
-            let context = AcceptContext {
-                local: local.clone(),
-                links,
-                frames: frame_sender,
-                connections: accepted,
-                security,
-            };
-            connections.spawn(accept::run(listener, Arc::new(context)));
-        }
+        let network =
+            Arc::new(Network::new(Arc::clone(&local), listener, security, frame_sender, open_files));
+        let links = Arc::clone(&network.links);
+        let accepting = tokio::spawn(accept::run(Arc::clone(&network)));
 
+        let (publisher, status) = watch::channel(machine.status().clone());
+        let on_status = move |status: &Status| _ = publisher.send_replace(status.clone());
+        let peers = (Dialers::new(network), Arc::clone(&links));
+        let engine = Engine::new((machine, queue), setup, local, peers, on_status);
+        let (control, control_receiver) = mpsc::channel(MAX_CONTROL_REQUESTS);
         let (requests, request_receiver) = mpsc::channel(limits.queued_requests);
         let receivers =
             InboxReceivers { completions, frames, control: control_receiver, requests: request_receiver };
-        let inbox = Inbox::new(clock, receivers);
-        let peers = Peers::new(identity, Arc::clone(&links), limits, Arc::clone(&metrics));
-        let engine = Engine::new(machine, peers, observer, queue);
+        let machine = tokio::spawn(runner::run(engine, Inbox::new(Clock::start(), receivers)));
 
-        info!(node = %identity.id, cluster = %identity.cluster, "started");
-        let machine = tokio::spawn(runner::run(engine, inbox));
-        let abort = machine.abort_handle();
-        let (stopping, stopped) = watch::channel(None);
-        let closing = Arc::clone(&lineage);
-        tokio::spawn(supervise(identity.id, machine, connections, closing, closed, stopping));
-        let inner =
-            Arc::new(HandleInner { id: identity.id, address, links, addresses, lineage, metrics, stopped });
+        let (abort, (stopping, stopped)) = (machine.abort_handle(), watch::channel(None));
+        tokio::spawn(supervise(name, machine, accepting, closed, stopping));
+        let inner = Arc::new(HandleInner { address, links, status, metrics, stopped });
         Ok(Node { handle: Handle { requests, control, inner }, machine: abort })
     }
 }
 
 impl<M: Driven> fmt::Debug for Builder<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Builder({}, {} peers)", self.identity.id, self.peers.len())
+        write!(f, "Builder({:?})", self.setup)
     }
 }
 
@@ -324,20 +298,16 @@ async fn bind(listen: Option<Listen>) -> Result<Option<TcpListener>, StartError>
 
 /// Waits until the machine ends for any reason, closes connections and storage, and then reports the reason.
 async fn supervise(
-    id: NodeId,
+    name: String,
     machine: JoinHandle<StopReason>,
-    mut connections: JoinSet<()>,
-    lineage: Arc<Lineage>,
-    storage_closed: oneshot::Receiver<()>,
+    accepting: JoinHandle<()>,
+    mut closed: mpsc::Receiver<()>,
     stopping: watch::Sender<Option<StopReason>>,
 ) {
     let reason = machine.await.unwrap_or_else(stop_reason);
-    connections.shutdown().await;
-    // A handshake whose task has ended may still write the file. Fails only when the runtime shuts down.
-    let _ = spawn_blocking(move || lineage.close()).await;
-    // The storage thread drops the sender after it has closed storage.
-    let _ = storage_closed.await;
-    reason.log(id);
+    accepting.abort();
+    closed.recv().await;
+    reason.log(&name);
     stopping.send_replace(Some(reason));
 }
 

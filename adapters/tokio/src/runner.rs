@@ -12,12 +12,12 @@ use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
 use crate::handle::{Control, Driven, QueuedRequest, ReplySender};
-use crate::transport::dial::ConnectionWaker;
+use crate::transport::dial::Dialers;
 use crate::transport::stream::ReceivedFrames;
 
 /// Runs the machine until the node stops.
 pub(crate) async fn run<M: Driven>(
-    mut engine: Engine<M, ReplySender<M>, ConnectionWaker>,
+    mut engine: Engine<M, ReplySender<M>, Dialers>,
     mut inbox: Inbox<M>,
 ) -> StopReason {
     loop {
@@ -35,7 +35,7 @@ pub(crate) async fn run<M: Driven>(
 }
 
 fn step<M: Driven>(
-    engine: &mut Engine<M, ReplySender<M>, ConnectionWaker>,
+    engine: &mut Engine<M, ReplySender<M>, Dialers>,
     inbox: &mut Inbox<M>,
 ) -> Result<Drained, StopReason> {
     let drained = engine.step(inbox.clock.now(), &mut inbox.inputs)?;

@@ -10,43 +10,42 @@ pub(crate) mod security;
 pub(crate) mod stream;
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::NodeId;
-use quorate_driver::Lane;
-use quorate_driver::handshake::{Handshake, HandshakeError, HandshakeStep, Next};
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
+use quorate_driver::{Connections, LinkTable, LocalNode};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use security::Stream;
+use dial::ConnectionWaker;
+use security::OptionalSecurity;
+use stream::{Connection, ReceivedFrames};
 
-/// Completes a handshake and returns the peer and the lane. Calls `on_connected` before it sends the last bytes.
-async fn shake_hands(
-    stream: &mut dyn Stream,
-    (mut handshake, mut step): (Handshake, HandshakeStep),
-    step_timeout: Duration,
-    on_connected: impl Fn(NodeId, Lane),
-) -> Result<(NodeId, Lane), HandshakeError> {
-    loop {
-        if let Ok(Next::Connected(peer, lane)) = step.next {
-            on_connected(peer, lane);
-        }
-        let sent = within(step_timeout, send(stream, &step.send)).await;
-        // An error of the handshake says more than a failed write.
-        let next = step.next?;
-        sent?;
-        match next {
-            Next::Connected(peer, lane) => return Ok((peer, lane)),
-            Next::Read(length) => {
-                let mut bytes = vec![0; length];
-                within(step_timeout, stream.read_exact(&mut bytes)).await?;
-                let result = spawn_blocking(move || (handshake.on_read(&bytes), handshake)).await;
-                // Fails only when the runtime shuts down.
-                (step, handshake) = result.map_err(io::Error::other)?;
-            }
-        }
+/// State that the tasks of all connections of a node share.
+pub(crate) struct Network {
+    local: Arc<LocalNode>,
+    listener: Option<TcpListener>,
+    security: OptionalSecurity,
+    pub(crate) links: Arc<LinkTable<ConnectionWaker>>,
+    /// Connections that peers have dialled.
+    accepted: Connections<Connection>,
+    frames: mpsc::Sender<ReceivedFrames>,
+    /// Dropped last, when all tasks have ended.
+    _open_files: mpsc::Sender<()>,
+}
+
+impl Network {
+    pub(crate) fn new(
+        local: Arc<LocalNode>,
+        listener: Option<TcpListener>,
+        security: OptionalSecurity,
+        frames: mpsc::Sender<ReceivedFrames>,
+        open_files: mpsc::Sender<()>,
+    ) -> Self {
+        let (links, accepted) = Default::default();
+        Self { local, listener, security, links, accepted, frames, _open_files: open_files }
     }
 }
 

@@ -121,6 +121,11 @@ impl<M: DurableMachine> Cluster<M> {
         &self.status
     }
 
+    /// Why this node has stopped, until [`Event::Stopped`] has reported that.
+    pub const fn stop(&self) -> Option<&Stop> {
+        if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
+    }
+
     /// The member and its machine, unless the node stops.
     pub(super) fn running(&mut self, now: Instant) -> Option<(&mut Member, &mut M)> {
         self.now = self.now.max(now);

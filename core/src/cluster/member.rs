@@ -262,6 +262,7 @@ impl Member {
         }
         Status {
             member: Some((identity.cluster, identity.id)),
+            groups: identity.groups,
             version: identity.version,
             nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
             admitted: node.settled_peers(),

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct Status {
     /// The cluster and the ID of this node. `None` while it applies for one.
     pub member: Option<(ClusterId, NodeId)>,
+    /// The number of groups. Zero while this node applies for an ID.
+    pub groups: u64,
     /// The version of the application that the cluster uses.
     pub version: u8,
     /// The rows of the table, sorted by ID. Empty if the members are fixed.

@@ -124,13 +124,6 @@ where
         }
     }
 
-    fn immediate_outcome(ticket: &Ticket) -> Option<Outcome<A>> {
-        match ticket {
-            Ticket::Immediate => Some(Outcome::Done),
-            Ticket::SingleGroup(..) | Ticket::Transaction(_) | Ticket::Held(_) => None,
-        }
-    }
-
     fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn Display> {
         Some(&refusal.reason)
     }

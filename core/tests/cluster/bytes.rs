@@ -2,7 +2,7 @@
 
 use crate::hosts::{Hosts, Node, joining};
 use quorate::DurableMachine;
-use quorate::cluster::{NODE_GROUP, Role, StoredRecord};
+use quorate::cluster::{Message, NODE_GROUP, Role, StoredRecord};
 use quorate::codec::Malformed;
 
 fn hex(bytes: &[u8]) -> String {
@@ -23,6 +23,23 @@ fn greeting_and_node_record_have_these_bytes() {
             "c2010701010101010a686f7374313a3735313100000101dfc48aa2120000"
         ]
     );
+}
+
+#[test]
+fn messages_of_a_session_have_these_bytes() {
+    // A `FlushReply` of the machine and one of the table, and a digest.
+    for (tag, content) in [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 7])] {
+        let bytes = [&[tag, 1, 2, 3, 4, 5, 6, 7, 8], content].concat();
+        let (message, mut encoded) = (Node::decode_message(&bytes).expect("a message"), Vec::new());
+        let decoded = match message {
+            Message::Greeting(_) => None,
+            Message::Machine { session, .. } => Some((1, session)),
+            Message::Table { session, .. } => Some((2, session)),
+            Message::Digest { session, .. } => Some((3, session)),
+        };
+        Node::encode_message(&message, &mut encoded).expect("a vector has room");
+        assert_eq!((decoded, &encoded), (Some((tag, 0x0807_0605_0403_0201)), &bytes));
+    }
 }
 
 #[test]

@@ -3,28 +3,42 @@
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use quorate::cluster::IdentityFile;
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
-use quorate_disk::{Error, Identity, Log, LogReader, Options, replace_file};
+use quorate_disk::{DirectoryLock, Error, Identity, Log, LogReader, Options, owner, replace_file, set_aside};
+use tracing::info;
 
 use super::{Contents, SnapshotWriter, Storage, StorageError};
 use crate::compression::unpack;
-use crate::lineage::{ClusterKey, LineageFile};
 
-/// Name of the file for the incarnations of a node and its peers.
-pub const INCARNATIONS_FILE: &str = "incarnations";
+/// Name of the file of identity in a data directory.
+pub const IDENTITY_FILE: &str = "identity.json";
 
 /// Storage in a data directory. `Builder::start_in` of each driver opens it.
 ///
-/// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`].
+/// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID, the data of
+/// its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
 pub struct DiskStorage {
     directory: PathBuf,
-    log: Log,
-    snapshots: Vec<(SnapshotId, u64)>,
-    truncated_bytes: Option<u64>,
+    options: Options,
+    state: State,
+}
+
+enum State {
+    Open {
+        log: Box<Log>,
+        owner: Identity,
+        snapshots: Vec<(SnapshotId, u64)>,
+    },
+    /// There is no log, or only a damaged one.
+    Closed {
+        _lock: Option<DirectoryLock>,
+        damage: Option<StorageError>,
+    },
 }
 
 impl DiskStorage {
-    /// Opens the data directory of a node. Creates it if it does not exist.
+    /// Opens the data directory of a node with fixed members. Creates it if it does not exist.
     ///
     /// # Errors
     /// The directory is in use, belongs to another node, or is damaged.
@@ -34,10 +48,33 @@ impl DiskStorage {
         node: NodeId,
         options: Options,
     ) -> Result<Self, StorageError> {
-        let identity = Identity { cluster: cluster.get(), node: node.get() };
-        let (log, recovered) = Log::open(directory, identity, options)?;
-        let snapshots = recovered.snapshots.into_iter().map(|(of, bytes)| (from_disk(of), bytes)).collect();
-        Ok(Self { directory: directory.into(), log, snapshots, truncated_bytes: recovered.truncated_bytes })
+        let state = State::open(directory, to_owner(cluster, node), options)?;
+        Ok(Self { directory: directory.into(), options, state })
+    }
+
+    /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if it does not
+    /// exist, and a log once the node has an ID.
+    ///
+    /// # Errors
+    /// The directory is in use, has another version, or cannot be read.
+    pub fn open_managed(directory: &Path, options: Options) -> Result<Self, StorageError> {
+        let lock = DirectoryLock::new(directory)?;
+        let owner = owner(directory);
+        drop(lock);
+        let closed =
+            |damage| DirectoryLock::new(directory).map(|lock| State::Closed { _lock: Some(lock), damage });
+        let state = match owner
+            .and_then(|owner| owner.map(|owner| State::open(directory, owner, options)).transpose())
+        {
+            Ok(Some(state)) => state,
+            Ok(None) => closed(None)?,
+            // The files of two logs are mixed.
+            Err(error @ (Error::Corrupt { .. } | Error::IdentityMismatch { .. })) => {
+                closed(Some(StorageError::damaged(error)))?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { directory: directory.into(), options, state })
     }
 
     /// The data directory.
@@ -46,11 +83,35 @@ impl DiskStorage {
         &self.directory
     }
 
-    /// Bytes of an incomplete write that were truncated from the end of the log at opening. They were never
-    /// acknowledged.
-    #[must_use]
-    pub const fn truncated_bytes(&self) -> Option<u64> {
-        self.truncated_bytes
+    fn log(&mut self) -> Result<&mut Log, StorageError> {
+        match &mut self.state {
+            State::Open { log, .. } => Ok(log),
+            State::Closed { .. } => Err(StorageError::new("the data directory has no log")),
+        }
+    }
+}
+
+impl State {
+    fn open(directory: &Path, owner: Identity, options: Options) -> Result<Self, Error> {
+        let (log, recovered) = Log::open(directory, owner, options)?;
+        if let Some(bytes) = recovered.truncated_bytes {
+            info!(bytes, "truncated an incomplete write at the end of the log; it was never acknowledged");
+        }
+        let snapshots = recovered.snapshots.into_iter().map(|(of, bytes)| (from_disk(of), bytes)).collect();
+        Ok(Self::Open { log: Box::new(log), owner, snapshots })
+    }
+}
+
+/// Reads the file of identity in a data directory. `None` if it is missing or damaged.
+///
+/// # Errors
+/// The device failed, or this process may not read the file.
+pub fn read_identity(directory: &Path) -> Result<Option<IdentityFile>, StorageError> {
+    let file = directory.join(IDENTITY_FILE);
+    match std::fs::read(&file) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::new(format!("cannot read {}: {error}", file.display()))),
     }
 }
 
@@ -65,10 +126,11 @@ impl DiskReader {
     /// Opens the data directory of a node.
     ///
     /// # Errors
-    /// The directory does not exist, is in use, belongs to another node, or is damaged.
-    pub fn open(directory: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, StorageError> {
-        let identity = Identity { cluster: cluster.get(), node: node.get() };
-        Ok(Self { directory: directory.into(), log: LogReader::open(directory, identity)? })
+    /// The directory does not exist, is in use, has no log, or one that is damaged from its start.
+    pub fn open(directory: &Path) -> Result<Self, StorageError> {
+        let no_log = || StorageError::new(format!("{} has no data of a node", directory.display()));
+        let log = LogReader::open(directory, owner(directory)?.ok_or_else(no_log)?)?;
+        Ok(Self { directory: directory.into(), log })
     }
 
     /// The damage after which no records are read.
@@ -77,13 +139,7 @@ impl DiskReader {
         self.log.damage()
     }
 
-    /// The key of the node's cluster, if it is known.
-    #[must_use]
-    pub fn cluster_key(&self) -> Option<ClusterKey> {
-        ClusterKey::read(&mut IncarnationsFile(self.directory.clone()))
-    }
-
-    /// Reads all records, and the sizes of the snapshots.
+    /// Reads the file of identity, all intact records, and the sizes of the snapshots.
     ///
     /// # Errors
     /// The content is damaged, or the device failed.
@@ -91,7 +147,7 @@ impl DiskReader {
         let records =
             self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
         let snapshots = self.log.snapshots().iter().map(|&(of, bytes)| (from_disk(of), bytes)).collect();
-        Ok(Contents { records, snapshots })
+        Ok(Contents { identity: read_identity(&self.directory)?, damage: None, records, snapshots })
     }
 
     /// Reads a complete snapshot, as the machine encoded it.
@@ -103,36 +159,67 @@ impl DiskReader {
     }
 }
 
-/// The file for the incarnations in this data directory.
-struct IncarnationsFile(PathBuf);
-
-impl LineageFile for IncarnationsFile {
-    fn read(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
-        match std::fs::read(self.0.join(INCARNATIONS_FILE)) {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(StorageError::new(error)),
+impl Storage for DiskStorage {
+    fn load(&mut self) -> Result<Contents, StorageError> {
+        let identity = read_identity(&self.directory)?;
+        let named = identity.as_ref().and_then(named_owner);
+        let (log, owner, snapshots) = match &self.state {
+            State::Open { log, owner, snapshots } => (log, *owner, snapshots.clone()),
+            State::Closed { damage, .. } => {
+                // Rule storage.log.missing: An ID whose log is missing does not start with an empty one.
+                let missing =
+                    named.map(|_| StorageError::damaged(format!("{} has no log", self.directory.display())));
+                return Ok(Contents { identity, damage: damage.clone().or(missing), ..Contents::default() });
+            }
+        };
+        // Rule storage.log.foreign: An ID does not start with the log of another one.
+        let identity = identity.filter(|_| named.is_none_or(|named| named == owner));
+        match log.records().map(|found| found.map(|(_, record)| record)).collect() {
+            Ok(records) => Ok(Contents { identity, damage: None, records, snapshots }),
+            Err(error @ Error::Corrupt { .. }) => {
+                Ok(Contents { identity, damage: Some(error.into()), ..Contents::default() })
+            }
+            Err(error) => Err(error.into()),
         }
     }
 
-    fn replace(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        replace_file(&self.0, INCARNATIONS_FILE, bytes).map_err(StorageError::new)
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        let bytes = serde_json::to_vec_pretty(file).map_err(StorageError::new)?;
+        replace_file(&self.directory, IDENTITY_FILE, &bytes).map_err(|error| {
+            StorageError::new(format!(
+                "cannot write {}: {error}",
+                self.directory.join(IDENTITY_FILE).display()
+            ))
+        })
     }
-}
 
-impl Storage for DiskStorage {
-    fn lineage(&mut self) -> Box<dyn LineageFile> {
-        Box::new(IncarnationsFile(self.directory.clone()))
-    }
-
-    fn load(&mut self) -> Result<Contents, StorageError> {
-        let records =
-            self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
-        Ok(Contents { records, snapshots: std::mem::take(&mut self.snapshots) })
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.state = State::Closed { _lock: None, damage: None };
+        let (directory, lock) = (&self.directory, DirectoryLock::new(&self.directory)?);
+        let stored = read_identity(directory)?;
+        let previous = owner(directory).ok().flatten().or(stored.as_ref().and_then(named_owner));
+        let name =
+            previous.map_or_else(|| "damaged".to_owned(), |previous| format!("node-{}", previous.node));
+        // The nonce of an empty directory has to outlast a crash in between.
+        let first = (!matches!(stored, Some(IdentityFile::Empty { .. }))).then_some(IDENTITY_FILE);
+        let failed = |error| {
+            StorageError::new(format!("cannot set the log in {} aside: {error}", directory.display()))
+        };
+        if let Some(moved) = set_aside(directory, &name, first).map_err(failed)? {
+            info!("the data of the previous ID are in {}; delete them when you like", moved.display());
+        }
+        self.state = match named_owner(file) {
+            None => State::Closed { _lock: Some(lock), damage: None },
+            Some(owner) => {
+                drop(lock);
+                State::open(directory, owner, self.options)?
+            }
+        };
+        self.store_identity(file)
     }
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
-        Ok(self.log.append(group.get(), record)?)
+        Ok(self.log()?.append(group.get(), record)?)
     }
 
     fn checkpoint(
@@ -141,11 +228,11 @@ impl Storage for DiskStorage {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
-        Ok(self.log.checkpoint(group.get(), record, keep.map(to_disk))?)
+        Ok(self.log()?.checkpoint(group.get(), record, keep.map(to_disk))?)
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
-        self.log.checkpoint_candidates().into_iter().map(GroupId::new).collect()
+        self.log().map(Log::checkpoint_candidates).unwrap_or_default().into_iter().map(GroupId::new).collect()
     }
 
     fn write_snapshot_chunk(
@@ -154,12 +241,12 @@ impl Storage for DiskStorage {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        Ok(self.log.write_snapshot_chunk(to_disk(of), offset, bytes)?)
+        Ok(self.log()?.write_snapshot_chunk(to_disk(of), offset, bytes)?)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
         // Also if the disk is full: what was written before is unknown now.
-        self.log.sync().map_err(StorageError::new)?;
+        self.log()?.sync().map_err(StorageError::new)?;
         Ok(())
     }
 
@@ -169,7 +256,7 @@ impl Storage for DiskStorage {
         offset: u64,
         len: usize,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.log.read_snapshot(to_disk(of), offset, len) {
+        match self.log()?.read_snapshot(to_disk(of), offset, len) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(Error::SnapshotNotFound(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -177,8 +264,8 @@ impl Storage for DiskStorage {
     }
 
     fn begin_snapshot(&mut self, of: SnapshotId) -> Result<SnapshotWriter, StorageError> {
-        self.log.make_room(of.size_bytes)?;
-        let mut writer = self.log.snapshot_writer(
+        self.log()?.make_room(of.size_bytes)?;
+        let mut writer = self.log()?.snapshot_writer(
             of.group.get(),
             of.last_included.term.get(),
             of.last_included.index.get(),
@@ -214,6 +301,18 @@ impl From<Error> for StorageError {
     }
 }
 
+const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
+    Identity { cluster: cluster.get(), node: node.get() }
+}
+
+/// The owner of the log that belongs to a file of identity.
+const fn named_owner(file: &IdentityFile) -> Option<Identity> {
+    match file {
+        IdentityFile::Member(identity) => Some(to_owner(identity.cluster, identity.id)),
+        IdentityFile::Empty { .. } => None,
+    }
+}
+
 const fn to_disk(of: SnapshotId) -> quorate_disk::SnapshotId {
     let SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } = of;
     quorate_disk::SnapshotId {
@@ -241,16 +340,76 @@ impl std::fmt::Debug for DiskStorage {
 mod tests {
     use super::*;
 
+    fn options() -> Options {
+        Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 12, reserve_bytes: 0, ..Options::default() }
+    }
+
+    fn member(id: u64) -> quorate::cluster::Identity {
+        quorate::cluster::Identity::first(ClusterId::new(7), NodeId::new(id), &[].into(), 1, 1)
+    }
+
+    fn open(directory: &Path) -> DiskStorage {
+        DiskStorage::open_managed(directory, options()).expect("the directory is free")
+    }
+
+    fn load(directory: &Path) -> Contents {
+        open(directory).load().expect("the disk works")
+    }
+
+    /// A directory of node 3 with one record.
+    fn used_directory() -> tempfile::TempDir {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut storage = open(directory.path());
+        storage.init(member(3)).expect("the directory is empty");
+        storage.append(GroupId::default(), b"record").and_then(|()| storage.sync()).expect("the disk works");
+        directory
+    }
+
+    #[test]
+    fn new_identity_sets_the_log_aside() {
+        let directory = used_directory();
+        let (mut storage, file) = (open(directory.path()), IdentityFile::Member(member(4)));
+        assert!(storage.init(member(4)).is_err(), "the directory has a node");
+        storage.reset(&file).expect("the disk works");
+        drop(storage);
+        let Contents { identity, damage, records, .. } = load(directory.path());
+        assert_eq!((identity, damage.is_some(), records.len()), (Some(file), false, 0));
+        let old = DiskReader::open(&directory.path().join("node-3")).and_then(|old| old.load());
+        let Contents { identity, records, .. } = old.expect("the log is whole");
+        assert_eq!((identity, records.len()), (Some(IdentityFile::Member(member(3))), 1));
+    }
+
+    #[test]
+    fn directory_without_a_log_is_locked_too() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut storage = open(directory.path());
+        storage.reset(&IdentityFile::Empty { nonce: 5 }).expect("the disk works");
+        assert!(DiskStorage::open_managed(directory.path(), options()).is_err());
+    }
+
+    #[test]
+    fn identity_without_its_own_log_is_no_member() {
+        let (ours, other) = (used_directory(), tempfile::tempdir().expect("a temporary directory"));
+        let copy = || std::fs::copy(ours.path().join(IDENTITY_FILE), other.path().join(IDENTITY_FILE));
+        copy().expect("it is there");
+        assert!(load(other.path()).damage.is_some(), "the log is missing");
+        open(other.path()).reset(&IdentityFile::Member(member(4))).expect("the disk works");
+        copy().expect("it is there");
+        assert_eq!(load(other.path()).identity, None, "the log is that of another node");
+    }
+
+    #[test]
+    fn log_opens_without_its_file_of_identity() {
+        let directory = used_directory();
+        std::fs::write(directory.path().join(IDENTITY_FILE), "{").expect("it is there");
+        let Contents { identity, damage, records, .. } = load(directory.path());
+        assert_eq!((identity, damage.is_some(), records.len()), (None, false, 1));
+    }
+
     #[test]
     fn repeated_snapshot_chunks_are_skipped() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let options = Options {
-            segment_bytes: 1 << 16,
-            max_record_bytes: 1 << 12,
-            reserve_bytes: 0,
-            ..Options::default()
-        };
-        let open = || DiskStorage::open(directory.path(), ClusterId::new(7), NodeId::new(1), options);
+        let open = || DiskStorage::open(directory.path(), ClusterId::new(7), NodeId::new(1), options());
         let of = SnapshotId::of(Position { term: Term::new(1), index: Index::new(5) }, b"abcdef");
         let mut storage = open().expect("the log opens");
         storage.write_snapshot_chunk(of, 0, b"xyz").expect("the chunk is new");

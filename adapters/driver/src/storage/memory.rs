@@ -1,9 +1,9 @@
 //! Storage in memory, for tests. It outlives its node and loses writes that were not synced.
 
+use quorate::cluster::IdentityFile;
 use quorate::{GroupId, SnapshotId};
 
 use super::{Contents, SnapshotWriter, Storage, StorageError};
-use crate::lineage::LineageFile;
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, lock, wait};
 
 /// A simulated disk in memory, which outlives its node.
@@ -40,7 +40,7 @@ struct DiskState {
     records: Vec<(GroupId, Vec<u8>)>,
     snapshots: Vec<(SnapshotId, Vec<u8>)>,
     unsynced: Vec<UnsyncedWrite>,
-    lineage: Option<Vec<u8>>,
+    identity: Option<IdentityFile>,
     is_failing: bool,
     is_full: bool,
     is_paused: bool,
@@ -69,9 +69,9 @@ impl MemoryDisk {
     /// Copies the durable content to a new disk, like a backup.
     #[must_use]
     pub fn copy(&self) -> Self {
-        let DiskState { records, snapshots, lineage, .. } = &*lock(&self.0.state);
-        let (records, snapshots, lineage) = (records.clone(), snapshots.clone(), lineage.clone());
-        let state = DiskState { records, snapshots, lineage, ..DiskState::default() };
+        let DiskState { records, snapshots, identity, .. } = &*lock(&self.0.state);
+        let (records, snapshots, identity) = (records.clone(), snapshots.clone(), identity.clone());
+        let state = DiskState { records, snapshots, identity, ..DiskState::default() };
         Self(Arc::new(SharedDisk { state: Mutex::new(state), resumed: Condvar::default() }))
     }
 
@@ -87,7 +87,7 @@ impl MemoryDisk {
         lock(&self.0.state).is_full = full;
     }
 
-    /// Pauses all syncs and writes of snapshots and incarnations, or resumes them.
+    /// Pauses all syncs and writes of snapshots, or resumes them.
     ///
     /// So a test can check what a node does during a sync. Paused operations fail if the disk is set to fail
     /// or opened again. A node that starts or shuts down waits for them.
@@ -141,7 +141,7 @@ impl SharedDisk {
 }
 
 /// Storage for one incarnation of a node.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct MemoryStorage {
     disk: Arc<SharedDisk>,
     incarnation: u64,
@@ -184,20 +184,17 @@ impl MemoryStorage {
     }
 }
 
-impl LineageFile for MemoryStorage {
-    fn read(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.state()?.lineage.clone())
-    }
-
-    fn replace(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.state_when_resumed()?.lineage = Some(bytes.to_vec());
+impl Storage for MemoryStorage {
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.state()?.identity = Some(file.clone());
         Ok(())
     }
-}
 
-impl Storage for MemoryStorage {
-    fn lineage(&mut self) -> Box<dyn LineageFile> {
-        Box::new(self.clone())
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        let DiskState { records, snapshots, unsynced, identity, .. } = &mut *self.state()?;
+        (*records, *snapshots, *unsynced, *identity) =
+            (Vec::new(), Vec::new(), Vec::new(), Some(file.clone()));
+        Ok(())
     }
 
     fn load(&mut self) -> Result<Contents, StorageError> {
@@ -266,7 +263,7 @@ impl DiskState {
     fn contents(&self) -> Contents {
         let snapshots = self.snapshots.iter().map(|(of, bytes)| (*of, bytes.len() as u64)).collect();
         let records = self.records.iter().map(|(_, record)| record.clone()).collect();
-        Contents { records, snapshots }
+        Contents { identity: self.identity.clone(), damage: None, records, snapshots }
     }
 
     fn apply(&mut self, write: UnsyncedWrite) -> Result<(), StorageError> {
@@ -335,14 +332,14 @@ mod tests {
             while disk.paused_operations() < 2 {
                 std::thread::yield_now();
             }
-            let Contents { records, snapshots } = disk.contents();
+            let Contents { records, snapshots, .. } = disk.contents();
             assert_eq!((records.len(), snapshots.len()), (0, 0));
             end(&disk);
             for operation in paused {
                 let result = operation.join().expect("no panic");
                 assert_eq!(result.map_or_else(|error| error.to_string(), |()| "done".into()), expected);
             }
-            let Contents { records, snapshots } = disk.contents();
+            let Contents { records, snapshots, .. } = disk.contents();
             let is_done = usize::from(expected == "done");
             assert_eq!((disk.paused_operations(), records.len(), snapshots.len()), (0, is_done, is_done));
         }

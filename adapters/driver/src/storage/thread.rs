@@ -8,11 +8,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use std::time::Duration;
 
+use quorate::cluster::{Identity, IdentityFile};
 use quorate::codec::BufferFull;
 use quorate::{FrozenSnapshot, GroupId, Receipt, SnapshotId};
 use tracing::{info, warn};
 
-use super::{Storage, StorageError};
+use super::{Contents, Storage, StorageError};
 use crate::compression::{compress, unpack};
 use crate::metrics::Metrics;
 use crate::reason::{StartError, StopReason};
@@ -37,6 +38,10 @@ pub enum Completion {
     CheckpointDue(Vec<GroupId>),
     /// A snapshot task is finished.
     Finished(FinishedTask),
+    /// The contents after [`StorageQueue::reload`]. No result of earlier work follows.
+    Loaded(Box<Contents>),
+    /// A snapshot is damaged. Storage goes on.
+    Damaged(StorageError),
     /// Storage failed and is not used again.
     Failed(StorageError),
 }
@@ -57,10 +62,17 @@ struct QueueState {
     writes: WriteBatch,
     /// Bytes of earlier writes that wait for space.
     waiting_bytes: usize,
-    tasks: VecDeque<SnapshotTask>,
+    tasks: VecDeque<Task>,
     closing: Option<Closing>,
     /// Waking the storage thread costs a system call, so the queue does it only if this is set.
     has_waiter: bool,
+}
+
+/// Work other than records.
+enum Task {
+    Snapshot(SnapshotTask),
+    StoreIdentity(Identity),
+    Reload(Option<IdentityFile>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +91,23 @@ impl StorageQueue {
         }
         let mut queue = lock(&self.0.queue);
         queue.writes.extend_from(writes);
-        queue.tasks.extend(tasks.drain(..));
+        queue.tasks.extend(tasks.drain(..).map(Task::Snapshot));
+        self.0.wake(queue);
+    }
+
+    /// Replaces the file of identity, instead of any earlier content that still waits.
+    pub(crate) fn store_identity(&self, identity: Identity) {
+        let mut queue = lock(&self.0.queue);
+        queue.tasks.retain(|task| !matches!(task, Task::StoreIdentity(_)));
+        queue.tasks.push_back(Task::StoreIdentity(identity));
+        self.0.wake(queue);
+    }
+
+    /// Discards the work of a machine that has stopped, resets the storage if there is a new `file`, and loads it. Nothing
+    /// else may be submitted before the result.
+    pub fn reload(&self, file: Option<IdentityFile>) {
+        let mut queue = lock(&self.0.queue);
+        (queue.writes, queue.tasks) = (WriteBatch::default(), [Task::Reload(file)].into());
         self.0.wake(queue);
     }
 
@@ -125,7 +153,7 @@ impl Channel {
     /// must close.
     ///
     /// If `writes` still has some that did not fit, they are due again after a while. Storage closes without them.
-    fn recv(&self, writes: &mut WriteBatch) -> Option<Option<SnapshotTask>> {
+    fn recv(&self, writes: &mut WriteBatch) -> Option<Option<Task>> {
         let mut queue = lock(&self.queue);
         queue.waiting_bytes = writes.size_bytes();
         let mut is_retry_due = false;
@@ -247,7 +275,7 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
     fn process(
         &mut self,
         writes: &mut WriteBatch,
-        task: Option<SnapshotTask>,
+        task: Option<Task>,
         channel: &Arc<Channel>,
     ) -> Result<(), StorageError> {
         let receipts = writes.commit(self.storage, self.metrics)?;
@@ -259,7 +287,35 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
                 (self.deliver)(Completion::CheckpointDue(candidates));
             }
         }
-        let Some(SnapshotTask { operation, bytes, frozen, written_as }) = task else { return Ok(()) };
+        match task {
+            None => Ok(()),
+            Some(Task::Snapshot(task)) => match self.execute(task, channel) {
+                Err(error) if error.is_damaged() => {
+                    (self.deliver)(Completion::Damaged(error));
+                    Ok(())
+                }
+                executed => executed,
+            },
+            Some(Task::StoreIdentity(identity)) => {
+                // The log has a copy, and the next start writes the file again.
+                if let Err(error) = self.storage.store_identity(&IdentityFile::Member(identity)) {
+                    info!("{error}");
+                }
+                Ok(())
+            }
+            Some(Task::Reload(file)) => {
+                self.writers.drain(..).for_each(|writer| _ = writer.join());
+                // A writer may have queued its snapshot meanwhile.
+                lock(&channel.queue).tasks.clear();
+                *writes = WriteBatch::default();
+                file.iter().try_for_each(|file| self.storage.reset(file))?;
+                self.storage.load().map(|contents| (self.deliver)(Completion::Loaded(Box::new(contents))))
+            }
+        }
+    }
+
+    fn execute(&mut self, task: SnapshotTask, channel: &Arc<Channel>) -> Result<(), StorageError> {
+        let SnapshotTask { operation, bytes, frozen, written_as } = task;
         if let Some(frozen) = frozen {
             return self.encode(operation, frozen, Arc::clone(channel));
         }
@@ -299,7 +355,10 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
             Ok(Ok(bytes)) => {
                 let written_as = operation.written_position().map(|at| SnapshotId::of(at, &bytes));
                 let mut queue = lock(&channel.queue);
-                queue.tasks.push_back(SnapshotTask { written_as, ..SnapshotTask::new(operation, bytes) });
+                queue.tasks.push_back(Task::Snapshot(SnapshotTask {
+                    written_as,
+                    ..SnapshotTask::new(operation, bytes)
+                }));
                 channel.wake(queue);
             }
             Ok(Err(BufferFull)) => deliver(Completion::Failed(StorageError::new("cannot encode a snapshot"))),
@@ -394,9 +453,9 @@ mod tests {
 
     /// Receives work. Returns the size of the snapshot to load.
     fn recv(channel: &Channel, writes: &mut WriteBatch) -> Option<Option<u64>> {
-        let size = |task: SnapshotTask| match task.operation {
-            SnapshotOperation::Load { of } => of.size_bytes,
-            operation => panic!("{operation:?}"),
+        let size = |task| match task {
+            Task::Snapshot(SnapshotTask { operation: SnapshotOperation::Load { of }, .. }) => of.size_bytes,
+            _ => panic!("another task"),
         };
         channel.recv(writes).map(|task| task.map(size))
     }

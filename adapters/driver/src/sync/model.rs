@@ -12,6 +12,24 @@ loom::lazy_static! {
     static ref TIME: Mutex<Time> = Mutex::new(Time { has_passed: false, sleepers: Vec::new() });
 }
 
+/// loom's threads, with stacks that are large enough to restore a machine.
+pub mod thread {
+    pub use loom::thread::JoinHandle;
+
+    /// Stands in for the builder of the standard library.
+    #[derive(Debug)]
+    pub struct Builder;
+
+    impl Builder {
+        /// A builder for a thread with a large stack.
+        #[must_use]
+        #[allow(clippy::new_ret_no_self, reason = "callers use it like the builder of the standard library")]
+        pub fn new() -> loom::thread::Builder {
+            loom::thread::Builder::new().stack_size(1 << 16)
+        }
+    }
+}
+
 struct Time {
     has_passed: bool,
     /// One entry for each thread that waits with a timeout.

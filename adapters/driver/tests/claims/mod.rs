@@ -7,16 +7,20 @@
 pub mod adder;
 #[path = "../common/handshake.rs"]
 pub mod handshake;
+mod lost_data;
+pub mod managed;
 #[cfg(unix)]
 mod on_disk;
 mod one_node;
 mod peers;
-mod replicated;
+mod raw_peer;
+pub mod replicated;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use adder::{Adder, Request, Settings};
+use quorate::cluster::StoredRecord;
 use quorate::{ClusterId, NodeId};
 use quorate_driver::{Driven, Limits, MemoryDisk, RequestResult};
 
@@ -48,6 +52,13 @@ pub fn start_single_node(disk: &MemoryDisk) -> Node<Adder> {
 pub fn settings(id: NodeId, peers: &[NodeId]) -> Settings {
     let peers = peers.iter().copied().filter(|peer| *peer != id).collect();
     Settings { id, peers, window: 1024, snapshot_after: 0 }
+}
+
+/// The number of durable records of the machine, without those that the node writes about itself.
+pub fn machine_records(disk: &MemoryDisk) -> usize {
+    let is_of_machine =
+        |record: &&Vec<u8>| matches!(StoredRecord::decode(record), Ok(StoredRecord::Machine(_)));
+    disk.contents().records.iter().filter(is_of_machine).count()
 }
 
 /// A listener on a free port, and its address.

@@ -9,7 +9,7 @@ use super::adder::{Adder, Outcome, Request, Settings};
 use super::{CLUSTER, ONE, TWO, add_one, node, run_with_timeout, settings, wait_until};
 use crate::driver::Node;
 
-fn small_options() -> Options {
+pub fn small_options() -> Options {
     Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 12, reserve_bytes: 0, ..Options::default() }
 }
 

@@ -4,23 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate::cluster::IdentityFile;
 use quorate::{GroupId, SnapshotId};
 use quorate_driver::{
-    Contents, Limits, LineageFile, MemoryDisk, RequestError, SnapshotWriter, StartError, StopReason, Storage,
-    StorageError,
+    Contents, Limits, MemoryDisk, RequestError, SnapshotWriter, StartError, StopReason, Storage, StorageError,
 };
 
 use super::adder::{Adder, Busy, Event, Outcome, Request, Settings};
 use super::{
-    CLUSTER, ONE, TWO, add_one, bind, block_machine, node, run_with_timeout, settings, start_single_node,
-    total, wait_for_outcome, wait_until,
+    CLUSTER, ONE, TWO, add_one, bind, block_machine, machine_records, node, run_with_timeout, settings,
+    start_single_node, total, wait_for_outcome, wait_until,
 };
 use crate::driver::{Node, PendingOutcome};
 
-/// A node without peers whose disk is paused.
+/// A node without peers whose disk is paused after the first sync, which stores its incarnation.
 fn start_with_paused_disk(limits: Limits) -> (Node<Adder>, MemoryDisk) {
     let disk = MemoryDisk::default();
     let node = node(ONE, &[]).limits(limits).start(disk.open()).expect("the node starts");
+    wait_until("the incarnation is durable", || node.handle().counters().records == 1);
     disk.set_paused(true);
     (node, disk)
 }
@@ -82,7 +83,7 @@ fn requests_in_flight_share_syncs() {
         wait_for_outcome("addition", pending).expect("the node runs");
     }
     let counters = node.handle().counters();
-    assert_eq!((counters.records, counters.syncs), (500, 2));
+    assert_eq!((counters.records, counters.syncs), (1 + 500, 1 + 2));
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn failed_sync_stops_the_node_with_a_reason() {
         node.handle().request(Request::Add(1)),
         Err(RequestError::NotTaken { request: Request::Add(1), reason: StopReason::Storage(_) })
     ));
-    assert_eq!(disk.contents().records.len(), 1, "the failed write is not on the disk");
+    assert_eq!(machine_records(&disk), 1, "the failed write is not on the disk");
 }
 
 #[test]
@@ -204,7 +205,7 @@ fn node_with_a_full_disk_waits_for_space() {
     wait_until_taken(&node, 3);
     assert!(matches!(run_with_timeout("shutdown", || node.shutdown()), StopReason::Shutdown));
     assert!(matches!(wait_for_outcome("addition", lost), Err(RequestError::Stopped(StopReason::Shutdown))));
-    assert_eq!(disk.contents().records.len(), 2, "only acknowledged records are on the disk");
+    assert_eq!(machine_records(&disk), 2, "only acknowledged records are on the disk");
 }
 
 #[test]
@@ -232,7 +233,7 @@ fn shutdown_answers_all_and_persists_submitted_writes() {
         }
     }
     assert!(matches!(run_with_timeout("shutdown", || shutdown.join()), Ok(StopReason::Shutdown)));
-    assert_eq!(disk.contents().records.len(), 2);
+    assert_eq!(machine_records(&disk), 2);
     assert!(matches!(handle.try_request(Request::Add(1)), Err(RequestError::NotTaken { .. })));
 }
 
@@ -282,7 +283,7 @@ fn shutdown_under_load_completes_every_request() {
             let counts = run_with_timeout("client", || client.join()).expect("no panic");
             (known, unknown) = (known + counts.0, unknown + counts.1);
         }
-        let records = disk.contents().records.len();
+        let records = machine_records(&disk);
         assert!((known..=known + unknown).contains(&records), "{known} + {unknown} of {records}");
     }
 }
@@ -314,15 +315,20 @@ fn machine_panic_stops_the_node_with_its_message() {
     assert!(matches!(run_with_timeout("shutdown", || node.shutdown()), StopReason::Panicked(_)));
 }
 
-/// Storage that panics in the first sync, or else while it writes a snapshot.
+/// Storage that panics in the first sync after an append, or else while it writes a snapshot.
 struct PanickingStorage {
     storage: Box<dyn Storage>,
     panics_in_sync: bool,
+    has_appended: bool,
 }
 
 impl Storage for PanickingStorage {
-    fn lineage(&mut self) -> Box<dyn LineageFile> {
-        self.storage.lineage()
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.storage.store_identity(file)
+    }
+
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.storage.reset(file)
     }
 
     fn load(&mut self) -> Result<Contents, StorageError> {
@@ -330,6 +336,7 @@ impl Storage for PanickingStorage {
     }
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
+        self.has_appended = true;
         self.storage.append(group, record)
     }
 
@@ -352,7 +359,7 @@ impl Storage for PanickingStorage {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        if self.panics_in_sync { panic!("panic in sync") } else { self.storage.sync() }
+        if self.panics_in_sync && self.has_appended { panic!("panic in sync") } else { self.storage.sync() }
     }
 
     fn read_snapshot(
@@ -373,7 +380,7 @@ impl Storage for PanickingStorage {
 fn storage_panic_stops_the_node() {
     let storage = |panics_in_sync| {
         let storage = Box::new(MemoryDisk::default().open());
-        PanickingStorage { storage, panics_in_sync }
+        PanickingStorage { storage, panics_in_sync, has_appended: false }
     };
     let node = node(ONE, &[]).start(storage(true)).expect("the node starts");
     match wait_for_outcome("request", submit(&node)) {

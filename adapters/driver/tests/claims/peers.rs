@@ -1,104 +1,27 @@
 //! Claims about peers: handshakes, malformed input and reconnects.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
-use quorate::codec::{self, FrameHeader};
-use quorate::{ClusterId, DurableMachine, NodeId};
+use quorate::ClusterId;
 use quorate_driver::{Counters, Limits, MemoryDisk, PerLane};
 
 use super::adder::{Adder, Message, Outcome, Request};
+use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
+use super::raw_peer::{RawPeer, accept, connect, dial, dial_lane, framed, receive};
 use super::{
-    CLUSTER, ONE, THREE, TIMEOUT, TWO, add_one, bind, handshake, limits_without_timeouts, node,
-    run_with_timeout, settings, total, wait_for_outcome, wait_until,
+    CLUSTER, ONE, THREE, TWO, add_one, bind, limits_without_timeouts, node, run_with_timeout, settings,
+    total, wait_for_outcome, wait_until,
 };
 use crate::driver::{Node, clusters};
 
 /// Node one, listening, whose peer node two does not run.
 fn start_with_absent_peer(limits: Limits) -> (Node<Adder>, String) {
-    start_on(&MemoryDisk::default(), limits)
-}
-
-fn start_on(disk: &MemoryDisk, limits: Limits) -> (Node<Adder>, String) {
     let (listener, address) = bind();
     let addresses = [(TWO, "127.0.0.1:1".to_string())];
     let builder = node(ONE, &[]).peers(addresses).listener(listener).limits(limits);
-    (builder.start(disk.open()).expect("the node starts"), address)
-}
-
-fn connect(address: &str) -> TcpStream {
-    let stream = TcpStream::connect(address).expect("the node listens");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("the socket is open");
-    stream
-}
-
-fn hello(version: u8, cluster: ClusterId, from: NodeId, to: NodeId) -> Vec<u8> {
-    let numbers = [cluster.get(), from.get(), to.get()];
-    [b"quorate", &[version][..], &numbers.map(u64::to_le_bytes).concat()].concat()
-}
-
-/// Dials node one as node two, and completes the handshake.
-fn dial(address: &str) -> TcpStream {
-    dial_lane(address, handshake::DATA)
-}
-
-fn dial_lane(address: &str, lane: u8) -> TcpStream {
-    let mut stream = introduce(address, lane);
-    stream.read_exact(&mut [0]).expect("the node sends its membership");
-    stream
-}
-
-/// Dials node one as node two, up to the last message of the handshake.
-fn introduce(address: &str, lane: u8) -> TcpStream {
-    let mut stream = connect(address);
-    stream.write_all(&hello(handshake::VERSION, CLUSTER, TWO, ONE)).expect("the connection is open");
-    let mut reply = [0; 33];
-    stream.read_exact(&mut reply).expect("the node replies");
-    assert_eq!(reply[32], 0, "the hello is accepted");
-    stream.read_exact(&mut [0; handshake::GREETING_BYTES]).expect("the node greets");
-    stream.write_all(&handshake::introduction(lane)).expect("the connection is open");
-    stream
-}
-
-/// Accepts both connections of node one as node two.
-fn accept(listener: &TcpListener) -> PerLane<TcpStream> {
-    PerLane { data: accept_lane(listener, handshake::DATA), urgent: accept_lane(listener, handshake::URGENT) }
-}
-
-/// The node joins with its first handshake, and then dials again.
-fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
-    loop {
-        let listener = listener.try_clone().expect("a descriptor");
-        let (mut stream, _) = run_with_timeout("accept", move || listener.accept()).expect("the node dials");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("the socket is open");
-        stream.read_exact(&mut [0; 32]).expect("the node sends a hello");
-        let reply = hello(handshake::VERSION, CLUSTER, TWO, ONE);
-        stream
-            .write_all(&[&reply[..], &[0], &handshake::greeting()].concat())
-            .expect("the connection is open");
-        let mut introduction = [0; handshake::INTRODUCTION_BYTES];
-        stream.read_exact(&mut introduction).expect("the node introduces itself");
-        stream.write_all(&[handshake::JOINED]).expect("the connection is open");
-        if handshake::has_joined(&introduction) {
-            assert_eq!(introduction.last(), Some(&lane));
-            return stream;
-        }
-    }
-}
-
-/// A frame to node one, with its length.
-fn framed(from: NodeId, message: &[u8]) -> Vec<u8> {
-    let (mut frame, header) = (Vec::new(), FrameHeader { cluster: CLUSTER, from, to: ONE });
-    codec::encode_frame(&mut frame, header, |frame| codec::Sink::put(frame, message))
-        .expect("a vector has room");
-    [&(frame.len() as u32).to_le_bytes()[..], &frame].concat()
-}
-
-fn addition(sequence: u64) -> Vec<u8> {
-    let mut message = Vec::new();
-    Adder::encode_message(&Message::Add { sequence, amount: 1 }, &mut message).expect("a vector has room");
-    framed(TWO, &message)
+    (builder.start(MemoryDisk::default().open()).expect("the node starts"), address)
 }
 
 fn assert_closed(stream: &mut TcpStream) {
@@ -109,8 +32,8 @@ fn assert_closed(stream: &mut TcpStream) {
     }
 }
 
-fn wait_until_received(node: &Node<Adder>, frames: u64) {
-    wait_until("the frames are received", || node.handle().counters().frames_in == frames);
+fn wait_until_added(node: &Node<Adder>, sum: u64) {
+    wait_until("the additions are handled", || total(node.handle(), TWO) == sum);
 }
 
 /// Sends bytes over a new connection, waits until the node closes it, and returns the counters.
@@ -150,117 +73,99 @@ fn frame_with_wrong_sender_closes_the_connection() {
 
 #[test]
 fn frames_before_garbage_are_handled() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut stream = dial(&address);
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let mut stream = dial(&peer.address);
     let garbage = vec![9, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
-    stream.write_all(&[addition(1), addition(2), garbage].concat()).expect("the connection is open");
+    stream
+        .write_all(&[peer.addition(1), peer.addition(2), garbage].concat())
+        .expect("the connection is open");
     assert_closed(&mut stream);
     assert_eq!(total(node.handle(), TWO), 2);
 }
 
 #[test]
 fn incomplete_frame_waits_for_more_bytes() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut stream = dial(&address);
-    for byte in addition(1) {
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let mut stream = dial(&peer.address);
+    for byte in peer.addition(1) {
         stream.write_all(&[byte]).expect("the connection is open");
     }
-    wait_until_received(&node, 1);
-    assert_eq!(total(node.handle(), TWO), 1);
+    wait_until_added(&node, 1);
 }
 
 #[test]
 fn frame_longer_than_the_read_buffer_is_reassembled() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut stream = dial(&address);
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let mut stream = dial(&peer.address);
     // Malformed content is counted only after the checksum of the whole frame matched.
     stream.write_all(&framed(TWO, &vec![9; 1_000_000])).expect("the connection is open");
     assert_closed(&mut stream);
     assert_eq!(node.handle().counters().malformed_content, 1);
     // One read returns many short frames and the first part of another.
-    let mut stream = dial(&address);
-    stream.write_all(&(1..=5000).flat_map(addition).collect::<Vec<_>>()).expect("the connection is open");
-    wait_until_received(&node, 5000);
-    assert_eq!(total(node.handle(), TWO), 5000);
+    let mut stream = dial(&peer.address);
+    stream
+        .write_all(&(1..=5000).flat_map(|at| peer.addition(at)).collect::<Vec<_>>())
+        .expect("the connection is open");
+    wait_until_added(&node, 5000);
 }
 
 #[test]
 fn incomplete_frame_is_dropped_at_disconnect() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut stream = dial(&address);
-    let frame = addition(1);
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let mut stream = dial(&peer.address);
+    let frame = peer.addition(1);
     stream.write_all(&frame[..frame.len() - 1]).expect("the connection is open");
     drop(stream);
-    let mut stream = dial(&address);
+    let mut stream = dial(&peer.address);
     stream.write_all(&frame).expect("the connection is open");
-    wait_until_received(&node, 1);
-    assert_eq!(total(node.handle(), TWO), 1);
+    wait_until_added(&node, 1);
 }
 
 #[test]
 fn new_connection_replaces_the_old_one() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut old = dial(&address);
-    let mut new = dial(&address);
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let mut old = dial(&peer.address);
+    let mut new = dial(&peer.address);
     assert_closed(&mut old);
-    new.write_all(&addition(1)).expect("the connection is open");
-    wait_until_received(&node, 1);
+    new.write_all(&peer.addition(1)).expect("the connection is open");
+    wait_until_added(&node, 1);
 }
 
 #[test]
 fn urgent_frame_overtakes_an_incomplete_one() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let (mut data, mut urgent) = (dial(&address), dial_lane(&address, handshake::URGENT));
-    let frame = addition(2);
+    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let (mut data, mut urgent) = (dial(&peer.address), dial_lane(&peer.address, URGENT));
+    let frame = peer.addition(2);
     data.write_all(&frame[..10]).expect("the connection is open");
-    urgent.write_all(&addition(1)).expect("the connection is open");
-    wait_until_received(&node, 1);
+    urgent.write_all(&peer.addition(1)).expect("the connection is open");
+    wait_until_added(&node, 1);
     data.write_all(&frame[10..]).expect("the connection is open");
-    wait_until_received(&node, 2);
-    assert_eq!(total(node.handle(), TWO), 2);
-}
-
-#[test]
-fn unknown_lane_is_rejected() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    assert_closed(&mut introduce(&address, 2));
-    wait_until("the refusal is counted", || node.handle().counters().refused_protocol == 1);
+    wait_until_added(&node, 2);
 }
 
 #[test]
 fn invalid_hello_gets_a_verdict_and_is_rejected() {
     let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    // With the counts of refusals for the protocol, the cluster and the node.
     let wrong = [
-        (hello(99, CLUSTER, TWO, ONE), 1),
-        (hello(handshake::VERSION, ClusterId::new(8), TWO, ONE), 2),
-        (hello(handshake::VERSION, CLUSTER, TWO, THREE), 3),
+        (head(99, CLUSTER, TWO, ONE), 1, (1, 0, 0)),
+        (hello(ClusterId::new(8), TWO, ONE, DATA), 2, (1, 1, 0)),
+        (hello(CLUSTER, TWO, THREE, DATA), 3, (1, 1, 1)),
+        (hello(CLUSTER, THREE, ONE, DATA), 4, (1, 1, 2)),
+        (hello(CLUSTER, TWO, ONE, 2), 4, (2, 1, 2)),
     ];
-    for (hello, verdict) in wrong {
+    for (hello, verdict, refusals) in wrong {
         let mut stream = connect(&address);
         stream.write_all(&hello).expect("the connection is open");
         let mut reply = Vec::new();
         stream.read_to_end(&mut reply).expect("the node replies and closes");
-        assert_eq!((reply.len(), reply[32]), (33, verdict));
+        assert_eq!((reply.len(), reply[32]), (REPLY_BYTES, verdict));
+        wait_until("the refusal is counted", || {
+            let counters = node.handle().counters();
+            (counters.refused_protocol, counters.refused_cluster, counters.refused_node) == refusals
+        });
     }
-    wait_until("all refusals are counted", || {
-        let counters = node.handle().counters();
-        counters.refused_protocol + counters.refused_cluster + counters.refused_node == 3
-    });
-    let counters = node.handle().counters();
-    assert_eq!((counters.refused_protocol, counters.refused_cluster, counters.connections), (1, 1, 0));
-}
-
-#[test]
-fn unknown_node_without_the_key_of_the_cluster_is_rejected() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let mut stream = connect(&address);
-    stream.write_all(&hello(handshake::VERSION, CLUSTER, THREE, ONE)).expect("the connection is open");
-    stream.read_exact(&mut [0; 33 + handshake::GREETING_BYTES]).expect("the node greets");
-    stream.write_all(&handshake::introduction(handshake::DATA)).expect("the connection is open");
-    let mut reply = Vec::new();
-    stream.read_to_end(&mut reply).expect("the node replies and closes");
-    assert_eq!(reply, [handshake::RECEIVER_UNKNOWN]);
-    wait_until("the refusal is counted", || node.handle().counters().refused_node == 1);
+    assert_eq!(node.handle().counters().connections, 0);
 }
 
 #[test]
@@ -290,8 +195,8 @@ fn silent_connections_use_up_the_handshake_limit() {
 fn is_accepted(address: &str) -> bool {
     let mut stream = connect(address);
     // Fails if the node has closed the connection.
-    let _ = stream.write_all(&hello(handshake::VERSION, CLUSTER, TWO, ONE));
-    stream.read_exact(&mut [0; 33]).is_ok()
+    let _ = stream.write_all(&hello(CLUSTER, TWO, ONE, DATA));
+    stream.read_exact(&mut [0; REPLY_BYTES]).is_ok()
 }
 
 #[test]
@@ -314,39 +219,21 @@ fn silent_connection_times_out() {
 }
 
 #[test]
-fn handshake_may_take_longer_than_the_timeout_of_a_step() {
-    let handshake_timeout = Duration::from_millis(500);
-    let (_node, address) = start_with_absent_peer(Limits { handshake_timeout, ..Limits::default() });
-    let steps = [
-        (hello(handshake::VERSION, CLUSTER, TWO, ONE), 33 + handshake::GREETING_BYTES),
-        (handshake::introduction(handshake::DATA).to_vec(), 1),
-    ];
-    // A busy computer may need several attempts. None would succeed if the steps shared the timeout.
-    wait_until("a slow handshake is completed", || {
-        let mut stream = connect(&address);
-        steps.iter().all(|(message, reply_bytes)| {
-            std::thread::sleep(handshake_timeout * 3 / 5);
-            stream.write_all(message).and_then(|()| stream.read_exact(&mut vec![0; *reply_bytes])).is_ok()
-        })
-    });
-}
-
-#[test]
 fn dialer_rejects_a_wrong_peer() {
     let replies = [
-        (hello(99, CLUSTER, TWO, ONE), 1, (1, 0, 0)),
-        (hello(handshake::VERSION, ClusterId::new(8), TWO, ONE), 2, (0, 1, 0)),
-        (hello(handshake::VERSION, CLUSTER, THREE, ONE), 3, (0, 0, 1)),
-        (hello(handshake::VERSION, CLUSTER, TWO, ONE), 4, (0, 0, 1)),
+        (head(99, CLUSTER, TWO, ONE), 1, (1, 0, 0)),
+        (head(VERSION, ClusterId::new(8), TWO, ONE), 2, (0, 1, 0)),
+        (head(VERSION, CLUSTER, THREE, ONE), 3, (0, 0, 1)),
+        (head(VERSION, CLUSTER, TWO, ONE), 4, (0, 0, 1)),
     ];
     for (reply, verdict, expected) in replies {
         let (listener, address) = bind();
         let node = node(ONE, &[]).peers([(TWO, address)]).start(MemoryDisk::default().open());
         let node = node.expect("the node starts");
         let (mut stream, _) = listener.accept().expect("the node dials");
-        let mut received = [0; 32];
+        let mut received = [0; HELLO_BYTES];
         stream.read_exact(&mut received).expect("the node sends a hello");
-        assert_eq!(received[..], hello(handshake::VERSION, CLUSTER, ONE, TWO));
+        assert_eq!(received[..], hello(CLUSTER, ONE, TWO, DATA));
         stream.write_all(&[&reply[..], &[verdict]].concat()).expect("the connection is open");
         assert_closed(&mut stream);
         // The node counts a failed handshake before it dials again.
@@ -366,53 +253,37 @@ fn both_connections_are_redialled_after_one_is_closed() {
         let PerLane { data, urgent } = accept(&listener);
         let (closed, mut other) = if closes_urgent { (urgent, data) } else { (data, urgent) };
         drop(closed);
-        assert_closed(&mut other);
+        // Greetings may precede the end.
+        run_with_timeout("the other connection ends", move || _ = other.read_to_end(&mut Vec::new()));
     }
     assert_eq!(node.handle().counters().connections, 6);
 }
 
 #[test]
 fn urgent_messages_have_their_own_connection() {
-    let ((listener, ours), (theirs, address)) = (bind(), bind());
-    let node = node(ONE, &[ONE, TWO]).peers([(TWO, address)]).listener(listener);
-    let node = node.start(MemoryDisk::default().open()).expect("the node starts");
-    let PerLane { mut data, mut urgent } = accept(&theirs);
+    let (node, mut peer) = RawPeer::start(&[TWO], limits_without_timeouts());
     // The node repeats its addition, since nobody acknowledges it.
     let _pending = node.handle().submit(Request::Add(1)).expect("the node runs");
-    assert!(matches!(receive(&mut data), Message::Add { .. }));
-    let mut stream = dial(&ours);
-    stream.write_all(&addition(1)).expect("the connection is open");
-    assert!(matches!(receive(&mut urgent), Message::Acknowledge { sequence: 1 }));
-}
-
-/// Reads the next message to node two.
-fn receive(stream: &mut TcpStream) -> Message {
-    let mut length = [0; 4];
-    stream.read_exact(&mut length).expect("the node sends a frame");
-    let mut frame = vec![0; u32::from_le_bytes(length) as usize];
-    stream.read_exact(&mut frame).expect("the node sends the whole frame");
-    let (_, message) = codec::decode_frame(&frame, CLUSTER, TWO).expect("a frame");
-    Adder::decode_message(message).expect("a message")
+    assert!(matches!(receive(&mut peer.incoming.data), Message::Add { .. }));
+    let mut stream = dial(&peer.address);
+    stream.write_all(&peer.addition(1)).expect("the connection is open");
+    assert!(matches!(receive(&mut peer.incoming.urgent), Message::Acknowledge { sequence: 1 }));
 }
 
 #[test]
 fn stalled_peer_blocks_neither_node_nor_shutdown() {
-    let ((listener, ours), (theirs, address)) = (bind(), bind());
     // So long that the system keeps the stalled connection.
     let tcp_user_timeout = Duration::from_secs(60);
     let limits = Limits { outgoing_bytes: 1 << 16, tcp_user_timeout, ..limits_without_timeouts() };
-    let node = node(ONE, &[]).peers([(TWO, address)]).listener(listener).limits(limits);
-    let node = node.start(MemoryDisk::default().open()).expect("the node starts");
-    let _stalled = accept(&theirs);
-    wait_until("the node is connected", || node.handle().counters().connections == 2);
+    let (node, peer) = RawPeer::start(&[], limits);
     // The node acknowledges each addition. The acknowledgements fill all buffers towards the stalled peer.
-    let mut stream = dial(&ours);
+    let mut stream = dial(&peer.address);
     let mut stalled_rounds = 0;
     for first in (0..2_000_000).step_by(10_000) {
         let before = node.handle().counters();
-        let additions: Vec<_> = (first + 1..=first + 10_000).flat_map(addition).collect();
+        let additions: Vec<_> = (first + 1..=first + 10_000).flat_map(|at| peer.addition(at)).collect();
         stream.write_all(&additions).expect("the connection is open");
-        wait_until("the machine handles the additions", || total(node.handle(), TWO) == first + 10_000);
+        wait_until_added(&node, first + 10_000);
         let after = node.handle().counters();
         let is_stalled = after.bytes_out == before.bytes_out && after.dropped_full > before.dropped_full;
         stalled_rounds = if is_stalled { stalled_rounds + 1 } else { 0 };
@@ -424,21 +295,6 @@ fn stalled_peer_blocks_neither_node_nor_shutdown() {
         }
     }
     panic!("no message was ever dropped: {:?}", node.handle().counters());
-}
-
-#[test]
-fn node_stops_after_the_writes_of_its_handshakes() {
-    let disk = MemoryDisk::default();
-    let (node, address) = start_on(&disk, limits_without_timeouts());
-    disk.set_paused(true);
-    let _stream = introduce(&address, handshake::DATA);
-    wait_until("the incarnation of the peer is being written", || disk.paused_operations() == 1);
-    let stopping = std::thread::spawn(move || node.shutdown());
-    // Long enough for the node to stop; the test also passes if it is not.
-    std::thread::sleep(Duration::from_millis(100));
-    assert!(!stopping.is_finished(), "the next start would write the same file");
-    disk.set_paused(false);
-    run_with_timeout("shutdown", || stopping.join()).expect("no panic");
 }
 
 #[test]

@@ -16,12 +16,12 @@ use crate::driver::{Handle, TestCluster, clusters};
 type Store = Replicated<Keyspace, Heap<3, 1024>>;
 /// Takes snapshots often and sends them in small chunks.
 type SmallStore = Replicated<Keyspace, Heap<3, 64, 256>>;
-type ReplicatedKeyspace<const WINDOW: usize, const CHUNK: usize> =
-    Replicated<Keyspace, Heap<3, WINDOW, CHUNK>>;
+type ReplicatedKeyspace<const PEERS: usize, const WINDOW: usize, const CHUNK: usize> =
+    Replicated<Keyspace, Heap<PEERS, WINDOW, CHUNK>>;
 
 /// Repeats a request until its outcome is known.
-fn request_until_known<const W: usize, const C: usize>(
-    handle: &Handle<ReplicatedKeyspace<W, C>>,
+fn request_until_known<const P: usize, const W: usize, const C: usize>(
+    handle: &Handle<ReplicatedKeyspace<P, W, C>>,
     request: impl Fn() -> Request<Keyspace>,
 ) -> Outcome<Keyspace> {
     for _ in 0..1000 {
@@ -34,10 +34,16 @@ fn request_until_known<const W: usize, const C: usize>(
     panic!("no outcome is known after 1000 requests")
 }
 
+/// Adds one to the counter.
+pub fn addition() -> Request<Keyspace> {
+    Request::Command(Command::Write(WriteOperation::Add { key: "counter".into(), delta: 1 }))
+}
+
 /// Adds one to the counter and returns the sum. A repeated request may add more than one.
-fn count<const W: usize, const C: usize>(handle: &Handle<ReplicatedKeyspace<W, C>>) -> i64 {
-    let add = || Request::Command(Command::Write(WriteOperation::Add { key: "counter".into(), delta: 1 }));
-    match request_until_known(handle, add) {
+pub fn count<const P: usize, const W: usize, const C: usize>(
+    handle: &Handle<ReplicatedKeyspace<P, W, C>>,
+) -> i64 {
+    match request_until_known(handle, addition) {
         Outcome::Applied { reply: Reply::Operation(OperationReply::Integer(sum)), .. } => sum,
         other => panic!("another outcome: {other:?}"),
     }

@@ -1,41 +1,30 @@
 //! The handshake as a test sends it, byte by byte.
 
+use quorate::{ClusterId, NodeId};
+
 /// Handshake version.
 pub const VERSION: u8 = quorate_driver::handshake::VERSION;
 
-/// Length of a greeting: what the node remembers of its peer, the key of its cluster, its membership, and two addresses.
-pub const GREETING_BYTES: usize = 2 * 8 + 1 + 2 * 256;
+/// Length of a hello: its head, the lane, and an address after its length.
+pub const HELLO_BYTES: usize = 32 + 1 + 1 + 255;
 
-/// Length of an introduction: an incarnation, a greeting, and the lane.
-pub const INTRODUCTION_BYTES: usize = 8 + GREETING_BYTES + 1;
+/// Length of a reply: its head and a verdict.
+pub const REPLY_BYTES: usize = 32 + 1;
 
 /// The lane of entries, and that of heartbeats.
 pub const DATA: u8 = 0;
 pub const URGENT: u8 = 1;
 
-/// The membership of a node that votes.
-pub const JOINED: u8 = 1;
-
-/// The membership that a node sends to one that it does not know.
-pub const RECEIVER_UNKNOWN: u8 = 4;
-
-/// Greets from a peer that has joined, remembers nothing of the node, and has no key and no addresses.
-pub fn greeting() -> [u8; GREETING_BYTES] {
-    let mut bytes = [0; GREETING_BYTES];
-    bytes[16] = JOINED;
-    bytes
+/// The start of a hello or a reply.
+pub fn head(version: u8, cluster: ClusterId, from: NodeId, to: NodeId) -> Vec<u8> {
+    let numbers = [cluster.get(), from.get(), to.get()];
+    [b"quorate", &[version][..], &numbers.map(u64::to_le_bytes).concat()].concat()
 }
 
-/// Introduces a peer in its first incarnation.
-pub fn introduction(lane: u8) -> [u8; INTRODUCTION_BYTES] {
-    let mut bytes = [0; INTRODUCTION_BYTES];
-    bytes[4] = 1;
-    bytes[8..][..GREETING_BYTES].copy_from_slice(&greeting());
-    bytes[INTRODUCTION_BYTES - 1] = lane;
+/// A hello without an address, which fixed members do not need.
+pub fn hello(cluster: ClusterId, from: NodeId, to: NodeId, lane: u8) -> Vec<u8> {
+    let mut bytes = head(VERSION, cluster, from, to);
+    bytes.push(lane);
+    bytes.resize(HELLO_BYTES, 0);
     bytes
-}
-
-/// Returns true if the sender of an introduction has joined.
-pub fn has_joined(introduction: &[u8; INTRODUCTION_BYTES]) -> bool {
-    introduction[8 + 16] == JOINED
 }

@@ -155,15 +155,10 @@ fn command_and_reply_bytes_are_stable() {
         .expect("a vector is never full");
     assert_eq!(bytes, [0, 2, 1, 2]);
     bytes.clear();
-    let state = StateDigest { version: 1, index: Index::new(7), digest: 8 };
-    let report = DigestReport { node: NodeId::new(6), state };
-    codec::encode(&(Command::Report(report), Reply::Reported), &mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, [2, 6, 1, 7, 8, 2]);
-    bytes.clear();
     let abort = Command::Saga(Box::new(saga::Command::Abort { saga: "s".into() }));
     codec::encode(&(abort, Reply::Saga(Box::new(saga::Reply::Stale))), &mut bytes)
         .expect("a vector is never full");
-    assert_eq!(bytes, [3, 4, 1, b's', 3, 5]);
+    assert_eq!(bytes, [2, 4, 1, b's', 2, 5]);
 }
 
 /// The digests of all parts of the state, without commands between them.

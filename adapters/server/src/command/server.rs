@@ -7,11 +7,12 @@ use super::{
 use crate::cluster_slots::ClusterQuery;
 use crate::database::Database;
 use crate::key_events;
-use crate::node_list::Joining;
+use crate::members::leadership_name;
 use crate::resp::{Request, Value};
 use crate::scripts::ScriptCache;
 use crate::sentinel::{SERVICE, SentinelQuery};
 use crate::users::Login;
+use quorate::cluster::{Leadership, Operation, Role};
 use quorate::{NodeId, TxId};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
@@ -226,43 +227,27 @@ pub(super) fn config(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
     Ok(ParsedCommand::Reply(Value::map(settings.map(|(name, value)| (*name, Value::text(value))))))
 }
 
-/// `QUORATE.JOIN peer-address [REPLACE node] [SPARE] [RETURN node] [VERSION version]`
-pub(super) fn join(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
-    let address = str::from_utf8(request.part(1)).ok().filter(|address| {
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        address.len() <= 256 && port.is_some()
-    });
-    let address = address.ok_or_else(|| Value::error("ERR the peer address is not of the form HOST:PORT"))?;
-    let (mut replaces, mut spare, mut returning, mut version, mut at) = (None, false, None, 1, 2);
-    while at < request.len() {
-        let has_number = at + 1 < request.len();
-        if request.is(at, "spare") {
-            spare = true;
-            at += 1;
-        } else if request.is(at, "replace") && has_number {
-            replaces = Some(node_id(request, at + 1)?);
-            at += 2;
-        } else if request.is(at, "return") && has_number {
-            returning = Some(node_id(request, at + 1)?);
-            at += 2;
-        } else if request.is(at, "version") && has_number {
-            version = request
-                .integer(at + 1)
-                .and_then(|version| version.try_into().ok())
-                .ok_or_else(not_an_integer)?;
-            at += 2;
-        } else {
-            return Err(syntax_error());
-        }
-    }
-    let joining = returning.map_or(Joining::New { replaces, spare }, Joining::Returning);
-    Ok(ParsedCommand::Node(NodeCommand::Join { address: address.to_owned(), joining, version }))
+/// `QUORATE.PROMOTE node [replaced-node]`
+pub(super) fn promote(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
+    let spare = node_id(request, 1)?;
+    Ok(operate(match request.len() {
+        2 => Operation::SetRole(spare, Role::Voter),
+        _ => Operation::Replace { spare, replaced: node_id(request, 2)? },
+    }))
 }
 
-/// `QUORATE.PROMOTE spare [replaced-node]`
-pub(super) fn promote(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
-    let replaced = if request.len() > 2 { Some(node_id(request, 2)?) } else { None };
-    Ok(ParsedCommand::Node(NodeCommand::Promote { spare: node_id(request, 1)?, replaced }))
+/// `QUORATE.DEMOTE node`
+pub(super) fn demote(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
+    Ok(operate(Operation::SetRole(node_id(request, 1)?, Role::Learner)))
+}
+
+/// `QUORATE.LEADERSHIP node preferred|normal|avoided`
+pub(super) fn leadership(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
+    let mut all = [Leadership::Preferred, Leadership::Normal, Leadership::Avoided].into_iter();
+    let leadership = all.find(|leadership| request.is(2, leadership_name(*leadership)));
+    let leadership = leadership
+        .ok_or_else(|| Value::error("ERR leadership must be 'preferred', 'normal' or 'avoided'"))?;
+    Ok(operate(Operation::SetLeadership(node_id(request, 1)?, leadership)))
 }
 
 /// `QUORATE.TRANSFER node`
@@ -272,7 +257,11 @@ pub(super) fn transfer(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
 
 /// `QUORATE.REMOVE node`
 pub(super) fn remove(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
-    Ok(ParsedCommand::Node(NodeCommand::Remove(node_id(request, 1)?)))
+    Ok(operate(Operation::Remove(node_id(request, 1)?)))
+}
+
+const fn operate(operation: Operation) -> ParsedCommand {
+    ParsedCommand::Node(NodeCommand::Operate(operation))
 }
 
 fn node_id(request: &Request<'_>, index: usize) -> Result<NodeId, Value> {

@@ -172,9 +172,8 @@ mod tests {
     use super::super::store::{Request, Store};
     use super::*;
     use futures_util::future::join_all;
-    use quorate::NodeId;
     use quorate::paxos::synod::Ballot;
-    use quorate_server::{Members, MemoryStore, Server};
+    use quorate_server::{MemoryStore, Server};
     use std::cell::Cell;
     use std::sync::Arc;
     use tokio::net::TcpListener;
@@ -184,9 +183,8 @@ mod tests {
     async fn start_store() -> (watch::Sender<bool>, Endpoint) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("redis://{}", listener.local_addr().expect("an address"));
-        let members = Members::new(NodeId::new(1), [(NodeId::new(1), None)]);
         let (stop, stopped) = watch::channel(false);
-        tokio::spawn(Server::new(Arc::new(MemoryStore::default()), members).serve(listener, stopped));
+        tokio::spawn(Server::new(Arc::new(MemoryStore::default())).serve(listener, stopped));
         (stop, Endpoint::parse(&url).expect("a URL"))
     }
 

@@ -8,11 +8,11 @@ use super::limits::ScriptLimits;
 use crate::admission::REQUEST_TIMEOUT;
 use crate::command::{error_reply, refusal_error};
 use crate::contention::Attempts;
-use crate::disk_monitor;
 use crate::execute::commit_all;
 use crate::placement::group_index;
 use crate::resp::Value;
 use crate::server::Server;
+use crate::store;
 use crate::store::{Store, TransactionOutcome, Unavailable};
 use crate::users::Caller;
 use quorate::GroupId;
@@ -175,8 +175,8 @@ async fn attempt<S: Store>(
             Attempt::Read(value, transaction.watched)
         });
     }
-    if transaction.adds_data() && server.disk.refuses_data() {
-        return Err(Aborted(Value::error(disk_monitor::REFUSAL)));
+    if transaction.adds_data() && server.store.refuses_data() {
+        return Err(Aborted(Value::error(store::DISKS_FULL)));
     }
     transaction.check_limits().map_err(|refused| Aborted(refusal_error(refused)))?;
     let used = transaction.watched.clone();
@@ -221,16 +221,15 @@ async fn run<S: Store>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::MemoryStore;
     use crate::command::AnswerFormat;
     use crate::database::Database;
     use crate::scripts::ScriptCall;
-    use crate::{Members, MemoryStore};
     use futures_util::FutureExt;
-    use quorate::NodeId;
 
     #[tokio::test]
     async fn script_counts_until_it_ends_even_if_its_client_disconnects() {
-        let server = Server::new(Arc::new(MemoryStore::default()), Members::new(NodeId::new(1), []));
+        let server = Server::new(Arc::new(MemoryStore::default()));
         let endless = ScriptCall {
             database: Database::default(),
             body: "while true do end".into(),

@@ -1,16 +1,17 @@
 //! Upgrades of real nodes to a release that only these tests have.
 
 use super::*;
-use crate::{DiskError, Members, ReplicaConfig, Server, open_disk};
-use quorate::ClusterId;
+use crate::{ReplicaConfig, Store, create_node, open_disk};
+use quorate::cluster::{Config, Identity, Start};
+use quorate::{ClusterId, NodeId};
 use quorate_kv::keyspace::{Command, Reply, WriteOperation};
 use quorate_kv::service;
+use quorate_tokio::StartError;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::net::TcpListener;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const GROUPS: u64 = 2;
@@ -27,7 +28,7 @@ const NEXT: Release = Release {
     },
 };
 
-/// Nodes with files and sockets. They follow the version of their groups only when a test makes them.
+/// Nodes with files and sockets.
 struct Cluster {
     data: TempDir,
     /// Each node keeps its port across restarts.
@@ -41,7 +42,10 @@ impl Cluster {
         let bind = |id| (NodeId::new(id), std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
         let (data, listeners) = (TempDir::new().expect("a directory"), (1..=3).map(bind).collect());
         let mut cluster = Self { data, listeners, nodes: BTreeMap::new() };
+        let addresses = (1..=3).map(|number| (NodeId::new(number), cluster.address(number))).collect();
         for (number, release) in (1..).zip(releases) {
+            let identity = Identity::first(CLUSTER, NodeId::new(number), &addresses, GROUPS, VERSION);
+            create_node(&cluster.data.path().join(number.to_string()), identity).expect("a new directory");
             cluster.restart(number, release).await.expect("a new directory");
         }
         cluster
@@ -53,26 +57,21 @@ impl Cluster {
         }
     }
 
-    /// Starts a node again. All releases check the data directory as this one does.
-    async fn restart(&mut self, number: u64, release: Release) -> Result<(), DiskError> {
+    fn address(&self, number: u64) -> String {
+        self.listeners[&NodeId::new(number)].local_addr().expect("an address").to_string()
+    }
+
+    async fn restart(&mut self, number: u64, release: Release) -> Result<(), StartError> {
         self.stop(number).await;
-        let (id, directory) = (NodeId::new(number), self.data.path().join(number.to_string()));
-        let disk = open_disk(&directory, CLUSTER, id, self.listeners.keys().copied(), GROUPS, true)?;
-        let address = |socket: &std::net::TcpListener| socket.local_addr().expect("an address").to_string();
-        let listener = self.listeners[&id].try_clone().expect("a socket");
+        let listener = self.listeners[&NodeId::new(number)].try_clone().expect("a socket");
         listener.set_nonblocking(true).expect("a socket");
         let config = ReplicaConfig {
-            cluster: CLUSTER,
-            id,
-            peers: self.listeners.iter().map(|(id, socket)| (*id, address(socket))).collect(),
-            joins: None,
-            client_address: String::new(),
-            groups: GROUPS,
+            cluster: Config { groups: GROUPS, ..Config::new(self.address(number), Start::Wait) },
             listener: TcpListener::from_std(listener).expect("a socket"),
             tls: None,
-            disk,
+            disk: open_disk(&self.data.path().join(number.to_string())).expect("the directory is free"),
         };
-        let node = Replica::start_release(config, release).await.expect("its own data");
+        let node = Replica::start_release(config, release).await?;
         self.nodes.insert(number, Arc::new(node));
         Ok(())
     }
@@ -101,20 +100,6 @@ async fn eventually(what: &str, attempt: impl AsyncFn() -> bool) {
     tokio::time::timeout(Duration::from_secs(60), attempts).await.expect(what);
 }
 
-/// The reply of a node to one of this release that wants to join.
-async fn join_reply(node: &Arc<Replica>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
-    let (_stop, stopped) = watch::channel(false);
-    let server = Server::new(Arc::clone(node), Members::new(node.handle().id(), []));
-    tokio::spawn(server.serve(listener, stopped));
-    let (mut socket, mut reply) = (TcpStream::connect(address).await.expect("it listens"), String::new());
-    let request = format!("QUORATE.JOIN 127.0.0.1:1 VERSION {VERSION}\r\n");
-    socket.write_all(request.as_bytes()).await.expect("it reads");
-    BufReader::new(socket).read_line(&mut reply).await.expect("a reply");
-    reply
-}
-
 #[tokio::test]
 async fn upgrade_is_not_finished_while_a_member_may_be_outdated() {
     let mut cluster = Cluster::start([NEXT, NEXT, Release::THIS]).await;
@@ -126,11 +111,10 @@ async fn upgrade_is_not_finished_while_a_member_may_be_outdated() {
     // Node 3 has run the next release, but it is down, and may return with either.
     cluster.restart(3, NEXT).await.expect("nothing has changed");
     let (first, third) = (Arc::clone(&cluster.nodes[&1]), NodeId::new(3));
-    let is_upgraded =
-        async || first.peer_addresses().get(&third).is_some_and(|peer| peer.version == NEXT.version);
-    eventually("node 1 knows its release", is_upgraded).await;
+    let row = || first.cluster().nodes.into_iter().find(|node| node.row.id == third).expect("it is listed");
+    eventually("node 1 knows its release", async || row().row.node.version == NEXT.version).await;
     cluster.stop(3).await;
-    eventually("node 1 misses it", async || !first.is_connected(third)).await;
+    eventually("node 1 misses it", async || !row().is_live).await;
     eventually("the upgrade is refused", async || first.finish_upgrade().await == Err(outdated)).await;
 
     cluster.restart(1, Release::THIS).await.expect("a node can go back");
@@ -141,30 +125,15 @@ async fn upgrade_is_not_finished_while_a_member_may_be_outdated() {
 async fn new_command_finishes_the_upgrade_and_shuts_out_the_previous_release() {
     let mut cluster = Cluster::start([NEXT; 3]).await;
     eventually("a new command is applied", async || cluster.new_command(1).await.is_ok()).await;
-    for group in cluster.nodes[&1].placement().groups() {
-        let stored = async || cluster.nodes[&1].query(group, Query::Get { key: VERSION_KEY.into() }).await;
-        eventually("each group has the version", async || {
-            stored().await.is_ok_and(|at| number(&at) == NEXT.version)
-        })
-        .await;
-    }
-    let reply = join_reply(&cluster.nodes[&1]).await;
-    assert!(reply.starts_with("-ERR this cluster was upgraded"), "{reply}");
-
-    // Node 3 has not noted the version, so it starts. It stops once it has applied that entry.
-    cluster.restart(3, Release::THIS).await.expect("the directory has the previous version");
-    let follow = async |number| cluster.nodes[&number].follow_version().await;
-    eventually("node 3 stops", async || follow(3).await == Err(Unavailable::Stopped)).await;
-    assert_eq!(cluster.old_command(3).await, Err(Unavailable::Stopped));
-    eventually("node 2 notes the version", async || {
-        follow(2).await.is_ok() && cluster.nodes[&2].version() == NEXT.version
+    eventually("all nodes note the version", async || {
+        cluster.nodes.values().all(|node| node.cluster().version == NEXT.version)
     })
     .await;
     for number in 1..=3 {
         let refused = cluster.restart(number, Release::THIS).await;
         assert!(
-            matches!(refused, Err(DiskError::Version(Some(version))) if version == NEXT.version),
-            "node {number}"
+            matches!(refused, Err(StartError::Rejected(Rejection::TooOld(_)))),
+            "node {number}: {refused:?}"
         );
     }
 }

@@ -68,7 +68,7 @@ const CATEGORIES: &[(&str, &[&str])] = &[
         "keys", "sort", "sort_ro", "flushdb", "flushall", "info", "config", "client|list", "acl|setuser", "acl|getuser", "acl|deluser", "acl|list",
         "acl|users", "acl|log", "quorate.status", "quorate.members", "quorate.nodes", "quorate.join",
         "quorate.remove", "quorate.promote", "quorate.transfer", "quorate.transactions", "quorate.force",
-        "quorate.upgrade", "quorate.backup",
+        "quorate.upgrade", "quorate.backup", "quorate.demote", "quorate.leadership",
     ]),
     ("blocking", &[
         "blpop", "brpop", "brpoplpush", "blmove", "bzpopmin", "bzpopmax", "wait", "xread", "xreadgroup",
@@ -110,7 +110,7 @@ const CATEGORIES: &[(&str, &[&str])] = &[
 const ADMIN: &[&str] = &[
     "config", "client|list", "acl|setuser", "acl|getuser", "acl|deluser", "acl|list", "acl|users", "acl|log", "quorate.status",
     "quorate.members", "quorate.nodes", "quorate.join", "quorate.remove", "quorate.promote", "quorate.transfer",
-    "quorate.transactions", "quorate.force", "quorate.upgrade", "quorate.backup",
+    "quorate.transactions", "quorate.force", "quorate.upgrade", "quorate.backup", "quorate.demote", "quorate.leadership",
 ];
 
 /// Commands that show something to an administrator, and change nothing.

@@ -1,9 +1,9 @@
 //! Replies to each command and each script.
 
 use crate::support::{TestClient, TestServer, serve};
-use quorate_disk::DiskSpace;
+use quorate::NodeId;
 use quorate_kv::keyspace::limits::{KEYS, OPERATIONS};
-use quorate_server::{DiskUsage, MemoryStore, Store};
+use quorate_server::{MemoryStore, Store};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -554,15 +554,8 @@ async fn hello_3_switches_to_resp3() {
 #[tokio::test]
 async fn almost_full_disk_refuses_only_writes_that_add_data() {
     let (_served, store, mut client) = start_memory_server().await;
-    let set_free_bytes = |free_bytes| {
-        let space = DiskSpace { total_bytes: 1 << 30, free_bytes, snapshot_bytes: 0, old_log_bytes: 0 };
-        store.set_disk_usage(DiskUsage { space, rejected_writes: 0 });
-    };
     client.assert_replies(&[("SET k v", "OK"), ("SET lock mine PX 1000000", "OK")]).await;
-    set_free_bytes(1 << 20);
-    while client.request("SET k v").await == "OK" {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    store.set_refuses_data(true);
     for refused in ["SET k v", "INCR n", "MSET a 1 b 2 c 3 d 4", "SET other mine NX PX 1000"] {
         let reply = client.request(refused).await;
         assert!(reply.contains("OOM disks are almost full"), "{refused}: {reply}");
@@ -578,21 +571,16 @@ async fn almost_full_disk_refuses_only_writes_that_add_data() {
         ("EVALSHA c3f8721cbb97f72bc19e972846bd7aaf91901658 1 lock mine", "1"),
     ];
     client.assert_replies(&accepted).await;
-    assert!(client.request("QUORATE.STATUS").await.contains("\"free-bytes\" 1048576 \"almost-full\" 1"));
-    set_free_bytes(1 << 29);
-    while client.request("SET k v").await != "OK" {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    store.set_refuses_data(false);
+    client.assert_replies(&[("SET k v", "OK")]).await;
 }
 
 #[tokio::test]
 async fn status_members_and_info_describe_the_cluster() {
     let (served, store, mut client) = start_memory_server().await;
     let own = served.address.to_string();
-    // A node writes its address to the keyspace when it starts.
-    while client.request("GET quorate:address:1").await != format!("{own:?}") {
-        tokio::task::yield_now().await;
-    }
+    store.list_node(NodeId::new(1), &own);
+    store.list_node(NodeId::new(2), "");
     assert_eq!(client.request("QUORATE.MEMBERS").await, format!("[[1 {own:?}] [2 nil]]"));
     let reserved = "ERR keys that begin with 'quorate:' belong to the cluster";
     client
@@ -612,12 +600,13 @@ async fn status_members_and_info_describe_the_cluster() {
     }).collect();
     assert_eq!(groups.len(), 4);
     let status = format!(
-        "[\"id\" 1 \"groups\" [{}] \"data-lost\" [] \"state-differs\" [] \"disk\" nil]",
+        "[\"id\" 1 \"cluster\" \"0000000000000000\" \"groups\" [{}] \"data-lost\" [] \"state-differs\" [] \"diverged\" [] \
+         \"other-clusters\" [] \"disk\" nil]",
         groups.join(" ")
     );
     assert_eq!(shown, status);
     let info = client.request("INFO").await;
-    assert!(info.contains("groups:4\\r\\ngroups_led:4") && info.contains("db0:keys=2"), "{info}");
+    assert!(info.contains("groups:4\\r\\ngroups_led:4") && info.contains("db0:keys=1"), "{info}");
 }
 
 #[tokio::test]
@@ -752,7 +741,8 @@ async fn connected_clients_are_listed_with_their_names() {
 
 #[tokio::test]
 async fn cluster_commands_give_all_slots_to_nodes_with_an_address() {
-    let (served, _, mut client) = start_memory_server().await;
+    let (served, store, mut client) = start_memory_server().await;
+    store.list_node(quorate::NodeId::new(1), &served.address.to_string());
     let (id, port) = (format!("{:040x}", 1), served.address.port());
     let conversation = [
         ("CLUSTER SLOTS", &*format!("[[0 16383 [\"127.0.0.1\" {port} {id:?} []]]]")),

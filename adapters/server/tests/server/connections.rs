@@ -8,8 +8,8 @@ use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, WriteOperation, WriteSet};
 use quorate_kv::service::{LockCommand, LockTable, SagaCommand, SagaQueryReply};
 use quorate_server::{
-    Channels, FrozenGroup, HeuristicOutcome, InDoubt, Members, MemoryStore, Placement, ReadyQueues, Server,
-    Store, TransactionOutcome, Unavailable, Users, Waiters,
+    Channels, FrozenGroup, HeuristicOutcome, InDoubt, MemoryStore, Placement, ReadyQueues, Server, Store,
+    TransactionOutcome, Unavailable, Users, Waiters,
 };
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,7 +76,7 @@ async fn end_of_silent_client(
 }
 
 fn server() -> Server<MemoryStore> {
-    Server::new(Arc::new(MemoryStore::default()), Members::new(NodeId::new(1), []))
+    Server::new(Arc::new(MemoryStore::default()))
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +92,7 @@ async fn client_has_to_finish_a_request_but_may_be_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn client_has_to_go_on_with_a_backup() {
-    let server = Server::new(GatedStore::new(0, Ok(())), Members::new(NodeId::new(1), []));
+    let server = Server::new(GatedStore::new(0, Ok(())));
     let ended = end_of_silent_client(&server, b"QUORATE.BACKUP\r\n");
     let ended = tokio::time::timeout(Duration::from_secs(600), ended).await;
     assert_eq!(ended, Ok((Err(io::ErrorKind::TimedOut), Duration::from_secs(60))));
@@ -372,8 +372,8 @@ impl Store for GatedStore {
     }
 
     /// Two transactions in two groups each; an operator has resolved the first one in one of them.
-    fn lost_nodes(&self) -> Vec<NodeId> {
-        Vec::new()
+    fn cluster(&self) -> quorate::cluster::Status {
+        quorate::cluster::Status::default()
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubt>, Unavailable> {
@@ -407,8 +407,7 @@ impl Store for GatedStore {
 
 #[tokio::test]
 async fn pipelined_writes_never_overlap_a_read() {
-    // The first command writes the node's address.
-    let store = GatedStore::new(1, Ok(()));
+    let store = GatedStore::new(0, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     let requests = "*3\r\n$6\r\nINCRBY\r\n$1\r\nn\r\n$1\r\n1\r\n*3\r\n$6\r\nINCRBY\r\n$1\r\nn\r\n$1\r\n2\r\n\
@@ -453,8 +452,7 @@ async fn assert_calls(store: &GatedStore, all: &[&str]) {
 
 #[tokio::test]
 async fn writes_are_in_flight_together_only_in_one_group() {
-    // The node queries its address in the keyspace and writes it.
-    let store = GatedStore::with_groups(2, 2, Ok(()));
+    let store = GatedStore::with_groups(2, 0, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
@@ -476,8 +474,7 @@ async fn writes_are_in_flight_together_only_in_one_group() {
 
 #[tokio::test]
 async fn multi_group_transaction_is_a_pipeline_barrier() {
-    // The node queries its address in the keyspace and writes it.
-    let store = GatedStore::with_groups(2, 2, Ok(()));
+    let store = GatedStore::with_groups(2, 0, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
@@ -498,8 +495,7 @@ async fn multi_group_transaction_is_a_pipeline_barrier() {
 
 #[tokio::test]
 async fn consecutive_reads_of_one_group_are_one_batch() {
-    // The node queries its address in the keyspace and writes it.
-    let store = GatedStore::with_groups(2, 2, Ok(()));
+    let store = GatedStore::with_groups(2, 0, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     let [a, b] = keys_by_group(2)[..] else { panic!("two groups") };
@@ -548,8 +544,7 @@ async fn transaction_is_whole_or_nothing_if_the_majority_returns_in_it() {
 
 #[tokio::test]
 async fn few_large_replies_of_a_connection_are_made_at_the_same_time() {
-    // The node queries its address in the keyspace and writes it.
-    let store = GatedStore::new(2, Ok(()));
+    let store = GatedStore::new(0, Ok(()));
     let served = serve(Arc::clone(&store), 100).await;
     let mut client = TestClient::connect(&served).await;
     client.send_bytes(b"LRANGE l 0 -1\r\n".repeat(20).as_slice()).await;
@@ -641,7 +636,7 @@ async fn unavailable_store_maps_to_redis_errors() {
 
 #[tokio::test(start_paused = true)]
 async fn observer_gets_an_error_when_its_node_is_cut_off() {
-    let server = Server::new(GatedStore::new(3, Ok(())), Members::new(NodeId::new(1), []));
+    let server = Server::new(GatedStore::new(3, Ok(())));
     let (mut client, socket) = tokio::io::duplex(1024);
     client.write_all(b"LOCK.OBSERVE x 1\r\n").await.expect("it fits");
     let ((_stop, stopped), start, mut reply) = (watch::channel(false), Instant::now(), Vec::new());

@@ -178,10 +178,6 @@ async fn script_spanning_groups_is_refused_inside_multi() {
 #[tokio::test]
 async fn single_group_requests_touch_no_other_group() {
     let (_served, store, mut client) = start_server_with_four_groups().await;
-    // A node writes its address to the keyspace when it starts.
-    while client.request("EXISTS quorate:address:1").await != "1" {
-        tokio::task::yield_now().await;
-    }
     let before = log_ends(&store).await;
     let group = Placement::new(GROUPS).group(b"{one}");
     client
@@ -423,8 +419,8 @@ impl<F: Future<Output = ()> + Send + 'static> Store for HookedStore<F> {
         self.store.status().await
     }
 
-    fn lost_nodes(&self) -> Vec<quorate::NodeId> {
-        self.store.lost_nodes()
+    fn cluster(&self) -> quorate::cluster::Status {
+        self.store.cluster()
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubt>, Unavailable> {

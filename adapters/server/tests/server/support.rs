@@ -1,7 +1,8 @@
 //! Servers in this process, and a client that returns replies as text.
 
+use quorate::cluster::{Config, Identity, Start};
 use quorate::{ClusterId, NodeId};
-use quorate_server::{Members, Replica, ReplicaConfig, Server, Store, open_disk};
+use quorate_server::{Replica, ReplicaConfig, Server, Store, create_node, open_disk};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 use std::collections::BTreeMap;
@@ -28,8 +29,7 @@ pub(crate) struct TestServer {
 pub(crate) async fn serve<S: Store>(store: Arc<S>, connections: usize) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let members = [(NodeId::new(1), Some(address.to_string())), (NodeId::new(2), None)];
-    let front = Server::new(store, Members::new(NodeId::new(1), members)).with_max_connections(connections);
+    let front = Server::new(store).with_max_connections(connections);
     let (stop, stopped) = watch::channel(false);
     let task = tokio::spawn(front.serve(listener, stopped));
     TestServer { address, stop, task }
@@ -46,23 +46,12 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
     }
     let peers: BTreeMap<_, _> = listeners.iter().map(|(id, address, _)| (*id, address.clone())).collect();
     let mut running = Vec::new();
-    for (id, _, listener) in listeners {
+    for (id, address, listener) in listeners {
         let directory = data.path().join(id.to_string());
-        let groups = 4;
-        let disk =
-            open_disk(&directory, cluster, id, peers.keys().copied(), groups, true).expect("a new log");
-        let (peers, client_address) = (peers.clone(), String::new());
-        let plan = ReplicaConfig {
-            cluster,
-            id,
-            peers,
-            joins: None,
-            client_address,
-            groups,
-            listener,
-            tls: None,
-            disk,
-        };
+        create_node(&directory, Identity::first(cluster, id, &peers, 4, quorate_kv::VERSION))
+            .expect("a new log");
+        let (cluster, disk) = (Config::new(address, Start::Wait), open_disk(&directory).expect("it is free"));
+        let plan = ReplicaConfig { cluster, listener, tls: None, disk };
         let replica = Arc::new(Replica::start(plan).await.expect("a new node"));
         let served = serve(Arc::clone(&replica), 100).await;
         running.push((replica, served));
@@ -75,8 +64,8 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
 /// Waits until a node knows the leader of each group, so that no request spends its timeout on the first
 /// elections.
 async fn wait_for_leaders(replica: &Replica) {
-    while replica.status().await.is_ok_and(|groups| groups.iter().any(|(_, status)| status.leader.is_none()))
-    {
+    let has_leader = |(_, status): &(_, quorate::raft::Status)| status.leader.is_some();
+    while replica.status().await.is_ok_and(|groups| groups.is_empty() || !groups.iter().all(has_leader)) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

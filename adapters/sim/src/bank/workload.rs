@@ -271,9 +271,7 @@ impl Clients {
     const fn timeouts_of(&mut self, ticket: Ticket) -> (&mut Timeouts<Ticket>, Duration) {
         match ticket {
             Ticket::Transaction(_) => (&mut self.transaction_timeouts, PREPARE_TIMEOUT),
-            Ticket::SingleGroup(..) | Ticket::Held(_) | Ticket::Immediate => {
-                (&mut self.request_timeouts, QUEUED_GRANT_TIMEOUT)
-            }
+            Ticket::SingleGroup(..) | Ticket::Held(_) => (&mut self.request_timeouts, QUEUED_GRANT_TIMEOUT),
         }
     }
 
@@ -424,7 +422,6 @@ impl Workload<Machine> for Clients {
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         match answer {
-            SubmitResult::Accepted(Ticket::Immediate) => {}
             SubmitResult::Accepted(ticket) => {
                 ensure(tag != INVALID_TAG, "an invalid transaction is refused", || format!("{ticket:?}"))?;
                 self.timeouts_of(ticket).0.on_accepted(at, ticket);

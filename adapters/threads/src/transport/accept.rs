@@ -1,19 +1,19 @@
 //! Connections that peers have dialled. One thread accepts them, and each has a thread that reads from it.
 
+use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{Builder, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate::NodeId;
 use quorate_driver::frames::ReceiveEnd;
-use quorate_driver::handshake::HandshakeError;
+use quorate_driver::handshake::{Caller, HEAD_BYTES, HandshakeError, Head, TAIL_BYTES};
 use quorate_driver::sync::Arc;
 use quorate_driver::sync::atomic::{AtomicUsize, Ordering};
-use quorate_driver::{Connections, Lane, LocalNode, Sender, StopSignal};
+use quorate_driver::{LocalNode, StopSignal};
 use tracing::{info, warn};
 
-use super::stream::{self, Connection, ReceivedFrames};
-use super::{join_all, set_options, shake_hands};
+use super::stream::{self, Connection};
+use super::{Network, Route, join_all, read_exact_until, set_options};
 
 /// Delay after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,14 +23,11 @@ const WAKE_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_WAKE_ATTEMPTS: usize = 100;
 
 /// State that all accepted connections share.
-pub(crate) struct AcceptContext {
-    pub(crate) local: LocalNode,
-    pub(crate) known_peers: Vec<NodeId>,
-    pub(crate) frames: Sender<ReceivedFrames>,
-    pub(crate) connections: Connections<Connection>,
-    pub(crate) stop: Arc<StopSignal<()>>,
+struct AcceptContext {
+    network: Arc<Network>,
+    stop: StopSignal<()>,
     /// Number of handshakes in progress.
-    pub(crate) handshakes: AtomicUsize,
+    handshakes: AtomicUsize,
 }
 
 /// An accepted connection and its thread.
@@ -39,9 +36,10 @@ struct ServedConnection {
     thread: JoinHandle<()>,
 }
 
-/// The thread that accepts connections.
+/// The thread that accepts connections. Dropping it closes them all, and waits until their threads have ended.
 pub(crate) struct Acceptor {
-    thread: JoinHandle<()>,
+    context: Arc<AcceptContext>,
+    thread: Option<JoinHandle<()>>,
     address: SocketAddr,
     /// Set when the listener is closed.
     closed: Arc<StopSignal<()>>,
@@ -49,31 +47,34 @@ pub(crate) struct Acceptor {
 
 impl Acceptor {
     /// Starts to accept connections.
-    pub(crate) fn start(listener: TcpListener, context: Arc<AcceptContext>) -> std::io::Result<Self> {
-        let id = context.local.identity.id;
+    pub(crate) fn start(listener: TcpListener, network: Arc<Network>) -> std::io::Result<Self> {
+        let name = format!("quorate-in-{}", network.local.name());
+        let context =
+            Arc::new(AcceptContext { network, stop: StopSignal::default(), handshakes: AtomicUsize::new(0) });
         let address = listener.local_addr()?;
         let closed = Arc::new(StopSignal::default());
-        let closing = Arc::clone(&closed);
+        let (closing, accepting) = (Arc::clone(&closed), Arc::clone(&context));
         let body = move || {
-            let served = accept(&listener, &context);
+            let served = accept(&listener, &accepting);
             drop(listener);
             closing.set(());
-            served.iter().for_each(|served| served.connection.close());
+            served.iter().for_each(|served| accepting.network.close(&served.connection));
             join_all(served.into_iter().map(|served| served.thread));
         };
-        let thread = Builder::new().name(format!("quorate-in-{id}")).spawn(body)?;
-        Ok(Self { thread, address, closed })
+        let thread = Builder::new().name(name).spawn(body)?;
+        Ok(Self { context, thread: Some(thread), address, closed })
     }
+}
 
-    /// Waits until all accepted connections and their threads have ended. [`AcceptContext::stop`] must be set
-    /// before.
-    pub(crate) fn join(self) {
+impl Drop for Acceptor {
+    fn drop(&mut self) {
+        self.context.stop.set(());
         // Only a new connection ends `accept`. An attempt can fail for lack of file descriptors, but other
         // threads close theirs meanwhile.
         for _ in 0..MAX_WAKE_ATTEMPTS {
             let _ = TcpStream::connect_timeout(&reachable(self.address), WAKE_TIMEOUT);
             if self.closed.wait_timeout(WAKE_TIMEOUT).is_some() {
-                return join_all([self.thread]);
+                return join_all(self.thread.take());
             }
         }
         warn!("cannot stop listening on {}: connecting to it failed", self.address);
@@ -92,7 +93,7 @@ const fn reachable(address: SocketAddr) -> SocketAddr {
 
 /// Accepts connections until the node stops. Returns those that are still open.
 fn accept(listener: &TcpListener, context: &Arc<AcceptContext>) -> Vec<ServedConnection> {
-    // Bounded by the handshakes in progress and two connections from each peer. Replaced connections end soon.
+    // Bounded by the handshakes in progress and by `Connections`. Replaced connections end soon.
     let mut served: Vec<ServedConnection> = Vec::new();
     while context.stop.reason().is_none() {
         let accepted = listener.accept();
@@ -121,12 +122,12 @@ impl AcceptContext {
         stream: TcpStream,
         address: SocketAddr,
     ) -> std::io::Result<Option<ServedConnection>> {
-        if context.handshakes.fetch_add(1, Ordering::Relaxed) >= context.local.limits.handshakes {
+        if context.handshakes.fetch_add(1, Ordering::Relaxed) >= context.network.local.limits.handshakes {
             context.handshakes.fetch_sub(1, Ordering::Relaxed);
-            context.local.metrics.refused_busy.add(1);
+            context.network.local.metrics.refused_busy.add(1);
             return Ok(None);
         }
-        set_options(&stream, context.local.limits.tcp_user_timeout);
+        set_options(&stream, context.network.local.limits.tcp_user_timeout);
         let connection = Arc::new(Connection::new(stream));
         let (serving, served) = (Arc::clone(context), Arc::clone(&connection));
         let body = move || {
@@ -134,7 +135,7 @@ impl AcceptContext {
             // The accepting thread holds the stream longer, so dropping it here does not close it.
             served.close();
         };
-        match Builder::new().name(format!("quorate-from-{}", context.local.identity.id)).spawn(body) {
+        match Builder::new().name(format!("quorate-from-{}", context.network.local.name())).spawn(body) {
             Ok(thread) => Ok(Some(ServedConnection { connection, thread })),
             Err(error) => {
                 context.handshakes.fetch_sub(1, Ordering::Relaxed);
@@ -144,34 +145,49 @@ impl AcceptContext {
     }
 
     fn serve(&self, connection: &Arc<Connection>, address: SocketAddr) {
-        let LocalNode { limits, metrics, .. } = &self.local;
-        let handshake = self.handshake(connection);
+        let Network { local, links, accepted, frames, .. } = &*self.network;
+        let LocalNode { limits, metrics, .. } = &**local;
+        let caller = self.handshake(connection, address);
         self.handshakes.fetch_sub(1, Ordering::Relaxed);
-        let (from, lane) = match handshake {
-            Ok(connected) => connected,
-            Err(error) => return self.local.on_accept_error(address, &error),
+        let caller = match caller {
+            Ok(caller) => caller,
+            Err(error) => return local.on_accept_error(address, &error),
         };
+        let Caller { route, lane, address: peer, .. } = &caller;
         metrics.connections.add(1);
-        info!(peer = %from, %address, ?lane, "accepted a connection");
-        let end = stream::receive(connection, from, limits.frame_bytes, &self.frames, metrics);
-        match end {
-            ReceiveEnd::BadLength(_) => warn!(peer = %from, "closed a connection: {end}"),
-            ReceiveEnd::Closed | ReceiveEnd::Io(_) => info!(peer = %from, ?lane, "lost a connection: {end}"),
+        info!(peer, %address, ?lane, "accepted a connection");
+        if let Some(link) = links.get(*route)
+            && let Route::Socket(wakers) = link.flusher()
+        {
+            wakers.dialer.notify();
         }
-        self.connections.remove(from, lane, connection);
+        let end = stream::receive(connection, *route, limits.frame_bytes, frames, metrics);
+        match connection.malformed.get().map_or(end, |malformed| ReceiveEnd::Malformed(*malformed)) {
+            end @ (ReceiveEnd::BadLength(_) | ReceiveEnd::Malformed(_)) => {
+                warn!(peer, %address, "closed a connection: {end}");
+            }
+            end @ (ReceiveEnd::Closed | ReceiveEnd::Io(_)) => info!(peer, ?lane, "lost a connection: {end}"),
+        }
+        accepted.remove(&caller, connection);
     }
 
-    /// Completes the handshake, and replaces the previous connection of the peer in its lane.
-    fn handshake(&self, connection: &Arc<Connection>) -> Result<(NodeId, Lane), HandshakeError> {
-        let replace = |from, lane| {
-            // Before the last bytes are sent: after them, the peer may dial again, and that connection is
-            // newer.
-            if let Some(old) = self.connections.replace(from, lane, Arc::clone(connection)) {
-                old.close();
-                self.frames.wake_senders();
-            }
-        };
-        let handshake = self.local.accept(self.known_peers.clone());
-        shake_hands(&connection.stream, handshake, self.local.limits.handshake_timeout, replace)
+    /// Completes the handshake, and replaces the previous connection of the caller.
+    fn handshake(&self, connection: &Arc<Connection>, address: SocketAddr) -> Result<Caller, HandshakeError> {
+        let (network, mut stream) = (&self.network, &connection.stream);
+        let deadline = Instant::now() + network.local.limits.handshake_timeout;
+        let (mut head, mut tail) = ([0; HEAD_BYTES], [0; TAIL_BYTES]);
+        read_exact_until(stream, &mut head, deadline)?;
+        let head = Head::decode(&head)?;
+        read_exact_until(stream, &mut tail[..head.tail_bytes()], deadline)?;
+        let (reply, caller) = network.local.answer(head, &tail, None);
+        if let Ok(caller) = &caller {
+            let is_peer = |route| network.links.get(route).is_some();
+            // Before the reply is sent: after it, the peer may dial again, and that connection is newer.
+            let replaced = network.accepted.add(caller, address.ip(), Arc::clone(connection), is_peer);
+            replaced.inspect(|old| network.close(old));
+        }
+        // Does not block: the bytes fit into the buffer of the new connection. A failure also ends the first read.
+        let _ = stream.write_all(&reply);
+        caller
     }
 }

@@ -1,79 +1,161 @@
 //! Connections that this node dials. Each has a thread that writes to it, and another that detects its end.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::OnceLock;
-use std::thread::{Builder, scope};
+use std::thread::{Builder, JoinHandle, scope};
+use std::time::Instant;
 
 use quorate::NodeId;
-use quorate_driver::handshake::HandshakeError;
-use quorate_driver::sync::{Arc, Mutex, lock};
-use quorate_driver::{Backoff, Lane, Link, LocalNode, Notify, PerLane, StopSignal};
-use tracing::info;
+use quorate_driver::handshake::{HandshakeError, REPLY_BYTES};
+use quorate_driver::sync::{self, Arc, Mutex, lock};
+use quorate_driver::{Backoff, Dial, Lane, Link, PerLane, StopSignal, random_seed};
+use tracing::{error, info};
 
 use super::stream::Connection;
-use super::{Route, set_options, shake_hands};
+use super::{LoopbackLink, Network, Route, Wakers, join_all, read_exact_until, set_options};
+
+/// A thread for each peer. Dropping it closes their connections, and waits until they have ended.
+pub(crate) struct Dialers {
+    network: Arc<Network>,
+    running: BTreeMap<NodeId, Arc<Dialer>>,
+    /// Also those of earlier peers, which may still look up a name.
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Dialers {
+    pub(crate) const fn new(network: Arc<Network>) -> Self {
+        Self { network, running: BTreeMap::new(), threads: Vec::new() }
+    }
+}
+
+impl Dial for Dialers {
+    type Flush = Route;
+
+    fn dial(&mut self, peer: NodeId, address: &str) -> Arc<Link<Route>> {
+        let Network { local, loopback, .. } = &*self.network;
+        if let Some(loopback) = loopback.clone() {
+            let metrics = Arc::clone(&local.metrics);
+            let route =
+                LoopbackLink { loopback, from: local.route, to: peer, metrics, held: Mutex::default() };
+            let link = Arc::new(Link::new(local, peer, address, Route::Loopback(route)));
+            link.set_connected(true);
+            return link;
+        }
+        let link = Arc::new(Link::new(local, peer, address, Route::Socket(Wakers::default())));
+        let dialer = Arc::new(Dialer {
+            network: Arc::clone(&self.network),
+            peer,
+            address: address.into(),
+            link: Arc::clone(&link),
+            stop: StopSignal::default(),
+            connections: Mutex::default(),
+        });
+        self.running.insert(peer, Arc::clone(&dialer));
+        self.threads.retain(|thread| !thread.is_finished());
+        match dialer.thread("to").spawn(move || dialer.run()) {
+            Ok(thread) => self.threads.push(thread),
+            Err(error) => {
+                error!(peer = address, "cannot start a thread to connect; restart this node: {error}")
+            }
+        }
+        link
+    }
+
+    fn hang_up(&mut self, peer: NodeId) {
+        self.running.remove(&peer).inspect(|dialer| dialer.end());
+        self.network.accepted.of(peer).iter().for_each(|connection| self.network.close(connection));
+    }
+}
+
+impl Drop for Dialers {
+    fn drop(&mut self) {
+        self.running.values().for_each(|dialer| dialer.end());
+        join_all(self.threads.drain(..));
+    }
+}
 
 /// The connections to one peer. They begin and end together, so a peer that gets heartbeats also gets entries.
-pub(crate) struct Dialer {
-    pub(crate) local: LocalNode,
-    pub(crate) peer: NodeId,
-    pub(crate) address: String,
-    pub(crate) link: Arc<Link<Route>>,
-    pub(crate) stop: Arc<StopSignal<()>>,
+struct Dialer {
+    network: Arc<Network>,
+    peer: NodeId,
+    address: String,
+    link: Arc<Link<Route>>,
+    stop: StopSignal<()>,
     /// The current connections, one for each lane at most.
-    pub(crate) connections: Mutex<Vec<Arc<Connection>>>,
+    connections: Mutex<Vec<Arc<Connection>>>,
 }
 
 impl Dialer {
-    /// Connects, sends the messages for the peer, and reconnects, until the node stops.
-    pub(crate) fn run(&self, seed: u64) {
-        let mut backoff = Backoff::new(&self.local.limits, seed);
+    /// Connects, sends the messages for the peer, and reconnects, until [`end`](Self::end).
+    fn run(&self) {
+        let local = &self.network.local;
+        let mut backoff = Backoff::new(&local.limits, random_seed());
         while self.stop.reason().is_none() {
-            match self.connect() {
+            match self.connect(local.may_bypass_address(&backoff)) {
                 Ok(connections) => {
-                    info!(peer = %self.peer, address = self.address, "connected");
+                    info!(peer = self.address, "connected");
                     backoff.on_connected();
                     let error = self.send_over(&connections);
-                    info!(peer = %self.peer, "disconnected: {error}");
+                    info!(peer = self.address, "disconnected: {error}");
                 }
-                Err(error) => self.local.on_dial_error(self.peer, &self.address, &error, &mut backoff),
+                Err(_) if self.stop.reason().is_some() => {}
+                Err(error) => local.on_dial_error(&self.address, &error, &mut backoff),
             }
             lock(&self.connections).clear();
-            self.stop.wait_timeout(backoff.delay());
+            // Two nodes that close each other's connections must not wake each other without a pause.
+            let delay = backoff.delay();
+            let retry_at = sync::Instant::now().checked_add(delay);
+            if self.stop.wait_timeout(delay.min(local.limits.min_backoff)).is_none() {
+                self.wakers().dialer.wait(retry_at);
+            }
         }
     }
 
-    /// Closes the connections, and wakes their threads. The dialer ends if `stop` was set before.
-    pub(crate) fn close(&self) {
-        lock(&self.connections).iter().for_each(|connection| connection.close());
-        Lane::ALL.into_iter().for_each(|lane| self.writer(lane).notify());
+    /// Ends the threads of this dialer, without waiting for them.
+    fn end(&self) {
+        self.stop.set(());
+        self.wakers().dialer.notify();
+        self.close();
     }
 
-    fn connect(&self) -> Result<PerLane<Arc<Connection>>, HandshakeError> {
-        let data = self.handshake(self.connect_by_name()?, Lane::Data)?;
-        let second =
-            TcpStream::connect_timeout(&data.stream.peer_addr()?, self.local.limits.connect_timeout)?;
-        Ok(PerLane { data, urgent: self.handshake(second, Lane::Urgent)? })
+    /// Closes the connections, and wakes their threads.
+    fn close(&self) {
+        lock(&self.connections).iter().for_each(|connection| connection.close());
+        Lane::ALL.into_iter().for_each(|lane| self.wakers().writers[lane].notify());
+    }
+
+    fn connect(&self, may_bypass: bool) -> Result<PerLane<Arc<Connection>>, HandshakeError> {
+        let stream = match (self.connect_by_name(), self.network.accepted.address_of(self.peer)) {
+            (Err(_), Some(address)) if may_bypass => self.connect_to(address)?,
+            (by_name, _) => by_name?,
+        };
+        let address = stream.peer_addr()?;
+        let data = self.handshake(stream, Lane::Data)?;
+        Ok(PerLane { data, urgent: self.handshake(self.connect_to(address)?, Lane::Urgent)? })
     }
 
     fn handshake(&self, stream: TcpStream, lane: Lane) -> Result<Arc<Connection>, HandshakeError> {
-        let LocalNode { limits, metrics, .. } = &self.local;
-        set_options(&stream, limits.tcp_user_timeout);
+        let local = &self.network.local;
+        set_options(&stream, local.limits.tcp_user_timeout);
         let connection = Arc::new(Connection::new(stream));
         lock(&self.connections).push(Arc::clone(&connection));
         // `close` does not see a connection that is stored after `stop` was set.
         if self.stop.reason().is_some() {
             return Err(HandshakeError::TimedOut);
         }
-        shake_hands(
-            &connection.stream,
-            self.local.dial(self.peer, lane),
-            limits.handshake_timeout,
-            |_, _| {},
-        )?;
-        metrics.connections.add(1);
+        // Does not block: the bytes fit into the buffer of the new connection.
+        (&connection.stream).write_all(&local.hello(self.peer, lane))?;
+        let mut reply = [0; REPLY_BYTES];
+        read_exact_until(&connection.stream, &mut reply, Instant::now() + local.limits.handshake_timeout)?;
+        local.check_reply(self.peer, &reply)?;
+        local.metrics.connections.add(1);
         Ok(connection)
+    }
+
+    fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        TcpStream::connect_timeout(&address, self.network.local.limits.connect_timeout)
     }
 
     /// Connects to the first address of the peer that accepts.
@@ -81,7 +163,7 @@ impl Dialer {
         let mut last = io::Error::new(ErrorKind::NotFound, "the host name has no address");
         // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server answers.
         for address in self.address.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, self.local.limits.connect_timeout) {
+            match self.connect_to(address) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = error,
             }
@@ -102,11 +184,10 @@ impl Dialer {
         };
         self.link.set_connected(true);
         scope(|scope| {
-            let named = |task| Builder::new().name(format!("quorate-{task}-{}", self.peer));
             let started = [
-                named("end").spawn_scoped(scope, || end(wait_for_close(&connections.data.stream))),
-                named("end").spawn_scoped(scope, || end(wait_for_close(&connections.urgent.stream))),
-                named("urgent").spawn_scoped(scope, || write(Lane::Urgent)),
+                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&connections.data.stream))),
+                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&connections.urgent.stream))),
+                self.thread("urgent").spawn_scoped(scope, || write(Lane::Urgent)),
             ];
             started.into_iter().filter_map(Result::err).for_each(end);
             write(Lane::Data);
@@ -122,18 +203,22 @@ impl Dialer {
             if self.stop.reason().is_some() {
                 return Err(io::Error::new(ErrorKind::Interrupted, "the node is stopping"));
             }
-            while self.link.take_frames(lane, &mut buffer, &self.local.metrics) {
+            while self.link.take_frames(lane, &mut buffer, &self.network.local.metrics) {
                 stream.write_all(&buffer)?;
             }
-            self.writer(lane).wait(None);
+            self.wakers().writers[lane].wait(None);
         }
         Ok(())
     }
 
-    /// Wakes the thread that writes the frames of a lane.
-    fn writer(&self, lane: Lane) -> &Notify {
+    /// The address comes from a peer, and a zero byte in the name of a thread causes a panic.
+    fn thread(&self, task: &str) -> Builder {
+        Builder::new().name(format!("quorate-{task}-{}", self.address.escape_debug()))
+    }
+
+    fn wakers(&self) -> &Wakers {
         match self.link.flusher() {
-            Route::Socket(writers) => &writers[lane],
+            Route::Socket(wakers) => wakers,
             Route::Loopback(_) => unreachable!("a dialled peer has sockets"),
         }
     }

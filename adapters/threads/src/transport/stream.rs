@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read};
 use std::net::{Shutdown, TcpStream};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::NodeId;
@@ -9,7 +10,6 @@ use quorate::codec::Malformed;
 use quorate_driver::frames::{FrameBatch, LENGTH_BYTES, READ_BYTES, ReceiveEnd, complete_frame_bytes};
 use quorate_driver::sync::Arc;
 use quorate_driver::{Metrics, Sender};
-use tracing::warn;
 
 /// Complete frames from one peer.
 #[derive(Debug)]
@@ -30,8 +30,8 @@ impl FrameBatch for ReceivedFrames {
     }
 
     fn reject(&self, malformed: Malformed) {
-        warn!(peer = %self.from, "closed a connection: malformed frame: {malformed}");
         if let Some(connection) = &self.connection {
+            connection.malformed.get_or_init(|| malformed);
             connection.close();
         }
     }
@@ -42,11 +42,13 @@ impl FrameBatch for ReceivedFrames {
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
     closed: AtomicBool,
+    /// The first frame that the machine has rejected.
+    pub(crate) malformed: OnceLock<Malformed>,
 }
 
 impl Connection {
     pub(crate) const fn new(stream: TcpStream) -> Self {
-        Self { stream, closed: AtomicBool::new(false) }
+        Self { stream, closed: AtomicBool::new(false), malformed: OnceLock::new() }
     }
 
     /// Closes the connection, and ends all reads and writes on it.

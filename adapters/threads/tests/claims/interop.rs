@@ -6,6 +6,8 @@ use quorate::NodeId;
 use quorate_threads::MemoryDisk;
 
 use crate::shared::adder::{Adder, Outcome, Request};
+use crate::shared::managed::{self, Host, Store, wait_for_members};
+use crate::shared::replicated::count;
 use crate::shared::{CLUSTER, ONE, THREE, TWO, add_one, bind, node, settings, total};
 
 const ALL: [NodeId; 3] = [ONE, TWO, THREE];
@@ -47,4 +49,23 @@ fn tokio_and_thread_nodes_form_one_cluster() {
         one.shutdown().await;
         two.shutdown().await;
     });
+}
+
+#[test]
+fn tokio_and_thread_nodes_begin_one_managed_cluster() {
+    let [Host { listener, config }, second, third] = Host::listed();
+    let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
+    listener.set_nonblocking(true).expect("the socket is open");
+    let starting = async {
+        let listener = tokio::net::TcpListener::from_std(listener).expect("the socket is open");
+        let builder = quorate_tokio::Node::<Store>::managed(config, managed::settings());
+        builder.listener(listener).start(MemoryDisk::default().open()).await
+    };
+    let one = runtime.block_on(starting).expect("the node starts");
+    let [two, three] = [second, third].map(|host| host.start(&MemoryDisk::default()));
+    wait_for_members(two.handle(), &ALL);
+    assert_eq!(runtime.block_on(one.handle().joined()).expect("the node runs").1, ONE);
+    // Each majority now has a node of both drivers.
+    three.shutdown();
+    assert!(count(two.handle()) > 0);
 }

@@ -43,11 +43,16 @@ fn idle_node_sleeps_and_stopped_node_leaks_no_thread() {
     let _silent_client = TcpStream::connect(&address).expect("the node listens");
     // The machine, its storage, the listener, and the reader of the silent client.
     wait_until("all threads run", || threads_named("-n9").0 == 4);
-    // Threads may still be starting up. After that, only a thread that polls is scheduled.
+    // Threads may still be starting up. After that, only a thread that polls is scheduled, and the machine for its cluster.
     wait_until("no thread is scheduled for a while", || {
-        let before = threads_named("-n9");
+        let switches = || {
+            let machine = threads_named("quorate-n9").1;
+            (machine, threads_named("-n9").1 - machine)
+        };
+        let (machine, others) = switches();
         std::thread::sleep(Duration::from_millis(300));
-        threads_named("-n9") == before
+        let after = switches();
+        after.0 <= machine + 2 && after.1 == others
     });
     run_with_timeout("shutdown with silent peers", || node.shutdown());
     // Linux lists a thread for a moment after it was joined.
@@ -65,12 +70,10 @@ fn reconnecting_peer_leaks_no_threads() {
     let mut streams = Vec::new();
     for count in 1..=10 {
         let mut stream = TcpStream::connect(&address).expect("the node listens");
-        let numbers = [CLUSTER.get(), TWO.get(), id.get()];
-        let hello = [b"quorate", &[handshake::VERSION][..], &numbers.map(u64::to_le_bytes).concat()].concat();
-        // One write with the whole handshake and a frame of one byte.
-        let introduction = handshake::introduction(handshake::DATA);
-        stream.write_all(&[&hello[..], &introduction, &[1, 0, 0, 0, 7]].concat()).expect("the node reads");
-        stream.read_exact(&mut [0; 33 + handshake::GREETING_BYTES + 1]).expect("the node replies");
+        // One write with the hello and a frame of one byte.
+        let hello = handshake::hello(CLUSTER, TWO, id, handshake::DATA);
+        stream.write_all(&[&hello[..], &[1, 0, 0, 0, 7]].concat()).expect("the node reads");
+        stream.read_exact(&mut [0; handshake::REPLY_BYTES]).expect("the node replies");
         wait_until("the frame is read", || node.handle().counters().bytes_in == 5 * count);
         streams.push(stream);
     }

@@ -6,106 +6,79 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate::NodeId;
-use quorate_driver::handshake::HandshakeError;
-use quorate_driver::{Backoff, Connections, Flush, Lane, Link, LinkTable, LocalNode, PerLane, random_seed};
+use quorate_driver::handshake::{HandshakeError, REPLY_BYTES};
+use quorate_driver::{Backoff, Dial, Flush, Lane, Link, LocalNode, PerLane, random_seed};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpStream, lookup_host};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::security::{self, OptionalSecurity, Stream};
-use super::stream::Connection;
-use super::{send, set_options, shake_hands, within};
+use super::security::{self, Stream};
+use super::{Network, send, set_options, within};
 
-/// Wakes the task that writes to the connections of a link.
+/// Wakes the task of a link.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionWaker(PerLane<Notify>);
+pub(crate) struct ConnectionWaker {
+    writers: PerLane<Notify>,
+    peer_seen: Notify,
+}
+
+impl ConnectionWaker {
+    /// Ends the delay before the next attempt to connect, because the peer has connected to this node.
+    pub(super) fn on_peer_seen(&self) {
+        self.peer_seen.notify_one();
+    }
+}
 
 impl Flush for ConnectionWaker {
     fn flush(&self, link: &Link<Self>) {
         for lane in Lane::ALL.into_iter().filter(|lane| !link.is_empty(*lane)) {
-            self.0[lane].notify_one();
+            self.writers[lane].notify_one();
         }
     }
 }
 
-/// The connections to all peers. Peers join and leave, and their addresses change.
+/// A task for each peer. Dropping it ends them all.
 pub(crate) struct Dialers {
-    local: LocalNode,
-    security: OptionalSecurity,
-    links: Arc<LinkTable<ConnectionWaker>>,
-    /// Connections that peers have dialled.
-    accepted: Arc<Connections<Connection>>,
-    addresses: watch::Receiver<BTreeMap<NodeId, String>>,
-    /// The task of each peer, and the address that it dials.
-    running: BTreeMap<NodeId, (String, AbortHandle)>,
+    network: Arc<Network>,
+    running: BTreeMap<NodeId, AbortHandle>,
     tasks: JoinSet<()>,
 }
 
 impl Dialers {
-    /// Begins to dial the peers.
-    pub(crate) fn start(
-        local: LocalNode,
-        security: OptionalSecurity,
-        links: Arc<LinkTable<ConnectionWaker>>,
-        accepted: Arc<Connections<Connection>>,
-        addresses: watch::Receiver<BTreeMap<NodeId, String>>,
-    ) -> Self {
-        let (running, tasks) = (BTreeMap::new(), JoinSet::new());
-        let mut dialers = Self { local, security, links, accepted, addresses, running, tasks };
-        dialers.update();
-        dialers
+    pub(crate) fn new(network: Arc<Network>) -> Self {
+        Self { network, running: BTreeMap::new(), tasks: JoinSet::new() }
     }
+}
 
-    /// Follows the changes of the addresses, until the task is aborted.
-    pub(crate) async fn run(mut self) {
-        while self.addresses.changed().await.is_ok() {
-            self.update();
-        }
-        // The last handle was dropped: the addresses stay as they are.
-        std::future::pending().await
-    }
+impl Dial for Dialers {
+    type Flush = ConnectionWaker;
 
-    fn update(&mut self) {
-        let addresses = self.addresses.borrow_and_update().clone();
-        self.running.retain(|peer, (address, task)| {
-            let is_current = addresses.get(peer) == Some(address);
-            if !is_current {
-                task.abort();
-            }
-            is_current
-        });
-        // A node that was removed learns that when it connects again.
-        for connection in self.accepted.take_others(|peer| addresses.contains_key(&peer)) {
-            connection.close();
-        }
-        let old_links = self.links.get();
-        let mut links = BTreeMap::new();
-        for (peer, address) in addresses {
-            let link = old_links
-                .get(&peer)
-                .map_or_else(|| Arc::new(Link::new(ConnectionWaker::default())), Arc::clone);
-            links.insert(peer, Arc::clone(&link));
-            self.running.entry(peer).or_insert_with(|| {
-                let (local, security) = (self.local.clone(), self.security.clone());
-                let accepted = Arc::clone(&self.accepted);
-                let dialer = Dialer { local, security, accepted, peer, address: address.clone(), link };
-                (address, self.tasks.spawn(dialer.run(random_seed())))
-            });
-        }
-        self.links.set(links);
+    fn dial(&mut self, peer: NodeId, address: &str) -> Arc<Link<ConnectionWaker>> {
         // Collects the tasks that were aborted.
         while self.tasks.try_join_next().is_some() {}
+        let link = Arc::new(Link::new(&self.network.local, peer, address, ConnectionWaker::default()));
+        let dialer = Dialer {
+            network: Arc::clone(&self.network),
+            peer,
+            address: address.into(),
+            link: Arc::clone(&link),
+        };
+        self.running.insert(peer, self.tasks.spawn(dialer.run()));
+        link
+    }
+
+    fn hang_up(&mut self, peer: NodeId) {
+        self.running.remove(&peer).inspect(|task| task.abort());
+        self.network.accepted.of(peer).iter().for_each(|connection| connection.close());
     }
 }
 
 /// The connections to one peer. They begin and end together, so a peer that gets heartbeats also gets entries.
 struct Dialer {
-    local: LocalNode,
-    security: OptionalSecurity,
-    accepted: Arc<Connections<Connection>>,
+    network: Arc<Network>,
     peer: NodeId,
     address: String,
     link: Arc<Link<ConnectionWaker>>,
@@ -113,56 +86,52 @@ struct Dialer {
 
 impl Dialer {
     /// Connects, sends the messages for the peer, and reconnects, until the task is aborted.
-    async fn run(self, seed: u64) {
-        let mut backoff = Backoff::new(&self.local.limits, seed);
+    async fn run(self) {
+        let local = &self.network.local;
+        let mut backoff = Backoff::new(&local.limits, random_seed());
         loop {
-            match self.connect(self.peer).await {
+            match self.connect(local.may_bypass_address(&backoff)).await {
                 Ok(streams) => {
-                    info!(peer = %self.peer, address = self.address, "connected");
+                    info!(peer = self.address, "connected");
                     backoff.on_connected();
                     let error = self.send_over(streams).await;
-                    info!(peer = %self.peer, "disconnected: {error}");
+                    info!(peer = self.address, "disconnected: {error}");
                 }
-                Err(error) => {
-                    self.local.on_dial_error(self.peer, &self.address, &error, &mut backoff);
-                    // A node with a new directory may have settings from its first start. The node that it finds knows if
-                    // it has lost data.
-                    if let HandshakeError::WrongNode { found, .. } = error
-                        && !self.local.lineage.waiting_for().is_empty()
-                        && let Err(lost @ (HandshakeError::DataLost { .. } | HandshakeError::Removed)) =
-                            self.connect(found).await
-                    {
-                        self.local.on_dial_error(found, &self.address, &lost, &mut backoff);
-                    }
-                }
+                Err(error) => local.on_dial_error(&self.address, &error, &mut backoff),
             }
-            sleep(backoff.delay()).await;
+            // Two nodes that close each other's connections must not wake each other without a pause.
+            let delay = backoff.delay();
+            let pause = delay.min(local.limits.min_backoff);
+            sleep(pause).await;
+            let _ = timeout(delay - pause, self.link.flusher().peer_seen.notified()).await;
         }
     }
 
-    async fn connect(&self, peer: NodeId) -> Result<PerLane<Box<dyn Stream>>, HandshakeError> {
-        let socket = match (self.connect_by_name().await, self.accepted_address(peer)) {
-            (Err(_), Some(address)) => self.connect_to(address).await?,
+    async fn connect(&self, may_bypass: bool) -> Result<PerLane<Box<dyn Stream>>, HandshakeError> {
+        let socket = match (self.connect_by_name().await, self.network.accepted.address_of(self.peer)) {
+            (Err(_), Some(address)) if may_bypass => self.connect_to(address).await?,
             (by_name, _) => by_name?,
         };
         let address = socket.peer_addr()?;
-        let data = self.handshake(socket, peer, Lane::Data).await?;
-        let urgent = self.handshake(self.connect_to(address).await?, peer, Lane::Urgent).await?;
+        let data = self.handshake(socket, Lane::Data).await?;
+        let urgent = self.handshake(self.connect_to(address).await?, Lane::Urgent).await?;
         Ok(PerLane { data, urgent })
     }
 
     /// Secures a connection, and completes the handshake.
-    async fn handshake(
-        &self,
-        socket: TcpStream,
-        peer: NodeId,
-        lane: Lane,
-    ) -> Result<Box<dyn Stream>, HandshakeError> {
-        let LocalNode { limits, metrics, .. } = &self.local;
+    async fn handshake(&self, socket: TcpStream, lane: Lane) -> Result<Box<dyn Stream>, HandshakeError> {
+        let Network { local, security, .. } = &*self.network;
+        let LocalNode { limits, metrics, .. } = &**local;
         set_options(&socket, limits.tcp_user_timeout);
-        let securing = security::connect(&self.security, socket, &self.address);
-        let mut stream = within(limits.handshake_timeout, securing).await?;
-        shake_hands(&mut *stream, self.local.dial(peer, lane), limits.handshake_timeout, |_, _| {}).await?;
+        let mut stream =
+            within(limits.handshake_timeout, security::connect(security, socket, &self.address)).await?;
+        let mut reply = [0; REPLY_BYTES];
+        let exchange = async {
+            send(&mut stream, &local.hello(self.peer, lane)).await?;
+            stream.read_exact(&mut reply).await
+        };
+        within(limits.handshake_timeout, exchange).await?;
+        local.check_reply(self.peer, &reply)?;
         metrics.connections.add(1);
         Ok(stream)
     }
@@ -181,14 +150,7 @@ impl Dialer {
     }
 
     async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        within(self.local.limits.connect_timeout, TcpStream::connect(address)).await
-    }
-
-    /// The address of a peer according to the connection from it. When a node comes back in another container, its name
-    /// leads to the previous address until the entry in the DNS expires.
-    fn accepted_address(&self, peer: NodeId) -> Option<SocketAddr> {
-        let (_, port) = self.address.rsplit_once(':')?;
-        Some(SocketAddr::new(self.accepted.get(peer, Lane::Data)?.address.ip(), port.parse().ok()?))
+        within(self.network.local.limits.connect_timeout, TcpStream::connect(address)).await
     }
 
     /// Sends the messages for the peer until one of the connections ends.
@@ -206,8 +168,8 @@ impl Dialer {
         let sending = async {
             let mut buffer = Vec::new();
             loop {
-                while !self.link.take_frames(lane, &mut buffer, &self.local.metrics) {
-                    self.link.flusher().0[lane].notified().await;
+                while !self.link.take_frames(lane, &mut buffer, &self.network.local.metrics) {
+                    self.link.flusher().writers[lane].notified().await;
                 }
                 if let Err(error) = send(&mut write, &buffer).await {
                     break error;

@@ -1,7 +1,6 @@
 //! Frames from a peer.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use quorate::NodeId;
@@ -10,7 +9,6 @@ use quorate_driver::Metrics;
 use quorate_driver::frames::{FrameBatch, READ_BYTES, ReceiveEnd, complete_frame_bytes};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{Notify, mpsc};
-use tracing::warn;
 
 /// Complete frames from one peer.
 #[derive(Debug)]
@@ -30,31 +28,28 @@ impl FrameBatch for ReceivedFrames {
     }
 
     fn reject(&self, malformed: Malformed) {
-        warn!(code = "Q302", peer = %self.from, "closed a connection: malformed frame: {malformed}");
+        self.connection.malformed.get_or_init(|| malformed);
         self.connection.close();
     }
 }
 
 /// An accepted connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Connection {
-    /// Address from which the peer has dialled.
-    pub(crate) address: SocketAddr,
     closing: Notify,
+    /// The first frame that the machine has rejected.
+    malformed: OnceLock<Malformed>,
 }
 
 impl Connection {
-    pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { address, closing: Notify::new() }
-    }
-
     /// Ends the task of the connection.
     pub(crate) fn close(&self) {
         self.closing.notify_one();
     }
 
-    pub(crate) async fn closed(&self) {
+    pub(crate) async fn closed(&self) -> ReceiveEnd {
         self.closing.notified().await;
+        self.malformed.get().map_or(ReceiveEnd::Closed, |malformed| ReceiveEnd::Malformed(*malformed))
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_tokio::{Builder, Limits, MemoryDisk, Node, RequestError, StopReason}
 use tokio::time::timeout;
 
 use crate::shared::adder::{Adder, Outcome, Request};
-use crate::shared::{CLUSTER, ONE, TIMEOUT, settings};
+use crate::shared::{CLUSTER, ONE, TIMEOUT, machine_records, settings};
 
 fn builder() -> Builder<Adder> {
     Node::builder(CLUSTER, ONE, settings(ONE, &[]))
@@ -93,5 +93,5 @@ async fn shutdown_continues_after_its_future_is_dropped() {
     disk.set_paused(false);
     assert!(matches!(handle.stopped().await, StopReason::Shutdown));
     assert!(pending.outcome().await.is_err());
-    assert_eq!(disk.contents().records.len(), 1);
+    assert_eq!(machine_records(&disk), 1);
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
+use quorate::cluster::{Config, Configure, Operation, Reason, Status};
 use quorate::{ClusterId, NodeId};
 use quorate_driver::RequestResult;
 use quorate_tokio::{Counters, Driven, Limits, RequestError, StartError, StopReason, Storage};
@@ -35,6 +36,10 @@ impl<M: Driven> Builder<M> {
 
     pub fn limits(self, limits: Limits) -> Self {
         Self(self.0.limits(limits))
+    }
+
+    pub fn version_of(self, version_of: fn(&M::Request) -> u8) -> Self {
+        Self(self.0.version_of(version_of))
     }
 
     pub fn observe(self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
@@ -67,6 +72,13 @@ impl<M: Driven> Node<M> {
 
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<M> {
         Builder(quorate_tokio::Node::builder(cluster, id, settings))
+    }
+
+    pub fn managed(config: Config, settings: M::Settings) -> Builder<M>
+    where
+        M::Settings: Configure,
+    {
+        Builder(quorate_tokio::Node::managed(config, settings))
     }
 
     pub fn handle(&self) -> &Handle<M> {
@@ -121,6 +133,18 @@ impl<M: Driven> Handle<M> {
 
     pub fn stopped(&self) -> StopReason {
         self.runtime.block_on(self.handle.stopped())
+    }
+
+    pub fn operate(&self, operation: Operation) -> Result<(), Reason> {
+        self.runtime.block_on(self.handle.operate(operation))
+    }
+
+    pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
+        self.runtime.block_on(self.handle.joined())
+    }
+
+    pub fn status(&self) -> Status {
+        self.handle.status().borrow().clone()
     }
 
     pub fn counters(&self) -> Counters {

@@ -1,0 +1,182 @@
+//! A data directory whose log is not open: who owns it, and how it makes room for another one.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::error::Error;
+use crate::files::{RealDirectory, create_directory};
+use crate::format::{HeaderError, SegmentHeader};
+use crate::names::FileName;
+use crate::options::Identity;
+
+/// More than the header of a segment takes.
+const HEADER_BYTES: u64 = 512;
+/// Subdirectories that may hold earlier logs under one name.
+const MAX_SET_ASIDE: usize = 1000;
+
+/// Keeps other processes out of a data directory, as an open [`Log`](crate::Log) does.
+pub struct DirectoryLock(#[allow(dead_code, reason = "unlocks when it is dropped")] RealDirectory);
+
+impl DirectoryLock {
+    /// Locks a directory. Creates it if it does not exist.
+    ///
+    /// # Errors
+    /// The directory is in use, or a call to the operating system failed.
+    pub fn new(directory: &Path) -> Result<Self, Error> {
+        RealDirectory::open(directory, u64::MAX).map(Self)
+    }
+}
+
+impl std::fmt::Debug for DirectoryLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DirectoryLock")
+    }
+}
+
+/// Returns the owner of the log in a directory. `None` if there is no log, or its creation was interrupted.
+///
+/// # Errors
+/// [`Error::Corrupt`] if a log has left files, and none of them names its owner.
+pub fn owner(directory: &Path) -> Result<Option<Identity>, Error> {
+    let mut has_data = false;
+    for (name, kind) in log_files(directory).map_err(|source| Error::io(directory, source))? {
+        let (file, mut bytes) = (directory.join(name), Vec::new());
+        if let FileName::Segment(_) = kind {
+            let read = File::open(&file).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut bytes));
+            read.map_err(|source| Error::io(&file, source))?;
+            match SegmentHeader::decode(&bytes) {
+                Ok(header) => return Ok(Some(header.identity)),
+                Err(HeaderError::Version(found)) => return Err(Error::Version { file, found }),
+                Err(HeaderError::Damaged) => {}
+            }
+        }
+        has_data |= matches!(kind, FileName::Segment(_) | FileName::Snapshot(_));
+    }
+    let evidence = "no segment of the log has a valid header";
+    if has_data { Err(Error::Corrupt { file: directory.into(), offset: 0, evidence }) } else { Ok(None) }
+}
+
+/// Moves the file `first` of a directory, if that exists, and then its log to the subdirectory `name`. Returns the
+/// subdirectory, or `None` if there was no log. The log must not be open.
+///
+/// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the rest of the
+/// log is complete or counts as damaged, and another call moves it.
+///
+/// # Errors
+/// A call to the operating system failed.
+pub fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
+    let mut moved = Vec::from_iter(first.filter(|first| directory.join(first).exists()).map(str::to_owned));
+    let mut has_data = false;
+    for (file, kind) in log_files(directory)? {
+        has_data |= matches!(kind, FileName::Segment(_) | FileName::Snapshot(_));
+        match kind {
+            FileName::Segment(_) | FileName::Snapshot(_) | FileName::HighWaterMark => moved.push(file),
+            FileName::Preallocated(_)
+            | FileName::PartialSnapshot(_)
+            | FileName::Unfinished
+            | FileName::Reserve => {
+                fs::remove_file(directory.join(file))?;
+            }
+            FileName::Lock | FileName::Other => {}
+        }
+    }
+    let names =
+        [name.to_owned()].into_iter().chain((2..MAX_SET_ASIDE).map(|number| format!("{name}.{number}")));
+    let is_free = |target: &PathBuf| moved.iter().all(|file| !target.join(file).exists());
+    let target = names.map(|name| directory.join(name)).find(is_free);
+    let target = target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))?;
+    if has_data {
+        create_directory(&target)?;
+    }
+    for file in moved {
+        let from = directory.join(&file);
+        if has_data {
+            fs::rename(from, target.join(file))?;
+            File::open(&target)?.sync_all()?;
+        } else {
+            fs::remove_file(from)?;
+        }
+        // The order of the files has to survive a power failure.
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(has_data.then_some(target))
+}
+
+/// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its newest
+/// segments could look intact.
+fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        files.push((name.clone(), FileName::parse(&name)));
+    }
+    files.sort_by_key(|(name, kind)| (!matches!(kind, FileName::Segment(_)), name.clone()));
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Log, LogReader, Options, names};
+
+    const NODE: Identity = Identity { cluster: 7, node: 3 };
+
+    /// Writes a log of several segments.
+    fn write_log(directory: &Path) {
+        let options = Options {
+            segment_bytes: 1 << 14,
+            max_record_bytes: 1 << 10,
+            reserve_bytes: 0,
+            ..Options::default()
+        };
+        let (mut log, _) = Log::open(directory, NODE, options).expect("the directory is new");
+        for _ in 0..30 {
+            log.append(0, &[7; 1000]).and_then(|()| log.sync()).expect("there is space");
+        }
+    }
+
+    #[test]
+    fn log_names_its_owner_until_all_headers_are_damaged() {
+        let data = tempfile::tempdir().expect("a directory");
+        let lock = DirectoryLock::new(data.path()).expect("it is new");
+        assert!(matches!(DirectoryLock::new(data.path()), Err(Error::Locked { .. })));
+        assert_eq!(owner(data.path()).expect("it can be read"), None);
+        drop(lock);
+        write_log(data.path());
+        for (name, kind) in log_files(data.path()).expect("it can be read") {
+            if let FileName::Segment(_) = kind {
+                assert_eq!(owner(data.path()).expect("a header is left"), Some(NODE));
+                fs::write(data.path().join(name), "damage").expect("it is there");
+            }
+        }
+        assert!(matches!(owner(data.path()), Err(Error::Corrupt { .. })));
+    }
+
+    #[test]
+    fn logs_are_set_aside_whole_and_overwrite_nothing() {
+        let data = tempfile::tempdir().expect("a directory");
+        fs::write(data.path().join("password"), "of the operator").expect("it is new");
+        assert_eq!(set_aside(data.path(), "old", Some("identity")).expect("it can be read"), None);
+        for (name, is_interrupted) in [("old", true), ("old.2", false)] {
+            write_log(data.path());
+            fs::write(data.path().join("identity"), name).expect("it is new");
+            let target = data.path().join(name);
+            if is_interrupted {
+                create_directory(&target).expect("it is new");
+                let first = names::segment(1);
+                fs::rename(data.path().join(&first), target.join(first)).expect("it is there");
+                let rest = LogReader::open(data.path(), NODE);
+                assert!(rest.map_or(true, |rest| rest.damage().is_some()), "the rest looks intact");
+            }
+            assert_eq!(
+                set_aside(data.path(), "old", Some("identity")).expect("it can be moved"),
+                Some(target.clone())
+            );
+            assert_eq!(LogReader::open(&target, NODE).expect("it is whole").records().count(), 30);
+            assert_eq!(fs::read_to_string(target.join("identity")).expect("it was moved"), name);
+            assert_eq!(owner(data.path()).expect("it can be read"), None);
+        }
+        assert!(data.path().join("password").exists());
+    }
+}
