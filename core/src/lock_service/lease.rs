@@ -123,6 +123,9 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         if !self.sessions.is_sorted_by(|one, next| one.id < next.id) {
             return Err("sessions are sorted by ID, without duplicates");
         }
+        if self.contains(SessionId::NONE) {
+            return Err("no session has the ID that stands for none");
+        }
         let twice = |(at, session): (usize, &Session)| {
             self.sessions.iter().skip(at + 1).any(|other| other.client == session.client)
         };

@@ -361,6 +361,10 @@ fn corrupt_snapshot_restores_or_is_malformed() {
         }
         TestResult::passed()
     }
+    // This bit turns the ID of a session into zero.
+    let step = |kind, client, lock, variant| RandomCommand { kind, client, lock, variant, seconds: 0 };
+    let (before, after) = (vec![step(1, 1, 0, 3), step(0, 2, 2, 3)], vec![step(15, 3, 0, 2)]);
+    assert!(!property(before, after, 2_160_649_129_224_000_757, 1).is_failure());
     // So many damaged snapshots are restored; malformed ones do not count.
     check(200, property as fn(Vec<RandomCommand>, Vec<RandomCommand>, usize, u8) -> TestResult);
 }
