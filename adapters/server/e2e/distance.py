@@ -64,6 +64,8 @@ def wait_until_steady(cluster):
         return all(view and [group["leader"] for group in view["groups"]] == [1, 2, 3, 1] for view in views)
 
     until("each node leads its groups", is_spread, 3 * TIMEOUT)
+    is_known = lambda node: [leader for leader, _ in leaders(node)] == [1, 2, 3, 1]
+    until("each node has heard all leaders", lambda: all(map(is_known, cluster.nodes)), TIMEOUT)
 
 
 def slow_environment(directory, sync):

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import zlib
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Node, free_ports
@@ -93,12 +94,13 @@ def formats(claims, binary, directory):
     with claims.claim("a node does not start on data of another version, says so, and changes nothing"):
         (directory / "other").mkdir()
         node = open_node(binary, GOLDEN / "version-1.tar.gz", directory / "other")
-        identity = json.loads((node.data / "identity.json").read_text())
-        identity["Member"]["version"] = 200
-        (node.data / "identity.json").write_text(json.dumps(identity))
+        for segment in node.data.glob("*.log"):
+            stored = segment.read_bytes()
+            start = stored[:8] + (200).to_bytes(4, "little")
+            segment.write_bytes(start + zlib.crc32(start).to_bytes(4, "little") + stored[16:])
         before = {file.name: file.read_bytes() for file in node.data.iterdir()}
         refused = subprocess.run(node.command, capture_output=True, text=True, timeout=TIMEOUT)
-        assert refused.returncode == 1 and "uses version 200" in refused.stderr, refused
+        assert refused.returncode == 1 and "version 200" in refused.stderr, refused
         equal([file.name for file in node.data.iterdir() if file.read_bytes() != before.get(file.name)], [])
 
 
