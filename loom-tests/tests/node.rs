@@ -15,6 +15,14 @@ use adder::{Adder, Outcome, Request, Settings};
 /// Few preemptions, because three or four threads share much state.
 const MAX_PREEMPTIONS: usize = 2;
 
+/// Runs a test on a thread of its own, because a node does not fit the stack of loom's first thread.
+fn explore(test: fn()) {
+    explore_preemptions(MAX_PREEMPTIONS, move || {
+        let thread = thread::Builder::new().stack_size(1 << 16).spawn(test).expect("the thread starts");
+        thread.join().expect("the test passes");
+    });
+}
+
 fn start(disk: &MemoryDisk) -> Node<Adder> {
     let id = NodeId::new(1);
     let settings = Settings { id, peers: Vec::new(), window: 9, snapshot_after: 0 };
@@ -30,7 +38,7 @@ fn records(disk: &MemoryDisk) -> usize {
 
 #[test]
 fn outcome_is_returned_once_it_is_durable() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         let outcome = node.handle().request(Request::Add(7));
@@ -42,7 +50,7 @@ fn outcome_is_returned_once_it_is_durable() {
 
 #[test]
 fn request_during_shutdown_gets_a_true_result() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         let handle = node.handle().clone();
@@ -63,7 +71,7 @@ fn request_during_shutdown_gets_a_true_result() {
 
 #[test]
 fn request_during_kill_gets_a_true_result() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         let (handle, watching) = (node.handle().clone(), node.handle().clone());
@@ -83,7 +91,7 @@ fn request_during_kill_gets_a_true_result() {
 
 #[test]
 fn request_on_failed_storage_gets_the_stop_reason() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         disk.set_failing(true);
@@ -100,7 +108,7 @@ fn request_on_failed_storage_gets_the_stop_reason() {
 
 #[test]
 fn shutdown_does_not_wait_for_dropped_outcomes() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         drop(node.handle().submit(Request::Add(7)).expect("the node runs"));
@@ -111,7 +119,7 @@ fn shutdown_does_not_wait_for_dropped_outcomes() {
 
 #[test]
 fn inspect_during_shutdown_succeeds_or_gets_the_reason() {
-    explore_preemptions(MAX_PREEMPTIONS, || {
+    explore(|| {
         let disk = MemoryDisk::default();
         let node = start(&disk);
         let handle = node.handle().clone();

@@ -397,7 +397,7 @@ def status(claims, cluster):
             for source in cluster.nodes:
                 view = cluster.view(source)
                 assert view, "it shows nothing"
-                equal(sorted(view), ["differing_states", "groups", "nodes"])
+                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters"])
                 equal([group["group"] for group in view["groups"]], list(range(GROUPS)))
                 equal(led_by(view, 0), leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])

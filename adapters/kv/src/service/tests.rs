@@ -5,7 +5,7 @@ use crate::keyspace::{Condition, Expiry, WriteOperation};
 use alloc::format;
 use core::time::Duration;
 use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
-use quorate::{Index, NodeId, codec};
+use quorate::{Index, codec};
 
 fn meta(index: u64, seconds: u64) -> EntryMeta {
     EntryMeta { index: Index::new(index), time: Timestamp::from_micros(seconds * 1_000_000) }
