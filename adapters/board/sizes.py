@@ -29,7 +29,7 @@ REGISTER_BUDGET = 12 * 1024
 # Places outside this project's own asserts that the compiler cannot prove to be out of reach, and why they are.
 KNOWN = {
     "/postcard-": "postcard writes a number of at most 64 bits into the ten bytes that the longest takes",
-    "library/core/src/time.rs": "serde refuses a span of more seconds than fit before it makes one",
+    "library/core/src/base/time.rs": "serde refuses a span of more seconds than fit before it makes one",
 }
 RUN_SECONDS = 300
 

@@ -1,9 +1,36 @@
-//! Protocol engines without I/O: Raft, and replicated state machines on top of it, for servers and
-//! microcontrollers.
+//! Protocol engines without I/O: Raft, locks, two-phase commit and others, for servers and microcontrollers.
 //!
 //! Each protocol is a [`Machine`]: it takes events and returns actions. It has no clock, socket, file or
 //! thread. So the same code runs under tokio, on a radio, and in a simulated network that reproduces each
 //! failure from its seed.
+//!
+//! # Start here
+//!
+//! To replicate a state of your own, implement [`State`], and run it with `Replica` of `quorate-tokio` or
+//! `quorate-threads`. Those store it, connect the nodes, and let them join and heal.
+//!
+//! ```
+//! use quorate::{EntryMeta, State};
+//!
+//! /// The highest bid of an auction.
+//! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+//! struct Auction(u32);
+//!
+//! impl State for Auction {
+//!     type Command = u32;
+//!     type Reply = bool;
+//!
+//!     /// Every node applies the same bids in the same order.
+//!     fn apply(&mut self, _: EntryMeta, bid: &u32) -> bool {
+//!         let is_highest = *bid > self.0;
+//!         self.0 = self.0.max(*bid);
+//!         is_highest
+//!     }
+//! }
+//! assert!(Auction(90).apply(EntryMeta::default(), &100));
+//! ```
+//!
+//! The rest of this page is for those who use an engine directly, or write a driver.
 //!
 //! # The contract
 //!
@@ -91,6 +118,7 @@
 //! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the machines that
 //! depend on them. It does not change the behaviour of existing items.
 #![no_std]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 #![cfg_attr(
     not(test),
@@ -102,18 +130,9 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-mod application;
-mod batch;
+mod base;
 pub mod cluster;
-mod cluster_config;
-pub mod codec;
-mod command;
 pub mod crdt;
-pub mod durable;
-mod durable_machine;
-pub mod election;
-pub mod failure_detector;
-mod id;
 pub mod lock_manager;
 pub mod lock_service;
 mod machine;
@@ -121,18 +140,25 @@ mod machine;
 pub mod multi_raft;
 pub mod mutex;
 pub mod paxos;
-pub mod quorum;
 pub mod raft;
 pub mod replicated;
-mod rng;
 pub mod saga;
-pub mod space;
 pub mod swim;
-pub mod three_phase;
-mod time;
+mod textbook;
 #[cfg(feature = "alloc")]
 pub mod transaction;
 pub mod two_phase;
+
+use base::{batch, command, id, rng, time};
+use machine::{application, cluster_config, durable_machine, state};
+
+#[doc(inline)]
+pub use {
+    base::{codec, quorum, space},
+    machine::durable,
+    swim::failure_detector,
+    textbook::{election, three_phase},
+};
 
 pub use application::{Application, EntryMeta, Timestamp};
 pub use batch::Batch;
@@ -151,4 +177,5 @@ pub use raft::Raft;
 pub use replicated::Replicated;
 pub use rng::Rng;
 pub use space::Space;
+pub use state::State;
 pub use time::Instant;

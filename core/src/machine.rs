@@ -1,5 +1,11 @@
 //! The contract between a protocol and its driver: one trait with four methods, and two enums.
 
+pub(crate) mod application;
+pub(crate) mod cluster_config;
+pub mod durable;
+pub(crate) mod durable_machine;
+pub(crate) mod state;
+
 use crate::{Instant, NodeId, Receipt, Write};
 
 /// A protocol as a state machine without I/O.

@@ -66,8 +66,9 @@ pub(crate) mod output;
 mod peer;
 mod quiescence;
 
+pub use crate::raft::QuiescentState;
 pub use durable_machine::Settings;
-pub use group_machine::{GroupMachine, QuiescentState};
+pub use group_machine::GroupMachine;
 pub use output::{Message, WithGroup};
 pub use quiescence::QuiescentGroup;
 

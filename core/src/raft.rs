@@ -76,6 +76,8 @@ use core::fmt;
 use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
+#[cfg(feature = "alloc")]
+pub use quiescence::QuiescentState;
 use read::Reads;
 use role::{Candidate, Follower, RoleState};
 use snapshot::{IncomingSnapshot, OutgoingChunk, PendingLoad};
@@ -149,6 +151,8 @@ pub struct Raft<C: Command, S: Space> {
     blocks_candidate: bool,
     /// A leader has contradicted a committed entry.
     has_diverged: bool,
+    /// `snapshot` lacks the state of the application.
+    withholds_snapshot: bool,
     /// Until then, this node refuses to take over from another leader.
     resigned_until: Instant,
     heartbeat_at: Instant,

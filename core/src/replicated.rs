@@ -65,6 +65,14 @@ enum OwnSession {
     Open(SessionId),
 }
 
+/// How many entries the application may apply: see [`DurableMachine::pace`](crate::DurableMachine::pace).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pace {
+    Free,
+    One,
+    Paused,
+}
+
 /// One node of a replicated application, with up to `SESSIONS` sessions. Each session caches up to `REPLIES`
 /// replies, which also limits its commands in flight.
 ///
@@ -165,6 +173,10 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_writing_snapshot: bool,
     /// A snapshot is due although the log is short, because storage is almost full.
     is_snapshot_requested: bool,
+    is_state_durable: bool,
+    /// The snapshot that is being written lacks the state.
+    omits_state: bool,
+    pace: Pace,
     /// The last state that was checked for a snapshot, if it failed.
     refused_snapshot: Option<(Index, RefusedSnapshot)>,
     limits: Limits,
@@ -268,6 +280,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         is_spare(self.own_in_flight(), REPLIES as u64)
             && is_spare(self.pending_commands.len() as u64, S::REQUESTS as u64)
             && is_spare(self.pending_commands.size_bytes(), self.raft.config().window_bytes)
+    }
+
+    /// See [`Settings::is_state_durable`]. A chip has no code for that.
+    const fn is_state_durable(&self) -> bool {
+        S::IS_ON_HEAP && self.is_state_durable
     }
 
     fn next_ticket(&mut self) -> Ticket {

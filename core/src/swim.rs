@@ -38,6 +38,8 @@
 
 mod config;
 mod durable_machine;
+#[doc(hidden)]
+pub mod failure_detector;
 mod member;
 mod message;
 

@@ -78,3 +78,14 @@ fn links_between_documents_resolve() {
     }
     assert!(resolved > 20, "only {resolved} links lead to headings");
 }
+
+/// `adapters/tokio/e2e` runs these examples.
+#[test]
+fn programs_in_documents_are_examples() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
+    for (page, example) in [("README.md", "seats"), ("docs/tutorial.md", "tutorial")] {
+        let program = read(&format!("adapters/tokio/examples/{example}.rs"));
+        let (_, code) = program.split_once("\n\nuse ").expect("it has a heading");
+        assert!(read(page).contains(code), "{page} differs from the example {example}");
+    }
+}

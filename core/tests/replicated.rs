@@ -30,6 +30,8 @@ struct Host {
     snapshot_writes: usize,
     /// Indexes of the snapshots that were loaded.
     loaded_snapshots: Vec<quorate::Index>,
+    /// The snapshots that were written without the state.
+    stateless: Vec<SnapshotId>,
 }
 
 struct Cluster {
@@ -44,6 +46,7 @@ struct Cluster {
     drop_chunks: bool,
     now: Instant,
     incarnations: u64,
+    settings: fn(u64) -> Settings<Space>,
 }
 
 fn settings(id: u64) -> Settings<Space> {
@@ -53,8 +56,13 @@ fn settings(id: u64) -> Settings<Space> {
 
 impl Cluster {
     fn new() -> Self {
+        Self::with(settings)
+    }
+
+    fn with(settings: fn(u64) -> Settings<Space>) -> Self {
         let host = |id| Host {
-            node: restore(id, id, Instant::default(), &[], &[]),
+            node: restore(&settings(id), id, Instant::default(), &[], &[]),
+            stateless: Vec::new(),
             records: Vec::new(),
             snapshots: Vec::new(),
             outcomes: BTreeMap::new(),
@@ -72,6 +80,7 @@ impl Cluster {
             drop_chunks: false,
             now: Instant::from_micros(1),
             incarnations: 10,
+            settings,
         };
         cluster.advance(Duration::from_secs(1));
         cluster
@@ -166,7 +175,9 @@ impl Cluster {
                         Some(SnapshotRequest::Write { last_included, snapshot, .. }) => {
                             let mut bytes = Vec::new();
                             snapshot.write(&mut bytes).expect("a vector is never full");
-                            let snapshot = SnapshotId::of(last_included, &bytes);
+                            let (needs_state, snapshot) =
+                                (snapshot.needs_state(), SnapshotId::of(last_included, &bytes));
+                            host.stateless.extend((!needs_state).then_some(snapshot));
                             host.snapshots.push((snapshot, bytes));
                             host.snapshot_writes += 1;
                             host.node
@@ -174,6 +185,10 @@ impl Cluster {
                                 .expect("the snapshot is stored");
                         }
                         Some(SnapshotRequest::Read { to, snapshot, offset, len }) => {
+                            assert!(
+                                !host.stateless.contains(&snapshot),
+                                "a follower gets a snapshot without the state"
+                            );
                             let stored = host
                                 .snapshots
                                 .iter()
@@ -273,14 +288,14 @@ impl Cluster {
         self.incarnations += 1;
         let (seed, now) = (self.incarnations, self.now);
         let host = &mut self.hosts[id as usize - 1];
-        host.node = restore(id, seed, now, &host.records, &host.snapshots);
+        host.node = restore(&(self.settings)(id), seed, now, &host.records, &host.snapshots);
         host.outcomes.clear();
         self.drain(id);
     }
 }
 
 fn restore(
-    id: u64,
+    settings: &Settings<Space>,
     seed: u64,
     now: Instant,
     records: &[Vec<u8>],
@@ -288,7 +303,7 @@ fn restore(
 ) -> Node {
     let snapshots: Vec<_> = snapshots.iter().map(|(id, bytes)| (*id, bytes.len() as u64)).collect();
     let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
-    Node::restore(&settings(id), seed, now, stored).expect("consistent records")
+    Node::restore(settings, seed, now, stored).expect("consistent records")
 }
 
 #[test]
@@ -961,7 +976,7 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
     let Host { records, snapshots, .. } = &cluster.hosts[leader as usize - 1];
     assert!(!snapshots.is_empty());
 
-    let mut survivor = restore(leader, 99, cluster.now, records, snapshots);
+    let mut survivor = restore(&settings(leader), 99, cluster.now, records, snapshots);
     let last = survivor.last_entry();
     let mut loads = Vec::new();
     while let Some(output) = survivor.poll() {
@@ -974,17 +989,105 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
         let loaded = quorate::SnapshotResult::Loaded { snapshot, bytes };
         survivor.handle_snapshot_result(cluster.now, loaded).expect("a valid snapshot");
     }
-    let mut state = DetachedState::new(survivor, quorate::Index::default());
+    let mut state = DetachedState::new(survivor, quorate::Index::default(), drop);
     assert_eq!(state.apply(&SumCommand::Add(5)), 1_405, "an entry that is not committed counts too");
 
     let (new, mut bytes, mut record) = (NodeId::new(4), Vec::new(), Vec::new());
     state.snapshot(new).write(&mut bytes).expect("a vector is never full");
-    let (snapshot, checkpoint) = state.checkpoint(&bytes);
-    Node::encode_record(&checkpoint, &mut record).expect("a vector is never full");
+    let snapshot = quorate::SnapshotId::of(state.last_included(), &bytes);
+    Node::encode_record(&state.checkpoint(snapshot), &mut record).expect("a vector is never full");
     let stored = [(snapshot, snapshot.size_bytes)];
     let stored = StoredState { records: [&*record].into_iter(), snapshots: &stored };
     let node = Node::restore(&Settings::new(new, &[new]), 7, Instant::default(), stored);
     let (sum, index) = add_alone(node.expect("valid records"), (snapshot, &bytes));
     assert_eq!(sum, 1_406);
     assert!(index > last.index.get() + (1 << 40), "the lost nodes may have used any index after {last}");
+}
+
+/// Applies commands while a follower is cut off. Returns that follower.
+fn leave_behind(cluster: &mut Cluster, commands: u64) -> u64 {
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.partitioned = vec![NodeId::new(follower)];
+    (0..commands).for_each(|_| _ = cluster.add(leader, 1));
+    follower
+}
+
+#[test]
+fn follower_that_is_a_little_behind_a_snapshot_gets_entries() {
+    let keeping = |id| Settings {
+        raft: quorate::raft::Config { trailing_entries: 8, ..settings(id).raft },
+        snapshot_entries: 6,
+        ..settings(id)
+    };
+    for (missed, snapshots) in [(8, 0), (20, 1)] {
+        let mut cluster = Cluster::with(keeping);
+        let (leader, sum) = (cluster.leader(), cluster.add(1, 100));
+        let follower = leave_behind(&mut cluster, missed);
+        assert!(cluster.hosts[leader as usize - 1].snapshot_writes > 0);
+        cluster.partitioned.clear();
+        cluster.advance(Duration::from_secs(2));
+        assert_eq!(cluster.add(follower, 0), sum + missed);
+        assert_eq!(cluster.hosts[follower as usize - 1].loaded_snapshots.len(), snapshots);
+    }
+}
+
+#[test]
+fn trailing_entries_yield_their_places_to_new_ones() {
+    let mut cluster = Cluster::with(|id| Settings {
+        raft: quorate::raft::Config { trailing_entries: 1000, ..settings(id).raft },
+        ..settings(id)
+    });
+    let follower = leave_behind(&mut cluster, 100);
+    cluster.partitioned.clear();
+    cluster.advance(Duration::from_secs(2));
+    assert_eq!(cluster.add(follower, 0), 100);
+}
+
+fn with_durable_state(id: u64) -> Settings<Space> {
+    Settings { is_state_durable: true, snapshot_entries: 4, ..settings(id) }
+}
+
+#[test]
+fn durable_state_is_copied_only_for_a_follower_that_needs_it() {
+    // The log of the leader is empty in one of these, and it forgets what its snapshot has in others.
+    for (missed, restarts) in (12..20).flat_map(|missed| [(missed, false), (missed, true)]) {
+        let mut cluster = Cluster::with(with_durable_state);
+        let follower = leave_behind(&mut cluster, missed);
+        assert!(cluster.hosts.iter().all(|host| host.stateless.len() == host.snapshot_writes));
+        (1..=3).filter(|_| restarts).for_each(|id| cluster.restart(id));
+        cluster.partitioned.clear();
+        cluster.advance(Duration::from_secs(3));
+        assert_eq!(
+            cluster.hosts[follower as usize - 1].node.applied(),
+            cluster.hosts[cluster.leader() as usize - 1].node.applied()
+        );
+    }
+}
+
+#[test]
+fn transfer_of_a_durable_state_begins_again_after_its_follower_was_silent() {
+    let mut cluster = Cluster::with(with_durable_state);
+    let (leader, follower) = (cluster.leader(), leave_behind(&mut cluster, 12));
+    (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), true);
+    cluster.advance(Duration::from_secs(1));
+    cluster.partitioned = vec![NodeId::new(follower)];
+    (0..12).for_each(|_| _ = cluster.add(leader, 1));
+    (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), false);
+    cluster.advance(Duration::from_secs(2));
+    assert_eq!(cluster.add(follower, 0), 24);
+}
+
+#[test]
+fn paced_node_applies_one_entry_for_each_call() {
+    let mut cluster = Cluster::new();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    assert!(!cluster.hosts[follower as usize - 1].node.pace());
+    let before = cluster.hosts[follower as usize - 1].node.applied().get();
+    (0..3).for_each(|_| _ = cluster.add(leader, 1));
+    // The first command has opened a session.
+    for (applied, waits) in [(1, true), (2, true), (3, true), (4, false)] {
+        let node = &mut cluster.hosts[follower as usize - 1].node;
+        assert_eq!((node.applied().get() - before, node.pace()), (applied, waits));
+        cluster.drain(follower);
+    }
 }

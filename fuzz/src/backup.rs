@@ -2,7 +2,8 @@
 //! memory is bounded.
 
 use crate::Tape;
-use quorate_server::{BackupKey, BackupReader, BackupWriter, check_backup, open_backup};
+use quorate_driver::backup::{BackupKey, BackupWriter, BlockReader};
+use quorate_server::{BackupReader, check_backup, open_backup};
 use std::io;
 use std::sync::LazyLock;
 
@@ -54,7 +55,7 @@ pub fn run(bytes: &[u8]) {
                     content.extend([0; 4]);
                 }
             }
-            let _ = check(|| check_backup(BackupReader::new(&*content)?));
+            let _ = check(|| check_backup(BackupReader::new(BlockReader::new(&*content))?));
         }
     }
 }

@@ -156,9 +156,9 @@ fn use_log(log: &mut Log, disk: &MemoryDisk, what: u8, tape: &mut Tape<'_>, hist
         }
         18 | 19 => {
             let of = snapshot_id(group, tape);
-            let finished = log.snapshot_writer(group, of.term, of.index, of.digest).and_then(|mut writer| {
+            let finished = log.snapshot_writer(group, of.term, of.index).and_then(|mut writer| {
                 let _ = writer.write_all(&history::snapshot_bytes(of));
-                writer.finish()
+                writer.finish(of.digest)
             });
             if finished.is_ok_and(|finished| finished == of) {
                 history.snapshot_written(of);

@@ -94,12 +94,19 @@ impl Storage for ProbeStorage {
         Ok(Some(vec![0; len]))
     }
 
-    fn begin_snapshot(&mut self, _: SnapshotId) -> Result<SnapshotWriter, StorageError> {
-        let disk = self.disk.clone();
-        Ok(Box::new(move |_| {
-            disk.record(|state| state.snapshots += 1);
-            Ok(())
-        }))
+    fn begin_snapshot(&mut self, _: GroupId, _: quorate::Position, _: u64) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        Ok(Box::new(self.disk.clone()))
+    }
+}
+
+impl SnapshotWriter for ProbeDisk {
+    fn write(&mut self, _: &[u8]) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, _: SnapshotId) -> Result<(), StorageError> {
+        self.record(|state| state.snapshots += 1);
+        Ok(())
     }
 }
 

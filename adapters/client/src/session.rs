@@ -4,6 +4,7 @@ use crate::clock;
 use crate::error::Error;
 use crate::nodes::{Nodes, Reply};
 use crate::request::Request;
+use quorate::lock_service::LocalLease;
 use redis::{Value, cmd};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
@@ -13,8 +14,6 @@ use tokio::task::JoinHandle;
 
 /// Shortest and longest time limit for one node before the next is used.
 const NODE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
-/// A hundredth of a lease is a margin for a local clock that is slower than the cluster's.
-const CLOCK_DRIFT_DIVISOR: u32 = 100;
 /// Time limit for closing a session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for the reply to `LOCK.ACQUIRE` after the end of the wait.
@@ -25,8 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// What this client knows about the lease of a session.
 #[derive(Clone, Debug)]
 struct Lease {
-    /// Time until which the session surely exists.
-    ends_at: Duration,
+    local: LocalLease,
     /// Why it was lost, or why the last attempt to renew it failed.
     error: Option<Error>,
 }
@@ -49,7 +47,7 @@ impl Session {
         let open = || cmd("LOCK.OPEN").arg(client).arg(ttl_millis).take();
         let reply = nodes.request(deadline, node_timeout(ttl, nodes.count()), open).await?;
         let id = number(&reply.value)?;
-        let (sender, lease) = watch::channel(Lease { ends_at: lease_end(&reply, ttl), error: None });
+        let (sender, lease) = watch::channel(Lease { local: confirmed(&reply, ttl), error: None });
         let keeper = tokio::spawn(keep(Arc::clone(nodes), id, ttl, sender));
         Ok(Self { nodes: Arc::clone(nodes), id, lease, keeper })
     }
@@ -83,22 +81,22 @@ impl Session {
     /// Replaces the value of a lock that the session holds.
     pub(crate) async fn set_value(&self, name: &str, token: u64, value: &str) -> Result<(), Error> {
         let update = || cmd("LOCK.UPDATE").arg(self.id).arg(name).arg(token).arg("VALUE").arg(value).take();
-        let lease_end = self.lease.borrow().ends_at;
+        let lease_end = self.lease.borrow().local.ends_at();
         let reply = self.nodes.request(lease_end, NODE_TIMEOUT_RANGE.1, update).await?;
         if number(&reply.value)? == 1 { Ok(()) } else { Err(Error::Expired) }
     }
 
     /// Time for which the session surely exists if it is not renewed.
     pub(crate) fn remaining(&self) -> Duration {
-        self.lease.borrow().ends_at.saturating_sub(clock::now())
+        self.lease.borrow().local.remaining(clock::now())
     }
 
     /// Waits until less than `margin` of the lease is left. Returns why it was not renewed.
     pub(crate) async fn jeopardy(&self, margin: Duration) -> Error {
         let mut lease = self.lease.clone();
         loop {
-            let Lease { ends_at, error } = lease.borrow_and_update().clone();
-            let at = ends_at.saturating_sub(margin);
+            let Lease { local, error } = lease.borrow_and_update().clone();
+            let at = local.ends_at().saturating_sub(margin);
             if at <= clock::now() {
                 return error.unwrap_or_else(Error::no_reply);
             }
@@ -125,7 +123,7 @@ async fn keep(nodes: Arc<Nodes>, id: u64, ttl: Duration, lease: watch::Sender<Le
         () = lease.closed() => Ok(()),
     };
     if let Err(error) = &lost {
-        lease.send_replace(Lease { ends_at: Duration::ZERO, error: Some(error.clone()) });
+        lease.send_replace(Lease { local: LocalLease::LOST, error: Some(error.clone()) });
     }
     // If the session exists although the lease is over here, others get its locks at once.
     let node_timeout = CLOSE_TIMEOUT / (nodes.count() + 1);
@@ -139,14 +137,14 @@ async fn keep(nodes: Arc<Nodes>, id: u64, ttl: Duration, lease: watch::Sender<Le
 async fn renew_until_lost(nodes: &Nodes, id: u64, ttl: Duration, lease: &watch::Sender<Lease>) -> Error {
     let node_timeout = node_timeout(ttl, nodes.count());
     loop {
-        let ends_at = lease.borrow().ends_at;
-        clock::sleep_until(ends_at.saturating_sub(ttl * 3 / 4)).await;
+        let local = lease.borrow().local;
+        clock::sleep_until(local.renew_at()).await;
         let renewal = tokio::select! {
             renewal = nodes.request_once(node_timeout, || cmd("LOCK.RENEW").arg(id).take()) => renewal,
-            () = clock::sleep_until(ends_at) => return lease.borrow().error.clone().unwrap_or_else(Error::no_reply),
+            () = clock::sleep_until(local.ends_at()) => return lease.borrow().error.clone().unwrap_or_else(Error::no_reply),
         };
         match renewal {
-            Ok(reply) => _ = lease.send_replace(Lease { ends_at: lease_end(&reply, ttl), error: None }),
+            Ok(reply) => _ = lease.send_replace(Lease { local: confirmed(&reply, ttl), error: None }),
             Err(error @ Error::Unavailable(_)) => {
                 lease.send_modify(|lease| lease.error = Some(error));
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -156,11 +154,11 @@ async fn renew_until_lost(nodes: &Nodes, id: u64, ttl: Duration, lease: &watch::
     }
 }
 
-/// The end of the lease that a renewal has acknowledged.
-fn lease_end(renewal: &Reply, ttl: Duration) -> Duration {
+/// The lease that a renewal has acknowledged.
+fn confirmed(renewal: &Reply, ttl: Duration) -> LocalLease {
     // Rule client.lease: The lease runs from the time when its renewal was sent. The cluster's begins later.
     let begins_at = renewal.sent_at;
-    begins_at + ttl - ttl / CLOCK_DRIFT_DIVISOR
+    LocalLease::confirmed(ttl, begins_at)
 }
 
 /// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its lease. The other half
@@ -225,7 +223,7 @@ mod tests {
         let (session, _socket, received_at) = renewed(Duration::from_millis(200), "+OK\r\n").await;
         let mut lease = session.lease.clone();
         lease.changed().await.expect("it is renewed");
-        let ends_at = lease.borrow().ends_at;
+        let ends_at = lease.borrow().local.ends_at();
         assert!(ends_at > received_at && ends_at <= received_at + TTL, "{ends_at:?}, {received_at:?}");
         let error = session.jeopardy(Duration::ZERO).await;
         assert!(matches!(error, Error::Unavailable(_)) && clock::now() >= ends_at, "{error}");

@@ -196,16 +196,10 @@ impl Log {
     }
 
     /// Begins a new snapshot of a group. The writer can run on another thread while the log is used.
-    pub fn snapshot_writer(
-        &self,
-        group: u64,
-        term: u64,
-        index: u64,
-        digest: u64,
-    ) -> Result<SnapshotWriter, Error> {
+    pub fn snapshot_writer(&self, group: u64, term: u64, index: u64) -> Result<SnapshotWriter, Error> {
         self.check_not_poisoned()?;
         let (directory, preallocated) = (Arc::clone(&self.directory), Arc::clone(&self.preallocated));
-        let id = SnapshotId { group, term, index, size: 0, digest };
+        let id = SnapshotId { group, term, index, size: 0, digest: 0 };
         SnapshotWriter::create(directory, preallocated, Arc::clone(&self.snapshots), self.identity, id)
     }
 

@@ -51,11 +51,10 @@ impl LogReader {
         &self.snapshots
     }
 
-    /// Reads a complete snapshot.
-    pub fn read_snapshot(&self, id: SnapshotId) -> Result<Vec<u8>, Error> {
-        let read = |name: String| {
-            snapshot::read(&self.directory, &name, self.identity, id, 0..id.size, id.size as usize)
-        };
+    /// Reads up to `bytes` bytes of a complete snapshot at `offset`.
+    pub fn read_snapshot(&self, id: SnapshotId, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
+        let read =
+            |name: String| snapshot::read(&self.directory, &name, self.identity, id, offset..id.size, bytes);
         match read(names::snapshot(id)) {
             // A crash may have come before the rename.
             Err(Error::SnapshotNotFound(_)) => read(names::partial_snapshot(id)),
@@ -88,9 +87,9 @@ mod tests {
         let (data, identity) = (tempfile::tempdir().expect("a directory"), Identity { cluster: 1, node: 2 });
         let path = data.path();
         let (mut log, _) = Log::open(path, identity, options).expect("a new log");
-        let mut writer = log.snapshot_writer(3, 1, 5, 7).expect("there is space");
+        let mut writer = log.snapshot_writer(3, 1, 5).expect("there is space");
         writer.write_all(b"state").expect("there is space");
-        let snapshot = writer.finish().expect("there is space");
+        let snapshot = writer.finish(7).expect("there is space");
         log.checkpoint(3, b"checkpoint", Some(snapshot)).expect("it fits");
         for number in 0..100 {
             log.append(number % 2, &[number as u8; 500]).expect("it fits");
@@ -109,7 +108,7 @@ mod tests {
         let reader = LogReader::open(path, identity).expect("a log that is closed");
         assert_eq!(reader.records().collect::<Result<Vec<_>, _>>().expect("valid records"), records);
         assert_eq!((reader.snapshots(), records.len()), (&[(snapshot, 5)][..], 101));
-        assert_eq!(reader.read_snapshot(snapshot).expect("it is complete"), b"state");
+        assert_eq!(reader.read_snapshot(snapshot, 0, usize::MAX).expect("it is complete"), b"state");
         assert!(files() == before, "no file is created, removed or changed");
         drop(reader);
 

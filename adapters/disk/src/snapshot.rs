@@ -79,7 +79,7 @@ pub struct SnapshotWriter {
     preallocated: Arc<Preallocation>,
     snapshots: Arc<SnapshotIndex>,
     identity: Identity,
-    /// `size` is 0 until the snapshot is finished.
+    /// `size` and `digest` are 0 until the snapshot is finished.
     id: SnapshotId,
     /// Temporary file name.
     name: String,
@@ -103,8 +103,9 @@ impl SnapshotWriter {
         Ok(Self { directory, preallocated, snapshots, identity, id, name, file, sectors, buffer: Vec::new() })
     }
 
-    /// Makes the snapshot durable. Returns its ID, which includes the size.
-    pub fn finish(mut self) -> Result<SnapshotId, Error> {
+    /// Makes the snapshot durable. Returns its ID, which includes the size and this digest.
+    pub fn finish(mut self, digest: u64) -> Result<SnapshotId, Error> {
+        self.id.digest = digest;
         let finished = self.finish_file();
         finished.map_err(|source| Error::io(&self.directory.path().join(&self.name), source))
     }

@@ -74,7 +74,7 @@ fn second_log_in_a_directory_is_rejected() {
     let second = Log::open(directory.path(), IDENTITY, SMALL_OPTIONS);
     assert!(matches!(second, Err(Error::Locked { .. })));
     // A snapshot writer also locks the directory.
-    let writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
+    let writer = log.snapshot_writer(0, 1, 1).unwrap();
     drop(log);
     assert!(matches!(Log::open(directory.path(), IDENTITY, SMALL_OPTIONS), Err(Error::Locked { .. })));
     drop(writer);
@@ -138,7 +138,7 @@ fn byte_limit_makes_the_disk_full() {
     log.sync().unwrap();
     assert_eq!(records(&log).len(), appended);
 
-    let mut writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
     let mut written = 0;
     while writer.write_all(&[1; 1 << 14]).is_ok() {
         written += 1;

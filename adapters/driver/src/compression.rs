@@ -19,13 +19,16 @@ impl Sink for Compressor {
     }
 }
 
+pub fn frame_info() -> FrameInfo {
+    FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max256KB)
+}
+
 /// Encodes a state without a copy of the uncompressed bytes.
 ///
 /// # Errors
 /// The state cannot be encoded.
 pub fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
-    let info = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max256KB);
-    let mut frame = Compressor(FrameEncoder::with_frame_info(info, Vec::new()));
+    let mut frame = Compressor(FrameEncoder::with_frame_info(frame_info(), Vec::new()));
     state.write(&mut frame)?;
     frame.0.finish().map_err(|_| BufferFull)
 }

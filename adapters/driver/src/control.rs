@@ -25,6 +25,8 @@ pub enum Control<M> {
     HandOver(ClusterReply),
     /// Tells the cluster what the application has observed.
     Report(Fact),
+    /// Only makes the driver take a step.
+    Wake,
     /// Hands over, and then stops the node.
     Shutdown,
 }
@@ -38,6 +40,7 @@ impl<M> fmt::Debug for Control<M> {
             Self::Transfer(to) => write!(f, "Transfer({to})"),
             Self::HandOver(_) => f.write_str("HandOver"),
             Self::Report(fact) => write!(f, "Report({fact:?})"),
+            Self::Wake => f.write_str("Wake"),
             Self::Shutdown => f.write_str("Shutdown"),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::time::Duration;
 
 use quorate::cluster::{
     self, Cluster, Fact, Members, Outcome, Reason, Refusal, Request, Status, Stop, Ticket,
@@ -9,6 +10,7 @@ use quorate::cluster::{
 use quorate::{DurableMachine, Input, Instant, Machine, SnapshotResult};
 use tracing::warn;
 
+use crate::companion::Host;
 use crate::control::{ClusterReply, Control};
 use crate::frames::{FrameBatch, deliver_frames};
 use crate::link::{Dial, LinkTable, Peers};
@@ -19,13 +21,15 @@ use crate::request::{Driven, QueuedRequest, ReplySink, RequestError};
 use crate::setup::{Setup, restore};
 use crate::snapshots::SnapshotTasks;
 use crate::storage::thread::{Completion, StorageQueue};
-use crate::sync::Arc;
+use crate::sync::{self, Arc};
 use crate::write_batch::WriteBatch;
 
 /// Inputs of each kind in one step.
 const MAX_BATCH: usize = 1024;
 /// Outputs carried out in one step.
 const MAX_OUTPUTS: usize = 16_384;
+/// Time after which a step applies no further entry, so that heartbeats go out in between.
+const APPLY_TIME: Duration = Duration::from_millis(2);
 
 /// A machine inside its [`Cluster`], with the destinations of their outputs.
 ///
@@ -79,16 +83,21 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
     #[must_use]
     pub fn new(
         (machine, storage): (Cluster<M>, StorageQueue),
-        setup: Setup<M>,
+        mut setup: Setup<M>,
         local: Arc<LocalNode>,
         (dialer, links): (D, Arc<LinkTable<D::Flush>>),
+        host: Host,
         on_status: impl FnMut(&Status) + Send + 'static,
     ) -> Self {
+        if let Some(companion) = &mut setup.companion {
+            companion.start(host, storage.snapshot_source(), Arc::clone(&local));
+        }
         let outputs = Outputs {
             local,
             pending: HashMap::new(),
             pending_control: Vec::new(),
             observer: setup.observer,
+            companion: setup.companion,
             status: Status::default(),
             on_status: Box::new(on_status),
             snapshots: SnapshotTasks::default(),
@@ -119,18 +128,34 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
         inputs.completions.drain(..).try_for_each(|completion| self.handle_completion(now, completion))?;
         inputs.frames.drain(..).for_each(|batch| self.handle_frames(now, &batch));
         inputs.requests.drain(..).for_each(|request| self.handle_request(now, request));
+        if let Some(companion) = &mut self.outputs.companion {
+            let controls = companion.before_poll(now, &mut self.machine)?;
+            controls.into_iter().for_each(|control| self.handle_control(now, control));
+        }
         if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
             self.machine.handle(now, Input::Wake);
         }
         let drained = self.drain(now);
         self.outputs.flush();
+        if let (Some(companion), Ok(drained)) = (&mut self.outputs.companion, &drained) {
+            companion.after_poll(&self.machine, *drained);
+        }
         if self.is_ready_to_shut_down() { drained.and(Err(StopReason::Shutdown)) } else { drained }
     }
 
-    /// Polls the machine until it has no more outputs, or [`MAX_OUTPUTS`] were carried out.
+    /// Polls the machine until it has no more outputs, or has reached [`MAX_OUTPUTS`] or [`APPLY_TIME`].
     fn drain(&mut self, now: Instant) -> Result<Drained, StopReason> {
+        let applies_until = sync::Instant::now().checked_add(APPLY_TIME);
         for _ in 0..MAX_OUTPUTS {
             let Some(output) = self.machine.poll() else {
+                // A companion applies entries on another thread.
+                if self.outputs.companion.is_none() && self.machine.pace() {
+                    // Rule node.apply.pace: A slow application does not hold back the messages of its node.
+                    if applies_until.is_some_and(|until| until <= sync::Instant::now()) {
+                        break;
+                    }
+                    continue;
+                }
                 // Groups that requested a snapshot while another one was written request it again now.
                 let Some(group) = self.outputs.snapshots.next_waiting_group() else {
                     return Ok(Drained::Fully);
@@ -161,7 +186,13 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
 
     /// Time of the next step if no input arrives before.
     pub fn deadline(&self) -> Option<Instant> {
-        self.machine.deadline()
+        let companion = self.outputs.companion.as_ref().and_then(|companion| companion.deadline());
+        [self.machine.deadline(), companion].into_iter().flatten().min()
+    }
+
+    /// Returns `true` while another thread works for the node. A clock that is simulated has to wait for that.
+    pub fn is_busy(&self) -> bool {
+        self.outputs.storage.is_busy() || self.outputs.companion.as_ref().is_some_and(|one| one.is_busy())
     }
 
     /// Limits of the inputs of the next step.
@@ -178,7 +209,8 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
     /// progress.
     ///
     /// After a shutdown, storage finishes all queued writes. Otherwise it discards them.
-    pub fn stop(self, reason: &StopReason, unseen: impl IntoIterator<Item = QueuedRequest<M, R>>) {
+    pub fn stop(mut self, reason: &StopReason, unseen: impl IntoIterator<Item = QueuedRequest<M, R>>) {
+        self.outputs.companion.take().into_iter().for_each(|mut companion| companion.on_stop(reason));
         unseen.into_iter().for_each(|request| request.reject(reason.clone()));
         // Rule node.shutdown: Queued writes become durable before a node shuts down.
         if matches!(reason, StopReason::Shutdown) {
@@ -225,6 +257,7 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
     fn handle_control(&mut self, now: Instant, control: Control<M>) {
         let (request, reply): (_, ClusterReply) = match control {
             Control::Inspect(inspect) => return inspect(self.machine.machine()),
+            Control::Wake => return,
             Control::FreeStorage => return self.machine.free_storage(now),
             Control::Operate(operation, reply) => (Request::Operation(operation), reply),
             Control::Transfer(to) => (Request::Transfer(to), Box::new(drop)),

@@ -2,8 +2,9 @@
 
 use std::{fmt, io};
 
+use quorate::cluster::Cluster;
 use quorate::codec::{self, Malformed};
-use quorate::{DurableMachine, Input, Instant, NodeId};
+use quorate::{DurableMachine, Input, Instant, Machine, NodeId};
 
 use crate::local_node::LocalNode;
 
@@ -70,7 +71,7 @@ pub fn complete_frame_bytes(bytes: &[u8], limit: usize) -> Result<usize, usize> 
 
 /// Decodes the frames of a batch in place and passes them to the machine, up to the first malformed one.
 pub(crate) fn deliver_frames<M: DurableMachine>(
-    machine: &mut M,
+    machine: &mut Cluster<M>,
     now: Instant,
     local: &LocalNode,
     batch: &impl FrameBatch,
@@ -83,7 +84,8 @@ pub(crate) fn deliver_frames<M: DurableMachine>(
             // Each connection belongs to the node that completed its handshake.
             return Err(Malformed::Recipient(from));
         }
-        let message = M::decode_message(body)?;
+        let message = Cluster::<M>::decode_message(body)
+            .inspect_err(|_| machine.handle_undecodable(now, from, body))?;
         local.metrics.frames_in.add(1);
         machine.handle(now, Input::Message { from, message });
         rest = behind;
@@ -92,7 +94,7 @@ pub(crate) fn deliver_frames<M: DurableMachine>(
 }
 
 /// Splits the first of some complete frames from the others.
-fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = split_length(bytes)?;
     rest.split_at_checked(len)
 }

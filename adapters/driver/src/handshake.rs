@@ -40,7 +40,7 @@ pub trait Credential: fmt::Debug + Send {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     version: u8,
-    /// Zero if the members are managed: an applicant has no cluster yet.
+    /// Names the application instead if the members are managed: an applicant has no cluster yet.
     cluster: ClusterId,
     from: NodeId,
     to: NodeId,

@@ -30,11 +30,13 @@ pub struct LocalNode {
     pub limits: Limits,
     /// Counters of the node.
     pub metrics: Arc<Metrics>,
-    /// Zero if the members are managed.
+    /// If the members are managed, a number for the application, or zero.
     pub(crate) cluster: ClusterId,
     /// The only nodes that may connect, with their addresses. `None` if the members are managed.
     pub(crate) fixed_peers: Option<BTreeMap<NodeId, String>>,
     reported: ReportedErrors,
+    /// The latest failures to connect, by address.
+    dial_errors: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
 /// The latest errors of accepted connections, with their hosts. A peer that keeps trying does not fill the log.
@@ -70,7 +72,16 @@ impl LocalNode {
             }
         };
         let (metrics, reported) = (Arc::new(Metrics::default()), ReportedErrors::default());
-        Self { route, address, limits, metrics, cluster, fixed_peers, reported }
+        Self {
+            route,
+            address,
+            limits,
+            metrics,
+            cluster,
+            fixed_peers,
+            reported,
+            dial_errors: Mutex::default(),
+        }
     }
 
     /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its address.
@@ -98,9 +109,21 @@ impl LocalNode {
         }
     }
 
+    /// The peers that this node cannot connect to at the moment, each with the cause.
+    #[must_use]
+    pub fn dial_errors(&self) -> Vec<(String, String)> {
+        let errors = lock(&self.dial_errors);
+        let recent = errors.iter().filter(|(_, (at, _))| at.elapsed() < 2 * self.limits.max_backoff);
+        recent.map(|(peer, (_, error))| (peer.clone(), error.clone())).collect()
+    }
+
     /// Handles a failed attempt to connect to a peer.
     pub fn on_dial_error(&self, peer: &str, error: &HandshakeError, backoff: &mut Backoff) {
         error.count(&self.metrics);
+        let mut errors = lock(&self.dial_errors);
+        errors.retain(|_, (at, _)| at.elapsed() < 2 * self.limits.max_backoff);
+        errors.insert(peer.to_owned(), (Instant::now(), error.to_string()));
+        drop(errors);
         if backoff.on_failure(error) {
             warn!(code = "Q301", peer, "cannot connect: {error}");
         } else {

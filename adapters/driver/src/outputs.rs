@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 
 use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, Ticket};
-use quorate::{DurableMachine, NodeId, Output, OutputOf};
+use quorate::{DurableMachine, NodeId, Output, OutputOf, SnapshotRequest};
 use tracing::error;
 
+use crate::companion::Companion;
 use crate::control::ClusterReply;
 use crate::lane::Lane;
 use crate::link::{Dial, Peers};
@@ -27,6 +28,7 @@ pub(crate) struct Outputs<M: Driven, R, D: Dial> {
     /// Replies of the requests to the cluster. The machine bounds the operations, and a hand-over is short.
     pub(crate) pending_control: Vec<(Ticket<M::Ticket>, ClusterReply)>,
     pub(crate) observer: Observer<M>,
+    pub(crate) companion: Option<Box<dyn Companion<M>>>,
     /// The latest status, and the callback for the next one.
     pub(crate) status: Status,
     pub(crate) on_status: Box<dyn FnMut(&Status) + Send>,
@@ -44,7 +46,7 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
             Output::Save(write) => self.write_batch.add::<Cluster<M>>(write)?,
             Output::Send { to, message } => self.send(to, &message),
             Output::Event(event) => match Cluster::<M>::snapshot_request(&event) {
-                Some(request) => self.snapshots.enqueue(request, &self.local.metrics)?,
+                Some(request) => self.on_snapshot_request(request, matches!(event, Event::Machine(_)))?,
                 None => return Ok(self.on_event(event)),
             },
         }
@@ -62,8 +64,27 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
         for (_, reply) in self.pending.drain() {
             reply.send(Err(RequestError::Stopped(reason.clone())));
         }
+        self.companion.iter_mut().for_each(|companion| companion.on_stop(reason));
         (self.pending_control, self.snapshots, self.write_batch, self.status) = Default::default();
         (self.on_status)(&self.status);
+    }
+
+    fn on_snapshot_request(
+        &mut self,
+        request: SnapshotRequest<'_>,
+        is_of_machine: bool,
+    ) -> Result<(), StopReason> {
+        let earlier_tasks = self.snapshots.ready.len();
+        self.snapshots.enqueue(request, &self.local.metrics)?;
+        let Some(companion) = self.companion.as_mut().filter(|_| is_of_machine) else { return Ok(()) };
+        match (request, self.snapshots.ready.get_mut(earlier_tasks)) {
+            (SnapshotRequest::Write { snapshot, .. }, Some(task)) => {
+                task.body = Some(companion.body(snapshot.needs_state()));
+            }
+            (SnapshotRequest::Load { snapshot }, _) => companion.on_load(snapshot),
+            (SnapshotRequest::Write { .. } | SnapshotRequest::Read { .. }, _) => {}
+        }
+        Ok(())
     }
 
     /// Buffers a message. Drops and counts it if the node has no link to the peer.
@@ -101,6 +122,9 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
     fn on_machine_event(&mut self, event: M::Event<'_>) {
         if let Some(problem) = M::problem(&event) {
             error!(code = "Q207", node = self.local.name(), "{problem}");
+        }
+        if let Some(companion) = &mut self.companion {
+            return companion.on_event(event);
         }
         match M::outcome(event) {
             Ok((ticket, outcome)) => {

@@ -33,6 +33,9 @@ pub enum StopReason {
     NotMember,
     /// A record or a snapshot could not be encoded: the limits of the machine and of the driver do not match.
     EncodingFailed,
+    /// The state machine of a `Replica` has failed or panicked, or cannot decode a command. The log is intact, and the next
+    /// start applies it again.
+    Application(String),
     /// The machine, an observer or the storage thread panicked with this message. This is a bug.
     Panicked(String),
 }
@@ -41,9 +44,7 @@ impl StopReason {
     /// Converts the payload of a panic.
     #[must_use]
     pub fn of_panic(panic: &(dyn Any + Send)) -> Self {
-        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-        let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-        Self::Panicked(text.unwrap_or_else(|| "a panic without a message".into()))
+        Self::Panicked(panic_message(panic))
     }
 
     /// Logs that a node has stopped, as an error unless that was requested.
@@ -54,6 +55,12 @@ impl StopReason {
             error!(code = "Q205", node, "{self}");
         }
     }
+}
+
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().map(ToString::to_string);
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "a panic without a message".into())
 }
 
 impl From<BufferFull> for StopReason {
@@ -77,6 +84,7 @@ impl fmt::Display for StopReason {
             Self::EncodingFailed => {
                 f.write_str("node stopped because a record or a snapshot could not be encoded")
             }
+            Self::Application(message) => write!(f, "node stopped because {message}"),
             Self::Panicked(message) => write!(f, "node stopped because of a bug: {message}"),
         }
     }
@@ -93,6 +101,7 @@ impl Error for StopReason {
             | Self::Rejected(_)
             | Self::NotMember
             | Self::EncodingFailed
+            | Self::Application(_)
             | Self::Panicked(_) => None,
         }
     }
@@ -126,6 +135,12 @@ pub enum StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
+                write!(
+                    f,
+                    "cannot listen on {address}: {source}; stop the process that has this port, or choose another"
+                )
+            }
             Self::Listen { address, source } => write!(f, "cannot listen on {address}: {source}"),
             Self::Thread(source) => write!(f, "cannot start a thread: {source}"),
             Self::Storage(error) => write!(f, "cannot open storage: {error}"),

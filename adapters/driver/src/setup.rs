@@ -3,11 +3,13 @@
 use std::fmt;
 
 use quorate::cluster::{self, Cluster, Members, Stop};
-use quorate::{DurableMachine, Instant, RestoreError, StoredState};
+use quorate::{ClusterId, DurableMachine, Instant, RestoreError, StoredState};
 use tracing::warn;
 
 use crate::clock::random_seed;
+use crate::companion::Companion;
 use crate::limits::Limits;
+use crate::local_node::LocalNode;
 use crate::reason::StartError;
 use crate::request::Driven;
 use crate::storage::{Contents, Storage, StorageError};
@@ -26,13 +28,32 @@ pub struct Setup<M: Driven> {
     pub limits: Limits,
     /// Receives the events of the machine.
     pub observer: Observer<M>,
+    pub(crate) companion: Option<Box<dyn Companion<M>>>,
+    /// Managed nodes connect only to those with the same number.
+    pub(crate) application: u64,
 }
 
 impl<M: Driven> Setup<M> {
     /// Default limits, and no observer.
     #[must_use]
     pub fn new(settings: cluster::Settings<M>) -> Self {
-        Self { settings, limits: Limits::default(), observer: Box::new(|_| {}) }
+        Self {
+            settings,
+            limits: Limits::default(),
+            observer: Box::new(|_| {}),
+            companion: None,
+            application: 0,
+        }
+    }
+
+    /// The node, as its connections see it.
+    #[must_use]
+    pub fn local_node(&self) -> LocalNode {
+        let mut local = LocalNode::new(&self.settings.members, self.limits);
+        if local.fixed_peers.is_none() {
+            local.cluster = ClusterId::new(self.application);
+        }
+        local
     }
 
     /// Adds addresses of peers. A managed cluster knows the IDs better, and only tries the addresses.

@@ -9,6 +9,7 @@ use quorate::{
 };
 
 use crate::metrics::Metrics;
+use crate::storage::body::Body;
 
 /// Reads in progress. Further ones are dropped, because the machine repeats its request.
 const MAX_IN_PROGRESS: usize = 64;
@@ -52,13 +53,15 @@ pub struct SnapshotTask {
     /// The ID of `bytes`, if the thread that encoded them has computed it. That takes too long for the thread of
     /// the log if the state is large.
     pub written_as: Option<SnapshotId>,
+    /// The state that follows `bytes`, if it lives outside the machine.
+    pub(crate) body: Option<Body>,
 }
 
 impl SnapshotTask {
     /// A task that writes these bytes, or reads.
     #[must_use]
     pub const fn new(operation: SnapshotOperation, bytes: Vec<u8>) -> Self {
-        Self { operation, bytes, frozen: None, written_as: None }
+        Self { operation, bytes, frozen: None, written_as: None, body: None }
     }
 }
 

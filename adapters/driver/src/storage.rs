@@ -6,13 +6,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate::cluster::{Identity, IdentityFile};
-use quorate::{GroupId, SnapshotId};
+use quorate::{GroupId, Position, SnapshotId};
 
+pub(crate) mod body;
+mod check;
 #[cfg(unix)]
 mod disk;
 mod memory;
 pub mod thread;
 
+pub use check::check_storage;
 #[cfg(unix)]
 pub use disk::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;
@@ -25,6 +28,8 @@ pub use memory::MemoryDisk;
 ///
 /// There are two exceptions. A write that failed with [`StorageError::full`] had no effect, and the driver repeats it
 /// until there is space. After a read that failed with [`StorageError::damaged`], the node notes its loss in the log.
+///
+/// [`check_storage`] tests an implementation.
 ///
 /// [`sync`]: Storage::sync
 pub trait Storage: Send + 'static {
@@ -89,11 +94,16 @@ pub trait Storage: Send + 'static {
         len: usize,
     ) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Begins a new snapshot of this node's state.
+    /// Begins a new snapshot of the state of a group after the entry `last_included`. It has at least `min_bytes`.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
-    fn begin_snapshot(&mut self, of: SnapshotId) -> Result<SnapshotWriter, StorageError>;
+    fn begin_snapshot(
+        &mut self,
+        group: GroupId,
+        last_included: Position,
+        min_bytes: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError>;
 
     /// Replaces the file of identity, atomically and durably. Only a node with managed members has one.
     ///
@@ -125,8 +135,20 @@ pub trait Storage: Send + 'static {
     }
 }
 
-/// Writes a whole snapshot and makes it durable. Runs on a thread of its own, while the log continues.
-pub type SnapshotWriter = Box<dyn FnOnce(&[u8]) -> Result<(), StorageError> + Send>;
+/// Writes a new snapshot, on a thread of its own while the log continues. If it is dropped, the snapshot does not exist.
+pub trait SnapshotWriter: Send {
+    /// Appends bytes.
+    ///
+    /// # Errors
+    /// The disk is full, or the device failed.
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
+
+    /// Makes the snapshot durable under this ID.
+    ///
+    /// # Errors
+    /// The disk is full, or the device failed.
+    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError>;
+}
 
 /// Durable content of a storage.
 #[derive(Clone, Debug, Default)]

@@ -11,9 +11,10 @@ use crate::prepare::{check_unused, new_cluster_id};
 use crate::recover::begin_cluster;
 use crate::settings::NodeSettings;
 use crate::stop;
-use file::{Key, NewBackup, open};
+use file::Key;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate_server::{BackupHeader, check_backup, restore_backup};
+use quorate_tokio::backup::{NewBackup, explain};
 use redis_protocol::resp2::types::OwnedFrame;
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -44,15 +45,15 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 }
 
 async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
-    let mut file = NewBackup::create(path, key)?;
+    let mut file = NewBackup::create(path, key.0.as_ref())?;
     let mut client = Client::connect(connect).await.map_err(|error| format!("{connect}: {error}"))?;
     let first = begin(&mut client, connect).await?;
     let header: BackupHeader = serde_json::from_slice(&first)?;
-    file.write_block(&first)?;
+    file.blocks.write_block(&first)?;
     let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
     let progress = ProgressBar::new(header.groups.iter().map(|group| group.bytes).sum()).with_style(style);
     while let Some(block) = next_block(&mut client).await? {
-        file.write_block(&block)?;
+        file.blocks.write_block(&block)?;
         progress.inc(block.len() as u64);
     }
     progress.finish_and_clear();
@@ -113,7 +114,7 @@ fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxErro
 fn check(path: &Path, key: &Key) -> Result<BackupHeader, BoxError> {
     let backup = open(path, key)?;
     let header = backup.header().clone();
-    check_backup(backup).map_err(|error| file::explain(path, &error))?;
+    check_backup(backup).map_err(|error| explain(path, &error))?;
     Ok(header)
 }
 

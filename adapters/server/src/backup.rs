@@ -1,15 +1,10 @@
 //! Backups: the state of all groups at one moment, as a series of blocks.
 //!
-//! The first block is a [`BackupHeader`] in JSON. The state of each group follows, in the order of the groups: its
-//! blocks, and an empty one. A client gets them one by one from `QUORATE.BACKUP`, and a file has the length of each
-//! (u32, little-endian) before it.
+//! The [first block](quorate_tokio::backup) is a [`BackupHeader`]. The state of each group follows, in the order of the
+//! groups. A client gets the blocks one by one from `QUORATE.BACKUP`.
 //!
 //! The groups are [copied at one moment](crate::freeze). So a transaction over several groups is in a backup completely, or
 //! in doubt without a decision, or not at all.
-
-mod file;
-
-pub use file::{BackupKey, BackupWriter, open_backup};
 
 use crate::command::error_reply;
 use crate::members;
@@ -21,6 +16,7 @@ use quorate::codec::{BufferFull, Sink};
 use quorate::{FrozenSnapshot, NodeId, Position};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::limits::STATE_BYTES;
+use quorate_tokio::backup::{BLOCK_BYTES, BackupKey, BlockReader, open_blocks};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
@@ -29,14 +25,12 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 /// Version of the format.
 const FORMAT: u32 = 1;
-/// Maximum length of a block.
-const BLOCK_BYTES: usize = 256 << 10;
 /// Blocks that wait for the client.
 const QUEUED_BLOCKS: usize = 4;
 /// The end of the year 9999, in seconds. Later times cannot be shown.
 const LATEST_TIME: u64 = 253_402_300_799;
 /// Maximum size of the state of a group, with all its tables.
-const MAX_STATE_BYTES: usize = 4 * STATE_BYTES as usize;
+const MAX_STATE_BYTES: u64 = 4 * STATE_BYTES;
 
 /// Description of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,7 +168,18 @@ impl Sink for BlockSink {
 #[derive(Debug)]
 pub struct BackupReader<R> {
     header: BackupHeader,
-    blocks: R,
+    blocks: BlockReader<R>,
+}
+
+/// Reads the header of a backup from a file.
+///
+/// # Errors
+/// The file is not a backup, was truncated or altered, or has another key.
+pub fn open_backup<'f, F: Read + 'f>(
+    file: F,
+    key: Option<&BackupKey>,
+) -> io::Result<BackupReader<impl Read + use<'f, F>>> {
+    BackupReader::new(open_blocks(file, key)?)
 }
 
 impl<R: Read> BackupReader<R> {
@@ -182,9 +187,8 @@ impl<R: Read> BackupReader<R> {
     ///
     /// # Errors
     /// This is no backup, or one of a version that this build does not read.
-    pub fn new(mut blocks: R) -> io::Result<Self> {
-        let mut bytes = Vec::new();
-        read_block(&mut blocks, &mut bytes)?;
+    pub fn new(mut blocks: BlockReader<R>) -> io::Result<Self> {
+        let bytes = blocks.next_block()?;
         let not_a_backup = |_| io::Error::new(ErrorKind::InvalidData, "this is no backup of quorate");
         let header: serde_json::Value = serde_json::from_slice(&bytes).map_err(not_a_backup)?;
         // Before the other fields, which may differ.
@@ -219,39 +223,16 @@ impl<R: Read> BackupReader<R> {
     /// The file is truncated or damaged, or cannot be read. Or all groups were read.
     pub fn next_state(&mut self) -> io::Result<Vec<u8>> {
         let mut state = Vec::new();
-        while read_block(&mut self.blocks, &mut state)? > 0 {
-            if state.len() > MAX_STATE_BYTES {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the state of a group is too large"));
-            }
-        }
-        Ok(state)
+        self.blocks.copy_state(MAX_STATE_BYTES, &mut state).map(|()| state)
     }
 
     /// Checks that nothing follows the last group.
     ///
     /// # Errors
     /// Something follows, or the file is damaged.
-    pub fn finish(mut self) -> io::Result<()> {
-        if self.blocks.read(&mut [0])? == 0 {
-            Ok(())
-        } else {
-            Err(io::Error::new(ErrorKind::InvalidData, "something follows the last group"))
-        }
+    pub fn finish(self) -> io::Result<()> {
+        self.blocks.finish()
     }
-}
-
-/// Appends a block to `bytes`, and returns its length.
-fn read_block(blocks: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<usize> {
-    let mut length = [0; 4];
-    blocks.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length) as usize;
-    if length > BLOCK_BYTES {
-        return Err(io::Error::new(ErrorKind::InvalidData, "a block is too long"));
-    }
-    if blocks.take(length as u64).read_to_end(bytes)? < length {
-        return Err(ErrorKind::UnexpectedEof.into());
-    }
-    Ok(length)
 }
 
 #[cfg(test)]
@@ -297,7 +278,7 @@ mod tests {
     #[test]
     fn states_of_any_length_are_read_back() {
         let file = file(FORMAT);
-        let mut backup = BackupReader::new(&*file).expect("valid");
+        let mut backup = BackupReader::new(BlockReader::new(&*file)).expect("valid");
         assert_eq!(backup.header(), &header(FORMAT));
         assert_eq!(backup.next_state().expect("valid"), vec![1; BLOCK_BYTES + 9]);
         assert_eq!(backup.next_state().expect("valid"), vec![2; BLOCK_BYTES]);
@@ -306,7 +287,7 @@ mod tests {
 
     /// Reads a file to its end.
     fn check(file: &[u8]) -> io::Result<()> {
-        let mut backup = BackupReader::new(file)?;
+        let mut backup = BackupReader::new(BlockReader::new(file))?;
         for _ in 0..backup.header().groups.len() {
             backup.next_state()?;
         }
@@ -326,7 +307,8 @@ mod tests {
 
     fn read_header(header: &BackupHeader) -> io::Result<()> {
         let block = serde_json::to_vec(header).expect("a JSON form");
-        BackupReader::new(&*[&(block.len() as u32).to_le_bytes()[..], &block].concat()).map(drop)
+        BackupReader::new(BlockReader::new(&*[&(block.len() as u32).to_le_bytes()[..], &block].concat()))
+            .map(drop)
     }
 
     #[test]

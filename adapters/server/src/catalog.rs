@@ -8,7 +8,7 @@ use serde_json::json;
 pub(crate) fn list_metrics(arguments: &MetricsArgs) {
     match arguments.output {
         Some(Output::Json) => {
-            let metric = |metric: &quorate_server::Metric| json!({ "name": metric.name, "type": metric.kind(), "label": metric.label, "help": metric.help });
+            let metric = |metric: &quorate_tokio::prometheus::Metric<_>| json!({ "name": metric.name, "type": metric.kind(), "label": metric.label, "help": metric.help });
             println!("{}", json!(METRICS.iter().map(metric).collect::<Vec<_>>()));
         }
         None => {

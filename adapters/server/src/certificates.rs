@@ -7,24 +7,16 @@
 use crate::BoxError;
 use crate::arguments::Output;
 use clap::{Args, Subcommand};
-use quorate_server::{AUTHORITY_FILE, CERTIFICATE_FILE, Certificate, KEY_FILE, Owner, RENEWAL_TIME, Role};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+use quorate_tokio::tls::{
+    AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
 };
 use serde::Serialize;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const AUTHORITY_KEY_FILE: &str = "ca.key";
 const DAY: Duration = Duration::from_secs(86_400);
-const AUTHORITY_DAYS: u32 = 3_650;
-/// A certificate is valid for machines whose clocks are late by this much.
-const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 const ENDS_SOON_STATUS: u8 = 3;
 
 #[derive(Debug, Args)]
@@ -104,7 +96,7 @@ pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
             let old = read(dir, AUTHORITY_FILE)?;
             let owner = Certificate::read_all(&old)?.swap_remove(0).owner;
             let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
-            let mut authorities = make_authority(dir, &cluster)?;
+            let mut authorities = Authority::replace_key(dir, &cluster)?;
             authorities.extend(old);
             distribute(dir, &authorities)?;
             println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
@@ -115,20 +107,7 @@ pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
 }
 
 fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &str) -> Result<(), BoxError> {
-    if !dir.join(AUTHORITY_KEY_FILE).exists() {
-        if dir.join(AUTHORITY_FILE).exists() {
-            return Err(format!("{} has no {AUTHORITY_KEY_FILE}, so it cannot sign", dir.display()).into());
-        }
-        fs::create_dir_all(dir)?;
-        let authority = make_authority(dir, cluster)?;
-        write(&dir.join(AUTHORITY_FILE), &authority, false)?;
-    }
-    let authorities = read(dir, AUTHORITY_FILE)?;
-    let cluster = Certificate::read_all(&authorities)?.swap_remove(0).owner.map(|owner| owner.cluster);
-    let cluster = cluster.ok_or("the authority was not made by quorate")?;
-    let key = KeyPair::from_pem(&String::from_utf8(read(dir, AUTHORITY_KEY_FILE)?)?)?;
-    let issuer = Issuer::from_ca_cert_pem(str::from_utf8(&authorities)?, key)?;
-
+    let authority = Authority::open(dir, cluster)?;
     let mut wanted = Vec::new();
     for node in nodes {
         let hosts: Vec<_> = node.split(',').map(str::to_owned).collect();
@@ -151,45 +130,8 @@ fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &st
         );
     }
     for (subdirectory, hosts, role) in wanted {
-        let (mut params, key) = (CertificateParams::new(hosts)?, KeyPair::generate()?);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if role == Role::Node {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.use_authority_key_identifier_extension = true;
-        describe(&mut params, &Owner { cluster: cluster.clone(), role }, &subdirectory, days)?;
-        let certificate = params.signed_by(&key, &issuer)?;
-        let directory = dir.join(&subdirectory);
-        fs::create_dir_all(&directory)?;
-        write(&directory.join(AUTHORITY_FILE), &authorities, false)?;
-        write(&directory.join(KEY_FILE), key.serialize_pem().as_bytes(), true)?;
-        write(&directory.join(CERTIFICATE_FILE), certificate.pem().as_bytes(), false)?;
-        println!("{}: for {days} days", directory.display());
+        println!("{}: for {days} days", authority.issue(&subdirectory, hosts, role, days)?.display());
     }
-    Ok(())
-}
-
-/// Makes the key and the certificate of an authority. Returns the certificate.
-fn make_authority(dir: &Path, cluster: &str) -> Result<Vec<u8>, BoxError> {
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let made_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    let owner = Owner { cluster: cluster.to_owned(), role: Role::Authority };
-    // Each authority has a name of its own, so that certificates tell which one has signed them.
-    describe(&mut params, &owner, &format!("{cluster} CA {made_at}"), AUTHORITY_DAYS)?;
-    let certificate = params.self_signed(&key)?;
-    write(&dir.join(AUTHORITY_KEY_FILE), key.serialize_pem().as_bytes(), true)?;
-    Ok(certificate.pem().into_bytes())
-}
-
-fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: u32) -> Result<(), BoxError> {
-    params.subject_alt_names.push(SanType::URI(owner.to_string().try_into()?));
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, subject);
-    let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::now().duration_since(UNIX_EPOCH)?;
-    (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + DAY * days);
     Ok(())
 }
 
@@ -214,9 +156,9 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
 /// Writes the certificates of the authorities into the directory and all its subdirectories.
 fn distribute(dir: &Path, authorities: &[u8]) -> Result<(), BoxError> {
     for (subdirectory, _) in issued(dir)? {
-        write(&dir.join(subdirectory).join(AUTHORITY_FILE), authorities, false)?;
+        write_file(&dir.join(subdirectory).join(AUTHORITY_FILE), authorities, false)?;
     }
-    Ok(write(&dir.join(AUTHORITY_FILE), authorities, false)?)
+    Ok(write_file(&dir.join(AUTHORITY_FILE), authorities, false)?)
 }
 
 /// The subdirectories of nodes and users, with their certificates.
@@ -286,18 +228,10 @@ fn read(dir: &Path, file: &str) -> Result<Vec<u8>, String> {
     fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-/// Replaces a file as a whole. Only the owner can read a private one.
-fn write(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let _ = fs::remove_file(&new);
-    let mode = if is_private { 0o600 } else { 0o644 };
-    OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?.write_all(bytes)?;
-    fs::rename(new, path)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_tokio::tls::{KEY_FILE, Owner};
     use std::os::unix::fs::PermissionsExt;
     use tempfile::TempDir;
 

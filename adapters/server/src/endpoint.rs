@@ -120,9 +120,10 @@ impl Endpoint {
     /// There are none, or they cannot be read.
     pub(crate) fn with_certificates(self, directory: Option<&Path>) -> Result<Self, String> {
         let encryption = match (self.encryption, directory) {
-            (Encryption::Needed | Encryption::IfPossible, Some(directory)) => {
-                Encryption::Tls(quorate_server::tls_connector(directory)?, certificates(directory)?)
-            }
+            (Encryption::Needed | Encryption::IfPossible, Some(directory)) => Encryption::Tls(
+                quorate_tokio::tls::client_config(directory)?.into(),
+                certificates(directory)?,
+            ),
             (Encryption::Needed, None) => {
                 return Err(format!(
                     "rediss://{} needs --tls with the directory of its ca.crt",
@@ -166,7 +167,7 @@ impl Endpoint {
     }
 }
 
-/// The files for the client library, which `tls_connector` has checked.
+/// The files for the client library, which `client_config` has checked.
 fn certificates(directory: &Path) -> Result<TlsCertificates, String> {
     let read =
         |file| std::fs::read(directory.join(file)).map_err(|error| format!("cannot read {file}: {error}"));

@@ -64,9 +64,7 @@ mod waits;
 
 pub use quorate_kv::service::{LOCKS, SAGA_STEPS, SESSIONS, WAITERS};
 
-pub use backup::{
-    BackupHeader, BackupKey, BackupReader, BackupWriter, FrozenGroup, GroupHeader, open_backup,
-};
+pub use backup::{BackupHeader, BackupReader, FrozenGroup, GroupHeader, open_backup};
 pub use channels::Channels;
 pub use config_file::ConfigFile;
 pub use disk::{create_node, open_disk};
@@ -75,7 +73,7 @@ pub use http::MAX_HTTP_CONNECTIONS;
 pub use machine::MAX_MEMBERS;
 pub use members::{ClusterContacts, NodeMembership};
 pub use memory_store::MemoryStore;
-pub use metrics::{METRICS, Metric};
+pub use metrics::METRICS;
 pub use observation::DiskStatus;
 pub use observed_node::{GroupStatus, ObservedNode};
 pub use placement::{GROUPS, Placement};
@@ -87,9 +85,5 @@ pub use sagas::ReadyQueues;
 pub use scripts::{ScriptLimits, dry_run_script};
 pub use server::{MAX_CONNECTIONS, Server};
 pub use store::{HeuristicOutcome, InDoubt, Store, TransactionOutcome, Unavailable};
-pub use tls::{
-    AUTHORITY_FILE, CERTIFICATE_FILE, Certificate, KEY_FILE, Owner, RENEWAL_TIME, Role, Tls,
-    explain_tls_error, server_name, tls_connector,
-};
 pub use users::Users;
 pub use waiters::Waiters;

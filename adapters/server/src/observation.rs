@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use quorate::cluster::Problem;
 use quorate_kv::keyspace::Query;
 use quorate_tokio::Durations;
+use quorate_tokio::prometheus::NodeFigures;
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,7 +19,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node at one moment.
 #[derive(Debug, Serialize)]
-pub(crate) struct Observation {
+pub struct Observation {
     pub(crate) id: u64,
     #[serde(flatten)]
     pub(crate) node: ObservedNode,
@@ -42,6 +43,14 @@ pub(crate) struct Observation {
     pub(crate) requests: Vec<(&'static str, Durations)>,
     #[serde(skip)]
     pub(crate) errors: Vec<(&'static str, u64)>,
+    #[serde(skip)]
+    figures: NodeFigures,
+}
+
+impl AsRef<NodeFigures> for Observation {
+    fn as_ref(&self) -> &NodeFigures {
+        &self.figures
+    }
 }
 
 /// Space on the disk of a data directory.
@@ -71,7 +80,25 @@ impl<S: Store> Server<S> {
         let (node, in_doubt) = (self.store.observe().await?, self.store.in_doubt().await?);
         let cluster = self.store.cluster();
         let differs = |problem: &&Problem| matches!(problem, Problem::Differs { .. } | Problem::Diverged(_));
+        let (disk, counters) = (self.store.disk(), &node.counters);
+        let certificate_ends_at = self
+            .tls
+            .as_ref()
+            .map(|tls| tls.ends_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        let groups = node.groups.iter().map(|group| &group.status);
+        let figures = NodeFigures {
+            groups: groups
+                .map(|one| (one.group, one.role == "leader", one.commit.saturating_sub(one.applied)))
+                .collect(),
+            leader_changes: counters.leader_changes,
+            counters: counters.driver,
+            commits: counters.commits,
+            syncs: counters.syncs,
+            disk: disk.as_ref().map(|disk| (disk.total_bytes, disk.free_bytes, disk.almost_full)),
+            certificate_ends_at,
+        };
         Ok(Observation {
+            figures,
             id: members::own_id(&cluster).get(),
             node,
             readable,
@@ -79,12 +106,9 @@ impl<S: Store> Server<S> {
             differences: cluster.problems.iter().filter(differs).count() as u64,
             in_doubt: in_doubt.len() as u64,
             longest_in_doubt: in_doubt.iter().map(|one| one.in_doubt_for).max().unwrap_or_default(),
-            disk: self.store.disk(),
+            disk,
             refuses_data: cluster.refuses_data,
-            certificate_ends_at: self
-                .tls
-                .as_ref()
-                .map(|tls| tls.ends_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()),
+            certificate_ends_at,
             connections: self.metrics.connections.load(Ordering::Relaxed) as u64,
             max_connections: self.max_connections as u64,
             refused_connections: self.metrics.refused_connections.read(),

@@ -3,24 +3,19 @@
 use crate::backup::{BackupReader, GroupHeader};
 use crate::disk::log_options;
 use crate::machine::{Group, GroupState, settings};
-use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
+use quorate::cluster::Identity;
 use quorate::multi_raft::{MultiRaft, WithGroup};
-use quorate::raft::Record;
-use quorate::{
-    Batch, ClusterId, DurableMachine, GroupId, Index, Instant, Machine, NodeId, Output, Position, Snapshot,
-    SnapshotId, SnapshotRequest, SnapshotResult, StoredState,
-};
+use quorate::{ClusterId, GroupId, NodeId, Position};
 use quorate_disk::Error;
-use quorate_tokio::{Contents, DiskReader, DiskStorage, Storage, StorageError};
+use quorate_tokio::backup::{FirstNode, from_snapshot, load_snapshot, next_index, read_node};
+use quorate_tokio::{DiskReader, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-/// More entries than a group appends in a second.
-const MAX_ENTRIES_PER_SECOND: u128 = 1 << 20;
 /// The election timeout of groups that are only read.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -53,7 +48,8 @@ impl SurvivingState {
             if let Some(Error::Corrupt { file, offset, evidence }) = reader.damage() {
                 damages.push(format!("{} is damaged at byte {offset}: {evidence}", file.display()));
             }
-            let (identity, machines) = restore_groups(reader.load()?).map_err(|error| {
+            let read = read_node::<MultiRaft<Group>>(&reader, |identity| settings(identity, ANY_TIMEOUT));
+            let (identity, machines) = read.map_err(|error| {
                 StorageError::new(format!("cannot read {}: {error}", directory.display()))
             })?;
             if *cluster.get_or_insert(identity.cluster) != identity.cluster {
@@ -89,38 +85,16 @@ impl SurvivingState {
     /// # Errors
     /// The old data are damaged, or the new directory cannot be written.
     pub fn write(self, cluster: ClusterId, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
-        let detach = |(id, SurvivingGroup { machine, reader })| {
-            let read = |snapshot: SnapshotId| reader.read_snapshot(snapshot.in_group(id));
-            Ok((id, detach(machine, read)?))
+        let detach = |(id, SurvivingGroup { mut machine, reader })| {
+            load_snapshot(&mut machine, |snapshot| reader.read_snapshot(snapshot.in_group(id)))?;
+            Ok((id, GroupState::new(machine, next_index(), drop)))
         };
         let groups = self.groups.into_iter().map(detach).collect::<Result<BTreeMap<_, _>, StorageError>>()?;
-        let identity = first_identity(&self.nodes, cluster, address, groups.len() as u64, self.version);
-        let mut first = FirstNode::create(identity, directory)?;
-        groups.into_iter().try_for_each(|(id, state)| first.add_group(id, state))?;
+        let identity = FirstNode::identity(self.nodes, cluster, address, groups.len() as u64, self.version);
+        let mut first = FirstNode::create(identity, directory, log_options())?;
+        groups.into_iter().try_for_each(|(id, state)| add_group(&mut first, id, &state))?;
         first.finish()
     }
-}
-
-/// The identity of a node, and its groups.
-fn restore_groups(contents: Contents) -> Result<(Identity, MultiRaft<Group>), StorageError> {
-    let Contents { identity, records, mut snapshots, .. } = contents;
-    let mut identity =
-        if let Some(IdentityFile::Member(identity)) = identity { Some(identity) } else { None };
-    let mut of_groups = Vec::new();
-    for record in &records {
-        match StoredRecord::decode(record).map_err(StorageError::new)? {
-            StoredRecord::Machine(record) => of_groups.push(record),
-            StoredRecord::Node(record) => identity = Some(record.identity),
-            // The new cluster has other members.
-            StoredRecord::Table(_) => {}
-        }
-    }
-    let identity = identity.ok_or_else(|| StorageError::new("the identity of the node is lost"))?;
-    snapshots.retain(|(snapshot, _)| snapshot.group != TABLE_GROUP);
-    let stored = StoredState { records: of_groups.into_iter(), snapshots: &snapshots };
-    // These machines send nothing, so any seed will do.
-    let machines = MultiRaft::restore(&settings(&identity, ANY_TIMEOUT), 1, Instant::default(), stored);
-    Ok((identity, machines.map_err(StorageError::new)?))
 }
 
 /// Checks that [`restore_backup`] can load all groups.
@@ -147,11 +121,11 @@ pub fn restore_backup(
 ) -> Result<NodeId, StorageError> {
     let header = backup.header().clone();
     let identity =
-        first_identity(&header.nodes, cluster, address, header.groups.len() as u64, header.version);
-    let mut first = FirstNode::create(identity, directory)?;
+        FirstNode::identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
+    let mut first = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
-        first.add_group(id, load_next(&mut backup, &group).map_err(StorageError::new)?)?;
+        add_group(&mut first, id, &load_next(&mut backup, &group).map_err(StorageError::new)?)?;
     }
     backup.finish().map_err(StorageError::new)?;
     first.finish()
@@ -165,85 +139,19 @@ fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::R
 
 /// A group in a state that a leader had after its entry `last`.
 fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<GroupState, StorageError> {
-    let encoding = |_| StorageError::new("the state cannot be encoded");
-    let snapshot = SnapshotId::new(last, state.len() as u64);
-    let (term, entries) = (last.term, Batch::empty());
-    let checkpoint = Record::Checkpoint { term, vote: None, snapshot: Some(snapshot), entries };
-    let mut record = Vec::new();
-    Group::encode_record(&checkpoint, &mut record).map_err(encoding)?;
     let settings =
         settings(&Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0), ANY_TIMEOUT);
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
-    let stored =
-        StoredState { records: std::iter::once(&*record), snapshots: &[(snapshot, snapshot.size_bytes)] };
-    let machine = Group::restore(settings, 1, Instant::default(), stored).map_err(StorageError::new)?;
-    let mut state = Some(state);
-    detach(machine, |_| state.take().ok_or_else(|| StorageError::new("the state is loaded once")))
+    Ok(GroupState::new(from_snapshot(settings, last, state)?, next_index(), drop))
 }
 
-/// Loads the snapshot of a group, and applies the log that follows it.
-fn detach(
-    mut machine: Group,
-    mut read: impl FnMut(SnapshotId) -> Result<Vec<u8>, StorageError>,
-) -> Result<GroupState, StorageError> {
-    while let Some(output) = machine.poll() {
-        let Output::Event(event) = output else { continue };
-        let Some(SnapshotRequest::Load { snapshot }) = Group::snapshot_request(&event) else { continue };
-        drop(event);
-        let bytes = read(snapshot)?;
-        let loaded = SnapshotResult::Loaded { snapshot, bytes: &bytes };
-        machine.handle_snapshot_result(Instant::default(), loaded).map_err(StorageError::new)?;
-    }
-    // Rises faster than any log. So a second cluster from the same old data has greater indexes than the first one.
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let entries = now.as_nanos().saturating_mul(MAX_ENTRIES_PER_SECOND) / Duration::from_secs(1).as_nanos();
-    Ok(GroupState::new(machine, Index::new(u64::try_from(entries).unwrap_or(u64::MAX))))
-}
-
-/// The identity of the only node of a new cluster. Its ID is greater than those of the `old` nodes, which the state may name.
-fn first_identity(
-    old: &BTreeSet<NodeId>,
-    cluster: ClusterId,
-    address: &str,
-    groups: u64,
-    version: u8,
-) -> Identity {
-    let id = old.last().copied().unwrap_or_default().next();
-    Identity::first(cluster, id, &[(id, address.to_owned())].into(), groups, version)
-}
-
-/// The data directory of the first node of a new cluster.
-struct FirstNode {
-    identity: Identity,
-    disk: DiskStorage,
-}
-
-impl FirstNode {
-    fn create(identity: Identity, directory: &Path) -> Result<Self, StorageError> {
-        Ok(Self {
-            disk: DiskStorage::open(directory, identity.cluster, identity.id, log_options())?,
-            identity,
-        })
-    }
-
-    /// Writes a group, with this node as its only member.
-    fn add_group(&mut self, id: GroupId, state: GroupState) -> Result<(), StorageError> {
-        let full = |_| StorageError::new("the state cannot be encoded");
-        let (mut bytes, mut record) = (Vec::new(), Vec::new());
-        state.snapshot(self.identity.id).write(&mut bytes).map_err(full)?;
-        let (snapshot, inner) = state.checkpoint(&bytes);
-        let checkpoint = cluster::Record::Machine(WithGroup { group: id, inner });
-        Cluster::<MultiRaft<Group>>::encode_record(&checkpoint, &mut record).map_err(full)?;
-        self.disk.begin_snapshot(snapshot.in_group(id))?(&bytes)?;
-        self.disk.checkpoint(id, &record, Some(snapshot.in_group(id)))
-    }
-
-    /// Stores the identity last, so that an interrupted command leaves no directory that starts.
-    fn finish(mut self) -> Result<NodeId, StorageError> {
-        let id = self.identity.id;
-        self.disk.sync()?;
-        self.disk.store_identity(&IdentityFile::Member(self.identity)).map(|()| id)
-    }
+/// Writes a group, with the first node as its only member.
+fn add_group(first: &mut FirstNode, group: GroupId, state: &GroupState) -> Result<(), StorageError> {
+    let snapshot = first.write_snapshot(group, state.last_included(), &state.snapshot(first.id()))?;
+    first.write_checkpoint::<MultiRaft<Group>>(
+        WithGroup { group, inner: state.checkpoint(snapshot) },
+        snapshot,
+    )
 }
 
 impl fmt::Debug for SurvivingState {
@@ -255,7 +163,6 @@ impl fmt::Debug for SurvivingState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lz4_flex::frame::FrameDecoder;
     use quorate::transaction::Command;
     use quorate_kv::keyspace::{self, WriteOperation};
     use quorate_kv::service;
@@ -265,7 +172,7 @@ mod tests {
 
     #[test]
     fn damaged_state_is_an_error_or_another_state() {
-        let mut backup = BackupReader::new(FrameDecoder::new(BACKUP)).expect("a valid backup");
+        let mut backup = crate::open_backup(BACKUP, None).expect("a valid backup");
         let (mut valid, mut refused) = (0, 0);
         for GroupHeader { last, .. } in backup.header().groups.clone() {
             let good = backup.next_state().expect("a valid backup");

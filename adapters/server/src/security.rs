@@ -2,7 +2,7 @@
 
 use crate::endpoint::{Endpoint, PASSWORD_VARIABLE};
 use clap::Args;
-use quorate_server::{Tls, Users};
+use quorate_server::Users;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -67,18 +67,8 @@ impl Security {
         Ok(if is_insecure || plain.is_some() { node.on_trusted_network() } else { node })
     }
 
-    /// Follows changes of the files since `password` was read. Never returns.
-    pub(crate) async fn watch(&self, tls: Option<&Tls>, users: &Users, password: Option<String>) {
-        let certificates = async {
-            match tls {
-                Some(tls) => tls.watch().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::join!(certificates, self.watch_password(users, password));
-    }
-
-    async fn watch_password(&self, users: &Users, mut current: Option<String>) {
+    /// Follows changes of the file with the password, which was `current`. Never returns.
+    pub(crate) async fn watch(&self, users: &Users, mut current: Option<String>) {
         loop {
             tokio::time::sleep(PASSWORD_INTERVAL).await;
             // While the file is replaced, the old password counts.

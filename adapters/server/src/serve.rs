@@ -6,7 +6,8 @@ use crate::prepare::{look_up, stored_identity};
 use crate::settings::NodeSettings;
 use crate::{open_files, security, stop};
 use quorate::cluster::{Config, Identity, Problem, Rejection, Role, Start};
-use quorate_server::{MAX_MEMBERS, Replica, ReplicaConfig, Server, Store, Tls, Users, open_disk};
+use quorate_server::{MAX_MEMBERS, Replica, ReplicaConfig, Server, Store, Users, open_disk};
+use quorate_tokio::tls::Tls;
 use quorate_tokio::{StartError, StopReason};
 use sd_notify::NotifyState;
 use std::net::SocketAddr;
@@ -97,7 +98,7 @@ impl Process {
                 groups,
                 settings.http.is_some(),
             )?,
-            tls: security.tls.as_deref().map(Tls::open).transpose()?.map(Arc::new),
+            tls: security.tls.as_deref().map(Tls::open).transpose()?,
             peers: bind(settings.peer_listen.as_ref().unwrap_or(&settings.peer_address), refusal).await?,
             clients: bind(&settings.listen, refusal).await?,
             http: match &settings.http {
@@ -219,7 +220,7 @@ impl Process {
             () = self.stop_requested() => End::Requested,
             reason = replica.ended() => reason.map_or(End::Renewed, End::Stopped),
             () = stays_unanswered(replica), if has_no_contact => End::Isolated,
-            _ = async { tokio::join!(announce, security.watch(self.tls.as_deref(), &users, password)) } => unreachable!("the files are watched for ever"),
+            _ = async { tokio::join!(announce, security.watch(&users, password)) } => unreachable!("the files are watched for ever"),
         };
         if matches!(end, End::Requested) {
             replica.resign().await;

@@ -8,10 +8,10 @@ use crate::lock_groups::StoreGroups;
 use crate::metrics::ClientMetrics;
 use crate::scripts::{Interpreters, ScriptCache};
 use crate::store::Store;
-use crate::tls::Tls;
 use crate::users::{Client, ClientList, Users};
 use quorate_kv::lock_sessions::{LockSessions, SubsessionCache};
 use quorate_tokio::Stream;
+use quorate_tokio::tls::Tls;
 use socket2::{SockRef, TcpKeepalive};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
@@ -259,7 +259,7 @@ async fn serve_client<S: Store>(
         .with_retries(KEEPALIVE_RETRIES);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
     let (stream, role): (Box<dyn Stream>, _) = match &server.tls {
-        Some(tls) => tls.accept_client(socket).await?,
+        Some(tls) => crate::tls::accept_client(tls, socket).await?,
         None => (Box::new(socket), None),
     };
     let client = Client::new(id, Some(address), role);

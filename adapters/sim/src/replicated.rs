@@ -22,6 +22,13 @@ pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Set
     settings.request_timeout = Duration::from_millis(500 + rng.below(2_000) * (1 + rng.below(3)));
     settings.tick_interval = Duration::from_millis(50 + rng.below(1_000));
     settings.snapshot_entries = 4 + rng.below(40) as usize;
+    vary_snapshots(settings, rng)
+}
+
+/// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs it.
+pub(crate) fn vary_snapshots<S: Space>(mut settings: Settings<S>, rng: &mut Rng) -> Settings<S> {
+    settings.raft.trailing_entries = [0, 0, 1, 2, 9, 60][rng.below(6) as usize];
+    settings.is_state_durable = rng.below(3) == 0;
     settings
 }
 

@@ -13,16 +13,16 @@ use quorate_driver::sync::Arc;
 use quorate_driver::sync::atomic::{AtomicBool, Ordering};
 use quorate_driver::sync::thread::{self, JoinHandle};
 use quorate_driver::{
-    Clock, Driven, Engine, Inputs, Limits, LocalNode, Notify, OpenStorage, Setup, StartError, StopReason,
+    Clock, Control, Driven, Engine, Host, Inputs, Limits, Notify, OpenStorage, Setup, StartError, StopReason,
     StopSignal, Storage, mailbox, oneshot,
 };
 
 use crate::handle::{Handle, HandleInner, StatusPublisher};
 use crate::loopback::Loopback;
 use crate::runner::{self, Inbox};
-use crate::transport::Network;
 use crate::transport::accept::Acceptor;
 use crate::transport::dial::Dialers;
+use crate::transport::{Network, Security};
 
 /// Capacity for requests to the driver and to the cluster.
 const MAX_CONTROL_REQUESTS: usize = 16;
@@ -147,6 +147,14 @@ pub struct Builder<M: Driven> {
     setup: Setup<M>,
     listen: Option<Listen>,
     loopback: Option<Loopback>,
+    security: Security,
+}
+
+impl<M: Driven> From<Setup<M>> for Builder<M> {
+    fn from(setup: Setup<M>) -> Self {
+        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
+        Self { setup, listen, loopback: None, security: Security::default() }
+    }
 }
 
 enum Listen {
@@ -157,9 +165,7 @@ enum Listen {
 impl<M: Driven> Builder<M> {
     /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the usual ones.
     pub fn new(settings: Settings<M>) -> Self {
-        let setup = Setup::new(settings);
-        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
-        Self { setup, listen, loopback: None }
+        Setup::new(settings).into()
     }
 
     /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself.
@@ -201,6 +207,13 @@ impl<M: Driven> Builder<M> {
         self
     }
 
+    /// Encrypts and authenticates the connections to and from peers. Without this, anyone who can connect can take part.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn tls(self, tls: std::sync::Arc<crate::tls::Tls>) -> Self {
+        Self { security: Security(Some(tls)), ..self }
+    }
+
     /// Replaces the default limits.
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
@@ -239,11 +252,11 @@ impl<M: Driven> Builder<M> {
         self.start_with(open)
     }
 
-    fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
-        let Self { setup, listen, loopback } = self;
+    pub(crate) fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
+        let Self { setup, listen, loopback, security } = self;
         let listener = listen.map(Listen::bind).transpose()?;
         let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-        let (limits, local) = (setup.limits, Arc::new(LocalNode::new(&setup.settings.members, setup.limits)));
+        let (limits, local) = (setup.limits, Arc::new(setup.local_node()));
         let (name, metrics) = (local.name(), Arc::clone(&local.metrics));
         let (killed, notify) = (Arc::<AtomicBool>::default(), Arc::<Notify>::default());
         let (completed, completions) = mailbox(MAX_COMPLETIONS, Arc::clone(&notify));
@@ -261,13 +274,19 @@ impl<M: Driven> Builder<M> {
             storage_thread::start(thread_name, Arc::clone(&metrics), deliver, open, restore, restored, ())?;
         let machine = machine.wait().unwrap_or(Err(StartError::RestorePanicked))?;
 
-        let network = Arc::new(Network::new(Arc::clone(&local), loopback, frame_sender));
+        let network = Arc::new(Network::new(Arc::clone(&local), loopback, security, frame_sender));
         let acceptor = listener.map(|listener| Acceptor::start(listener, Arc::clone(&network)));
         let acceptor = acceptor.transpose().map_err(StartError::Thread)?;
         let (links, publisher) = (Arc::clone(&network.links), StatusPublisher::new(machine.status().clone()));
         let (status, peers) = (Arc::clone(&publisher.0), (Dialers::new(network), Arc::clone(&links)));
+        let (waking, clock) = (control.clone(), Clock::start());
+        // A full mailbox also makes the engine take a step.
+        let host = Host {
+            wake: Box::new(move || _ = waking.try_send(Control::Wake)),
+            now: Box::new(move || clock.now()),
+        };
         let engine =
-            Engine::new((machine, queue), setup, local, peers, move |status| publisher.publish(status));
+            Engine::new((machine, queue), setup, local, peers, host, move |status| publisher.publish(status));
         let inbox = Inbox {
             inputs: Inputs::default(),
             completions,
@@ -276,7 +295,7 @@ impl<M: Driven> Builder<M> {
             requests: request_receiver,
             notify: Arc::clone(&notify),
             killed: Arc::clone(&killed),
-            clock: Clock::start(),
+            clock,
         };
         let stopped = Arc::new(StopSignal::default());
         let (stopping, thread) =

@@ -7,19 +7,20 @@ pub(crate) mod accept;
 pub(crate) mod dial;
 pub(crate) mod stream;
 
-use std::io::{self, ErrorKind, Read};
+use std::io;
 use std::net::TcpStream;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate::NodeId;
 use quorate_driver::sync::{Arc, Mutex, lock};
 use quorate_driver::{
-    Connections, Flush, Lane, Link, LinkTable, LocalNode, Metrics, Notify, PerLane, Sender, TrySendError,
+    Connections, Credential, Flush, Lane, Link, LinkTable, LocalNode, Metrics, Notify, PerLane, Sender,
+    TrySendError,
 };
 
 use crate::loopback::Loopback;
-use stream::{Connection, ReceivedFrames};
+use stream::{Connection, ReceivedFrames, Socket, Stream};
 
 /// State that the threads of all connections of a node share.
 pub(crate) struct Network {
@@ -30,16 +31,44 @@ pub(crate) struct Network {
     /// Connections that peers have dialled.
     accepted: Connections<Connection>,
     frames: Sender<ReceivedFrames>,
+    security: Security,
+}
+
+/// The certificates of a node, if it has any.
+#[derive(Default)]
+pub(crate) struct Security(
+    #[cfg(feature = "tls")] pub(crate) Option<std::sync::Arc<quorate_driver::tls::Tls>>,
+);
+
+impl Security {
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only a certificate names a host"))]
+    fn connect(&self, socket: Socket, address: &str) -> io::Result<Box<dyn Stream>> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.0 {
+            return Ok(Box::new(tls.connect(socket, address)?));
+        }
+        Ok(Box::new(socket))
+    }
+
+    #[allow(clippy::type_complexity, reason = "a pair")]
+    fn accept(&self, socket: Socket) -> io::Result<(Box<dyn Stream>, Option<Box<dyn Credential>>)> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.0 {
+            return tls.accept(socket).map(|(stream, credential)| (Box::new(stream) as _, Some(credential)));
+        }
+        Ok((Box::new(socket), None))
+    }
 }
 
 impl Network {
     pub(crate) fn new(
         local: Arc<LocalNode>,
         loopback: Option<Loopback>,
+        security: Security,
         frames: Sender<ReceivedFrames>,
     ) -> Self {
         loopback.iter().for_each(|loopback| loopback.register(local.route, frames.clone()));
-        Self { local, loopback, links: Arc::default(), accepted: Connections::default(), frames }
+        Self { local, loopback, links: Arc::default(), accepted: Connections::default(), frames, security }
     }
 
     /// Closes an accepted connection. Its thread ends, even if it waits for the machine.
@@ -121,26 +150,6 @@ fn set_options(stream: &TcpStream, tcp_user_timeout: Duration) {
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(tcp_user_timeout));
     #[cfg(not(target_os = "linux"))]
     let _ = tcp_user_timeout;
-}
-
-/// Fills `bytes` before the deadline. A read timeout alone would start again with each byte of a slow peer.
-fn read_exact_until(mut stream: &TcpStream, bytes: &mut [u8], deadline: Instant) -> io::Result<()> {
-    let mut read = 0;
-    // Bounded by the length of `bytes` and the deadline.
-    while read < bytes.len() {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(ErrorKind::TimedOut.into());
-        }
-        stream.set_read_timeout(Some(left))?;
-        match stream.read(&mut bytes[read..]) {
-            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Ok(more) => read += more,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    stream.set_read_timeout(None)
 }
 
 /// Waits until threads have ended. A panic also ends a thread.

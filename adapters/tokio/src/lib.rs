@@ -1,6 +1,51 @@
-//! Runs any [`quorate`] machine on tokio.
+//! Replicated state, locks and two-phase commit on tokio.
 //!
-//! A [`Node`] has a task that runs the machine, a thread for its [`Storage`], and connections to and from
+//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster, and heals.
+//!
+//! ```
+//! use quorate::{EntryMeta, State};
+//! use quorate_tokio::Replica;
+//!
+//! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter(u64);
+//!
+//! impl State for Counter {
+//!     type Command = u64;
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, _: EntryMeta, amount: &u64) -> u64 {
+//!         self.0 += amount;
+//!         self.0
+//!     }
+//! }
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! // With `.cluster([..])` in the place of `.alone()`, the node begins or joins a cluster.
+//! let counter = Replica::<Counter>::at("127.0.0.1:0", &directory).alone().start().await?;
+//! assert_eq!(counter.command(5).await?, 5);
+//! assert_eq!(counter.read(|counter| counter.0).await?, 5);
+//! counter.shutdown().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on disk.
+//! `Replica<Locks>` grants [locks](ReplicaHandle::lock), and [`Transactions`] commits to several databases together.
+//! `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//!
+//! # Features
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
+//! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
+//! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
+//!
+//! # Any other machine
+//!
+//! A [`Node`] runs any [`quorate`] machine. It has a task for that, a thread for its [`Storage`], and connections to and from
 //! each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests. Each request returns its
 //! outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
@@ -14,28 +59,49 @@
 //! 2. A failed write or sync is never retried. The node stops, and all pending requests get the reason.
 //! 3. All queues and buffers are bounded by [`Limits`]. When they are full, requests wait, and messages are
 //!    dropped and counted.
-//! 4. A malformed message closes the connection and is counted in [`Counters`]. It does not stop the node.
+//! 4. A malformed message closes the connection and is counted in [`Counters`]. Only a leader
+//!    whose entries cannot be decoded stops the node.
 //! 5. All files and connections of a node are closed when [`Handle::stopped`] returns.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
 mod handle;
 mod node;
+#[cfg(unix)]
+mod replica;
 mod runner;
+#[cfg(unix)]
+mod transactions;
 mod transport;
 
 pub use cluster::TestCluster;
 pub use handle::{Handle, PendingOutcome};
 pub use node::{Builder, Node};
+#[cfg(feature = "backup")]
+pub use quorate_driver::backup;
+#[cfg(feature = "prometheus")]
+pub use quorate_driver::prometheus;
+#[cfg(feature = "tls")]
+pub use quorate_driver::tls;
 pub use quorate_driver::{
     BUCKETS, Contents, Counter, Counters, Credential, Driven, Durations, Histogram, Limits, MemoryDisk,
-    Metrics, RequestError, SnapshotWriter, StartError, StopReason, Storage, StorageError,
+    Metrics, RequestError, Resource, ResourceError, SnapshotWriter, StartError, StopReason, Storage,
+    StorageError,
 };
 #[cfg(unix)]
 pub use quorate_driver::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use transport::security::{Security, SecurityFuture, Stream};
+#[cfg(unix)]
+pub use {
+    quorate_driver::replica::{
+        Builder as ReplicaBuilder, Change, Error, ErrorKind, Handle as ReplicaHandle, LockGuard, Locks,
+        Member, StateError, StateMachine, StateWriter, Status, Updates,
+    },
+    replica::{Replica, Tokio},
+    transactions::{Transactions, TransactionsBuilder},
+};
 
-/// Compiles and runs the examples of the README.
 #[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
-struct Readme;
+#[doc = include_str!("../../../docs/library.md")]
+struct Guide;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use quorate::cluster::{Config, Configure, Settings, Status};
 use quorate::{ClusterId, NodeId};
 use quorate_driver::storage_thread::{self, MAX_COMPLETIONS};
-use quorate_driver::{Clock, Engine, Limits, LocalNode, OpenStorage, Setup, StartError, StopReason, Storage};
+use quorate_driver::{Control, Engine, Host, Limits, OpenStorage, Setup, StartError, StopReason, Storage};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinError, JoinHandle};
 
 use crate::handle::{Driven, Handle, HandleInner};
-use crate::runner::{self, Inbox, InboxReceivers};
+use crate::runner::{self, Clock, Inbox, InboxReceivers};
 use crate::transport::dial::Dialers;
 use crate::transport::security::{OptionalSecurity, Security};
 use crate::transport::{Network, accept};
@@ -140,14 +140,20 @@ pub struct Builder<M: Driven> {
 enum Listen {
     Address(String),
     Listener(TcpListener),
+    Std(std::net::TcpListener),
+}
+
+impl<M: Driven> From<Setup<M>> for Builder<M> {
+    fn from(setup: Setup<M>) -> Self {
+        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
+        Self { setup, listen, security: None }
+    }
 }
 
 impl<M: Driven> Builder<M> {
     /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the usual ones.
     pub fn new(settings: Settings<M>) -> Self {
-        let setup = Setup::new(settings);
-        let listen = setup.default_listen_address().map(|address| Listen::Address(address.into()));
-        Self { setup, listen, security: None }
+        Setup::new(settings).into()
     }
 
     /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself.
@@ -178,6 +184,10 @@ impl<M: Driven> Builder<M> {
     pub fn listener(mut self, listener: TcpListener) -> Self {
         self.listen = Some(Listen::Listener(listener));
         self
+    }
+
+    pub(crate) fn std_listener(self, listener: std::net::TcpListener) -> Self {
+        Self { listen: Some(Listen::Std(listener)), ..self }
     }
 
     /// Encrypts and authenticates the connections to and from peers. Without this, anyone who can connect can take part.
@@ -230,11 +240,11 @@ impl<M: Driven> Builder<M> {
         self.start_with(open).await
     }
 
-    async fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
+    pub(crate) async fn start_with(self, open: OpenStorage) -> Result<Node<M>, StartError> {
         let Self { setup, listen, security } = self;
         let listener = bind(listen).await?;
         let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-        let (limits, local) = (setup.limits, Arc::new(LocalNode::new(&setup.settings.members, setup.limits)));
+        let (limits, local) = (setup.limits, Arc::new(setup.local_node()));
         let (name, metrics) = (local.name(), Arc::clone(&local.metrics));
 
         let (completed, completions) = mpsc::channel(MAX_COMPLETIONS);
@@ -265,12 +275,18 @@ impl<M: Driven> Builder<M> {
         let (publisher, status) = watch::channel(machine.status().clone());
         let on_status = move |status: &Status| _ = publisher.send_replace(status.clone());
         let peers = (Dialers::new(network), Arc::clone(&links));
-        let engine = Engine::new((machine, queue), setup, local, peers, on_status);
         let (control, control_receiver) = mpsc::channel(MAX_CONTROL_REQUESTS);
+        let (waking, clock) = (control.clone(), Clock::start());
+        // A full channel also makes the engine take a step.
+        let host = Host {
+            wake: Box::new(move || _ = waking.try_send(Control::Wake)),
+            now: Box::new(move || clock.now()),
+        };
+        let engine = Engine::new((machine, queue), setup, local, peers, host, on_status);
         let (requests, request_receiver) = mpsc::channel(limits.queued_requests);
         let receivers =
             InboxReceivers { completions, frames, control: control_receiver, requests: request_receiver };
-        let machine = tokio::spawn(runner::run(engine, Inbox::new(Clock::start(), receivers)));
+        let machine = tokio::spawn(runner::run(engine, Inbox::new(clock, receivers)));
 
         let (abort, (stopping, stopped)) = (machine.abort_handle(), watch::channel(None));
         tokio::spawn(supervise(name, machine, accepting, closed, stopping));
@@ -289,10 +305,14 @@ async fn bind(listen: Option<Listen>) -> Result<Option<TcpListener>, StartError>
     match listen {
         None => Ok(None),
         Some(Listen::Listener(listener)) => Ok(Some(listener)),
-        Some(Listen::Address(address)) => match TcpListener::bind(&address).await {
-            Ok(listener) => Ok(Some(listener)),
-            Err(source) => Err(StartError::Listen { address, source }),
-        },
+        Some(Listen::Std(listener)) => {
+            let converted = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
+            converted.map(Some).map_err(|source| StartError::Listen { address: "the socket".into(), source })
+        }
+        Some(Listen::Address(address)) => TcpListener::bind(&address)
+            .await
+            .map(Some)
+            .map_err(|source| StartError::Listen { address, source }),
     }
 }
 

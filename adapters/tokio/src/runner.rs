@@ -3,10 +3,11 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use quorate::Instant;
 use quorate_driver::storage_thread::Completion;
-use quorate_driver::{Budget, Clock, Drained, Engine, Inputs, StopReason};
+use quorate_driver::{Budget, Drained, Engine, Inputs, StopReason};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tracing::debug;
@@ -15,14 +16,41 @@ use crate::handle::{Control, Driven, QueuedRequest, ReplySender};
 use crate::transport::dial::Dialers;
 use crate::transport::stream::ReceivedFrames;
 
+/// Real time for which a paused clock waits for the threads of a node.
+const MAX_HOLD: Duration = Duration::from_millis(250);
+
+/// The clock of tokio, which a test may pause.
+#[derive(Clone, Copy)]
+pub(crate) struct Clock(tokio::time::Instant);
+
+impl Clock {
+    pub(crate) fn start() -> Self {
+        Self(tokio::time::Instant::now())
+    }
+
+    pub(crate) fn now(self) -> Instant {
+        Instant::default().after(self.0.elapsed())
+    }
+}
+
 /// Runs the machine until the node stops.
 pub(crate) async fn run<M: Driven>(
     mut engine: Engine<M, ReplySender<M>, Dialers>,
     mut inbox: Inbox<M>,
 ) -> StopReason {
     loop {
+        let began_at = tokio::time::Instant::now();
         match step(&mut engine, &mut inbox) {
-            Ok(Drained::Fully) => inbox.fill(engine.deadline(), engine.budget()).await,
+            Ok(Drained::Fully) => {
+                // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has work for them.
+                let held_since = began_at.elapsed().is_zero().then(std::time::Instant::now);
+                while held_since.is_some_and(|since| since.elapsed() < MAX_HOLD) {
+                    let is_busy = engine.is_busy();
+                    tokio::task::yield_now().await;
+                    if is_busy { std::thread::yield_now() } else { break }
+                }
+                inbox.fill(engine.deadline(), engine.budget()).await;
+            }
             // More outputs follow, but other tasks of the runtime come first.
             Ok(Drained::Partially) => tokio::task::yield_now().await,
             Err(reason) => {
@@ -65,7 +93,7 @@ pub(crate) struct InboxReceivers<M: Driven> {
 
 impl<M: Driven> Inbox<M> {
     pub(crate) fn new(clock: Clock, receivers: InboxReceivers<M>) -> Self {
-        let timer = Box::pin(sleep(std::time::Duration::ZERO));
+        let timer = Box::pin(sleep(Duration::ZERO));
         Self { inputs: Inputs::default(), receivers, clock, timer, wake_at: None }
     }
 
@@ -125,8 +153,8 @@ impl<M: Driven> Inbox<M> {
         if self.wake_at.is_some_and(|wake_at| wake_at <= deadline) {
             return;
         }
-        if let Some(at) = self.clock.timer(deadline) {
-            self.timer.as_mut().reset(at.into());
+        if let Some(at) = self.clock.0.checked_add(Duration::from_micros(deadline.as_micros())) {
+            self.timer.as_mut().reset(at);
             self.wake_at = Some(deadline);
         }
     }

@@ -17,7 +17,7 @@ use super::table::Rejection;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode, without_version};
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, Instant, RecordKind, Records, RestoreError, SnapshotId, SnapshotRequest,
+    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotId, SnapshotRequest,
     SnapshotResult, StoredState,
 };
 use alloc::boxed::Box;
@@ -191,6 +191,25 @@ const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreErro
     }
 }
 
+impl<M: DurableMachine> Cluster<M> {
+    /// Reports a message that has arrived intact, and that [`decode_message`](DurableMachine::decode_message) has refused.
+    /// If it comes from the leader of this node, the node cannot follow, and stops.
+    pub fn handle_undecodable(&mut self, now: Instant, from: NodeId, bytes: &[u8]) {
+        let Some((member, machine)) = self.running(now) else { return };
+        let Some((&[1], (session, _))) =
+            bytes.split_first_chunk().and_then(|(tag, rest)| Some((tag, rest.split_first_chunk()?)))
+        else {
+            return;
+        };
+        let groups = machine.raft_groups().map(|groups| groups.statuses()).unwrap_or_default();
+        // Rule cluster.undecodable.leader: No other node than its leader makes a node stop.
+        let leads = |id: &NodeId| groups.iter().any(|group| group.raft.leader == Some(*id));
+        if let Some(leader) = member.node.sender(from, u64::from_le_bytes(*session)).filter(leads) {
+            member.node.stop(Stop::Rejected(Rejection::Undecodable(leader)));
+        }
+    }
+}
+
 impl NodeRecord {
     fn new(identity: Identity) -> Self {
         Self { identity, lineage: Lineage::default(), loss: None }
@@ -354,6 +373,10 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     fn free_storage(&mut self, now: Instant) {
         self.running(now).into_iter().for_each(|(_, machine)| machine.free_storage(now));
         [TABLE_GROUP, NODE_GROUP].into_iter().for_each(|group| self.checkpoint_group(now, group));
+    }
+
+    fn pace(&mut self) -> bool {
+        self.running(self.now).is_some_and(|(_, machine)| machine.pace())
     }
 
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {

@@ -209,14 +209,7 @@ impl<M: DurableMachine> Cluster<M> {
 
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
-        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is
-        // meant for this one.
-        let sender = |number| {
-            let mut sessions = member.node.sessions.iter();
-            sessions
-                .find(|session| session.route == from && session.incoming == number)
-                .map(|session| session.id)
-        };
+        let sender = |number| member.node.sender(from, number);
         match message {
             Message::Greeting(_) => {}
             Message::Machine { session, message } => {

@@ -344,7 +344,17 @@ impl Node {
         self.stop(Stop::Lost(loss));
     }
 
-    fn stop(&mut self, stop: Stop) {
+    /// The sender of a message that has arrived over a route with the number of a session.
+    pub(super) fn sender(&self, route: NodeId, number: u64) -> Option<NodeId> {
+        let mut sessions = self.sessions.iter();
+        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is
+        // meant for this one.
+        sessions
+            .find(|session| session.route == route && session.incoming == number)
+            .map(|session| session.id)
+    }
+
+    pub(super) fn stop(&mut self, stop: Stop) {
         self.stop.get_or_insert(self.ledger.gate(stop));
         self.sessions.clear();
     }

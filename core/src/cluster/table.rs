@@ -166,6 +166,8 @@ pub enum Rejection {
     Alone,
     /// No majority has confirmed the change in time. It may still take effect.
     Unconfirmed,
+    /// This leader sends entries that the node cannot decode.
+    Undecodable(NodeId),
 }
 
 impl fmt::Display for Rejection {
@@ -198,6 +200,11 @@ impl fmt::Display for Rejection {
             Self::Unconfirmed => {
                 f.write_str("no majority has confirmed the change, which may still take effect")
             }
+            Self::Undecodable(leader) => write!(
+                f,
+                "its leader, node {}, sends commands that this release cannot decode: upgrade it",
+                leader.get()
+            ),
         }
     }
 }

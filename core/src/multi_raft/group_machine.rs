@@ -1,8 +1,9 @@
 //! The contract between a group and its node.
 
 use crate::cluster::GroupStatus;
-use crate::raft::{Member, WantedMember};
-use crate::{Instant, NodeId, Position, SplitPoll, Term};
+use crate::raft::output::RaftPlan;
+use crate::raft::{Member, QuiescentState, WantedMember};
+use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
 
 /// A machine that can be one of many groups on a node.
 pub trait GroupMachine: SplitPoll {
@@ -72,13 +73,116 @@ pub trait GroupMachine: SplitPoll {
     fn shrink_to_fit(&mut self) {}
 }
 
-/// The state in which a group is quiescent. Nodes with equal states have equal logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QuiescentState {
-    /// The leader.
-    pub leader: NodeId,
-    /// The leader's term.
-    pub term: Term,
-    /// The last entry, which is committed and applied.
-    pub last: Position,
+impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
+    fn node(&self) -> NodeId {
+        self.config().id
+    }
+
+    fn peers(&self) -> &[Member] {
+        self.members()
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.incarnation()
+    }
+
+    fn recipient(&self, plan: &RaftPlan) -> Option<NodeId> {
+        self.recipient(plan)
+    }
+
+    fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+        self.quiescent_state(absent)
+    }
+
+    fn wakes(&self, message: &Self::Message<'_>) -> bool {
+        self.wakes(message)
+    }
+
+    fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
+        self.resume(now, leader_heard_at);
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.status().leader
+    }
+
+    fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
+        self.transfer_leadership(now, to)
+    }
+
+    fn resign(&mut self, now: Instant) {
+        self.resign(now);
+    }
+
+    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
+        self.change_towards(now, wanted)
+    }
+
+    fn shrink_to_fit(&mut self) {
+        self.shrink_to_fit();
+    }
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> GroupMachine
+    for Replicated<A, S, SESSIONS, REPLIES>
+{
+    fn node(&self) -> NodeId {
+        self.raft().node()
+    }
+
+    fn peers(&self) -> &[Member] {
+        self.members()
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.raft().incarnation()
+    }
+
+    fn recipient(&self, plan: &Self::Plan) -> Option<NodeId> {
+        self.recipient(plan)
+    }
+
+    fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+        self.quiescent_state(absent)
+    }
+
+    fn wakes(&self, message: &Self::Message<'_>) -> bool {
+        !matches!(message, replicated::Message::Raft(message) if !self.raft().wakes(message))
+    }
+
+    fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
+        self.raft_at(now).resume(now, leader_heard_at);
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.status().leader
+    }
+
+    fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
+        self.raft_at(now).transfer_leadership(now, to)
+    }
+
+    fn resign(&mut self, now: Instant) {
+        self.raft_at(now).resign(now);
+    }
+
+    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
+        self.raft_at(now).change_towards(now, wanted)
+    }
+
+    fn group_status(&self) -> Option<GroupStatus> {
+        Some(GroupStatus {
+            group: GroupId::default(),
+            raft: self.status(),
+            members: self.applied_members().to_vec(),
+            outdated_followers: self.outdated_followers().collect(),
+            has_successor: self.has_successor(),
+            has_diverged: self.has_diverged(),
+            election_timeout: self.election_timeout(),
+        })
+    }
+
+    fn shrink_to_fit(&mut self) {
+        self.shrink_to_fit();
+    }
 }

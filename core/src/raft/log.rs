@@ -7,7 +7,8 @@ use crate::durable::{Epoch, Ledger};
 use crate::space::Window;
 use crate::{Command, Index, Position, Space, Term};
 
-/// The entries after `base`. A snapshot covers `base` and everything before it.
+/// The entries after `base`. A snapshot covers `base` and everything before it. Some of those may stay in the window as
+/// *trailing* entries, for followers that are a little behind.
 #[derive(Debug)]
 // The window comes last, since it is large: see `Raft`.
 #[repr(C)]
@@ -21,6 +22,7 @@ pub(super) struct Log<C: Command, S: Space> {
     last_epoch: Epoch,
     saved: Index,
     durable: Index,
+    trailing: usize,
     window: S::Window<WindowSlot<Entry<C>>>,
 }
 
@@ -37,25 +39,32 @@ impl<C: Command, S: Space> Log<C, S> {
             last_epoch: Epoch::default(),
             saved: index,
             durable: index,
+            trailing: 0,
         }
     }
 
     /// Removes all entries and starts after `base`, which is durable.
     pub(super) fn reset(&mut self, base: Position) {
         self.window.truncate(0);
-        (self.base, self.last) = (base, base);
+        (self.base, self.last, self.trailing) = (base, base, 0);
         (self.base_end_bytes, self.last_end_bytes, self.last_epoch) = Default::default();
         (self.saved, self.durable) = (base.index, base.index);
     }
 
     #[cfg(feature = "alloc")]
     pub(super) fn shrink_to_fit(&mut self) {
+        self.trim(0, 0);
         self.window.shrink_to_fit();
     }
 
     /// The last entry that the snapshot covers.
     pub(super) const fn base(&self) -> Position {
         self.base
+    }
+
+    /// A follower that has this entry can get all later ones. Its term is known.
+    pub(super) const fn start(&self) -> Index {
+        Index::new(self.base.index.get() - self.trailing().saturating_sub(1) as u64)
     }
 
     /// The last entry, or `base` if there is none.
@@ -75,7 +84,7 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// Number of entries after the base.
     pub(super) fn len(&self) -> usize {
-        self.window.len()
+        self.window.len() - self.trailing()
     }
 
     /// Total size of the entries after the base.
@@ -103,7 +112,7 @@ impl<C: Command, S: Space> Log<C, S> {
     /// that can match a log with such an entry. `None` if that entry was compacted.
     pub(super) fn find_conflict_by_term(&self, index: Index, term: Term) -> Option<Position> {
         let count = self.window.partition_point(0, self.offset(index.next()), &|slot| slot.item.term <= term);
-        let at = self.base.index.forward(count as u64);
+        let at = Index::new(self.before_window() + count as u64);
         let term_at = self.term_at(at)?;
         (at <= index && term_at <= term).then_some(Position { term: term_at, index: at })
     }
@@ -122,6 +131,9 @@ impl<C: Command, S: Space> Log<C, S> {
     pub(super) fn push(&mut self, entry: Entry<C>, epoch: Epoch) -> Option<Position> {
         let at = Position { term: entry.term, index: self.last.index.next() };
         let end_bytes = self.last_end_bytes + entry_size_bytes(&entry);
+        if self.trailing() > 0 && self.window.len() == S::WINDOW {
+            self.trim(self.trailing - 1, u64::MAX);
+        }
         self.window.push_back(WindowSlot { item: entry, epoch, end_bytes }).ok()?;
         (self.last, self.last_end_bytes, self.last_epoch) = (at, end_bytes, epoch);
         Some(at)
@@ -142,16 +154,27 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable = self.durable.min(index);
     }
 
-    /// Removes all entries up to `to`, which a snapshot covers.
-    pub(super) fn compact(&mut self, to: Position) {
+    /// Removes the entries up to `to`, which a snapshot covers. The last ones stay, up to a number and a size.
+    pub(super) fn compact(&mut self, to: Position, (kept_entries, kept_bytes): (usize, u64)) {
         assert!(self.contains(to) && to.index >= self.base.index, "only entries in the log are compacted");
         self.base_end_bytes = self.end_bytes(to.index);
-        for _ in 0..to.index.since(self.base.index) {
-            self.window.pop_front();
-        }
+        self.trailing += to.index.since(self.base.index) as usize;
         self.base = to;
+        self.trim(kept_entries, kept_bytes);
         self.saved = self.saved.max(to.index);
         self.durable = self.durable.max(to.index);
+    }
+
+    /// Removes the oldest trailing entries, until the others are within these limits.
+    fn trim(&mut self, entries: usize, bytes: u64) {
+        let is_kept = |log: &Self| {
+            let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= bytes;
+            S::IS_ON_HEAP && log.trailing <= entries && log.window.get(0).is_some_and(is_small)
+        };
+        while self.trailing > 0 && !is_kept(self) {
+            self.window.pop_front();
+            self.trailing -= 1;
+        }
     }
 
     /// Records that `poll` has returned all entries up to `index`.
@@ -210,7 +233,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     fn slot(&self, index: Index) -> Option<&WindowSlot<Entry<C>>> {
-        if index <= self.base.index {
+        if index.get() <= self.before_window() {
             return None;
         }
         self.window.get(self.offset(index))
@@ -218,7 +241,16 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// Position of an entry in the window.
     const fn offset(&self, index: Index) -> usize {
-        index.get().saturating_sub(self.base.index.get()).saturating_sub(1) as usize
+        index.get().saturating_sub(self.before_window()).saturating_sub(1) as usize
+    }
+
+    const fn before_window(&self) -> u64 {
+        self.base.index.get() - self.trailing() as u64
+    }
+
+    /// The number of entries in the window that the snapshot covers. A chip has no code for them.
+    const fn trailing(&self) -> usize {
+        if S::IS_ON_HEAP { self.trailing } else { 0 }
     }
 }
 

@@ -426,8 +426,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             && !self.replicas.difference(select(&self.members, MemberRole::is_member)).is_empty()
     }
 
-    /// Returns true if a new node waits for a snapshot in which it is a member. Write one, and compact the log.
+    /// Returns true if a follower waits for a new snapshot: it is no member in the last one, or that one is
+    /// [withheld](Self::withhold_snapshot). Write one, and compact the log.
     pub fn awaits_snapshot(&self) -> bool {
+        if self.is_snapshot_withheld() && self.is_snapshot_needed() {
+            return true;
+        }
         let RoleState::Leader(leader) = &self.state else { return false };
         let is_waiting = |(at, (peer, progress)): (usize, (&Member, &Progress))| {
             at != self.me
@@ -450,8 +454,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn needs_snapshot(&self, at: usize, peer: &Progress) -> bool {
         let is_initial = || self.peer_id(at).is_some_and(|id| self.config.voters.contains(&id));
         // Rule raft.members.snapshot: A new node starts from a snapshot, which contains the members.
-        peer.next <= self.log.base().index
-            || S::MEMBERSHIP_CHANGES && peer.next == Index::new(1) && !is_initial()
+        peer.next <= self.log.start() || S::MEMBERSHIP_CHANGES && peer.next == Index::new(1) && !is_initial()
     }
 
     /// Returns whether a change of the members is not complete.

@@ -2,33 +2,31 @@
 
 use super::output::RaftPlan;
 use super::role::{Follower, RoleState, Transfer};
-use super::{Member, Message, Raft, WantedMember};
-use crate::multi_raft::{GroupMachine, QuiescentState};
+use super::{Message, Raft};
 use crate::quorum::NodeSet;
 use crate::space::List;
-use crate::{Command, Instant, NodeId, Space};
+use crate::{Command, Instant, NodeId, Position, Space, Term};
 
-impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
-    fn node(&self) -> NodeId {
-        self.config.id
-    }
+/// The state in which a group is quiescent. Nodes with equal states have equal logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuiescentState {
+    /// The leader.
+    pub leader: NodeId,
+    /// The leader's term.
+    pub term: Term,
+    /// The last entry, which is committed and applied.
+    pub last: Position,
+}
 
-    fn peers(&self) -> &[Member] {
-        self.members()
-    }
-
-    fn incarnation(&self) -> u64 {
-        self.incarnation()
-    }
-
-    fn recipient(&self, plan: &RaftPlan) -> Option<NodeId> {
+impl<C: Command, S: Space> Raft<C, S> {
+    pub(crate) fn recipient(&self, plan: &RaftPlan) -> Option<NodeId> {
         match *plan {
             RaftPlan::Send { to, .. } => self.peer_id(to),
             RaftPlan::Save(_) | RaftPlan::Event(_) => None,
         }
     }
 
-    fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+    pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         let last = self.log.last();
         // Rule quiesce.applied: A node quiesces only after it applies all entries.
         let is_idle = self.last_applied == last.index
@@ -45,11 +43,11 @@ impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
         Some(QuiescentState { leader: self.peer_id(leader)?, term: self.term, last })
     }
 
-    fn wakes(&self, message: &Message<'_, C>) -> bool {
+    pub(crate) fn wakes(&self, message: &Message<'_, C>) -> bool {
         !matches!(*message, Message::HeartbeatReply { term, .. } if term <= self.term)
     }
 
-    fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
+    pub(crate) fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
         self.advance_clock(now);
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
@@ -67,23 +65,7 @@ impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
         }
     }
 
-    fn leader(&self) -> Option<NodeId> {
-        self.leader().and_then(|at| self.peer_id(at))
-    }
-
-    fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
-        self.transfer_leadership(now, to)
-    }
-
-    fn resign(&mut self, now: Instant) {
-        self.resign(now);
-    }
-
-    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        self.change_towards(now, wanted)
-    }
-
-    fn shrink_to_fit(&mut self) {
+    pub(crate) fn shrink_to_fit(&mut self) {
         // A peer that misses a chunk requests it again.
         self.outgoing = None;
         self.incoming = None;
@@ -93,9 +75,7 @@ impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
             leader.progress.shrink_to_fit();
         }
     }
-}
 
-impl<C: Command, S: Space> Raft<C, S> {
     /// A leader is caught up if all present followers hold its log and know the commit index. A follower is
     /// caught up if it owes the leader no reply; only the leader knows whether their logs are equal.
     fn is_caught_up(&self, absent: &dyn Fn(NodeId) -> bool) -> bool {
@@ -140,7 +120,7 @@ mod tests {
     use super::*;
     use crate::raft::{Config, Content, Entry, Round};
     use crate::space::Fixed;
-    use crate::{Batch, Index, Input, Machine, Output, Position, SnapshotId, Term};
+    use crate::{Batch, Index, Input, Machine, Output, SnapshotId};
 
     type Node = Raft<u32, Fixed<3, 8>>;
 

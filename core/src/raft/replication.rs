@@ -265,7 +265,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // If the leader has compacted the last common entry, `next` falls before its log, and a snapshot
             // follows.
             progress.next =
-                last_common.map_or(self.log.base().index, |at| at.index.next()).max(progress.matched.next());
+                last_common.map_or(self.log.start(), |at| at.index.next()).max(progress.matched.next());
             progress.state = ProgressState::Probe { sent: false };
             leader.start_probe_round(from);
             self.peers_due.insert(from);
@@ -291,6 +291,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.members.joined: A new node starts from a snapshot in which it is a member. In an earlier configuration
         // it may have no place for its leader.
         let can_start = needs_snapshot && !self.has_joined_in_log(self.members.get(to)?);
+        // Rule raft.snapshot.withheld: A snapshot without the state is never sent.
+        let can_start = can_start && !self.is_snapshot_withheld();
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.

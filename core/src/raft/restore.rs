@@ -85,6 +85,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             has_yielded: false,
             blocks_candidate: false,
             has_diverged: false,
+            withholds_snapshot: false,
             resigned_until: Instant::default(),
             heartbeat_at: now,
             reads: Reads::new(0),

@@ -113,8 +113,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         if S::MEMBERSHIP_CHANGES {
             self.base_members = self.members_at(snapshot.last_included.index);
         }
-        self.log.compact(snapshot.last_included);
-        self.snapshot = Some(snapshot);
+        let trailing = (self.config.trailing_entries as usize, self.config.window_bytes / 4);
+        self.log.compact(snapshot.last_included, trailing);
+        (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
         // The store keeps a single snapshot, so all transfers start again.
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {
@@ -128,6 +129,39 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.follow_placeholder();
         self.stage_checkpoint();
         Ok(())
+    }
+
+    /// Keeps the current snapshot from followers, because it lacks the state: the application stores that itself. Call
+    /// this after such a snapshot has compacted the log, and after a restart. When a follower needs the state,
+    /// [`awaits_snapshot`](Self::awaits_snapshot) asks for a snapshot that has it. Has an effect only on the heap.
+    pub fn withhold_snapshot(&mut self) {
+        self.withholds_snapshot = self.snapshot.is_some();
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        for progress in leader.progress.iter_mut() {
+            // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the state.
+            if matches!(progress.state, ProgressState::Snapshot { .. }) {
+                progress.state = ProgressState::Probe { sent: false };
+            }
+        }
+    }
+
+    pub(super) const fn is_snapshot_withheld(&self) -> bool {
+        S::IS_ON_HEAP && self.withholds_snapshot
+    }
+
+    /// Returns true if this node leads, and a member that answers has to start from a snapshot.
+    pub fn is_snapshot_needed(&self) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
+        let is_behind = |at: usize| {
+            leader
+                .progress
+                .get(at)
+                .is_some_and(|peer| !peer.has_lost_entries && self.needs_snapshot(at, peer))
+        };
+        self.other_peers()
+            .iter()
+            .any(|at| leader.active_peers().contains(at) && is_member(at) && is_behind(at))
     }
 
     pub(super) fn stage_checkpoint(&mut self) {
@@ -249,11 +283,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
         if self.log.contains(snapshot.last_included) {
-            self.log.compact(snapshot.last_included);
+            self.log.compact(snapshot.last_included, (0, 0));
         } else {
             self.log.reset(snapshot.last_included);
         }
-        self.snapshot = Some(snapshot);
+        (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
         self.commit_index = snapshot.last_included.index;
         self.last_applied = snapshot.last_included.index;
         self.request_snapshot_load(snapshot);

@@ -2,7 +2,7 @@
 
 use super::pending::CommandOutcome;
 use super::session::{CachedReply, Dedup};
-use super::{Failure, LogOperation, OwnSession, Replicated, SessionId, StampedOperation};
+use super::{Failure, LogOperation, OwnSession, Pace, Replicated, SessionId, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::{Index, Position, Space};
 
@@ -11,7 +11,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Applies the next committed entry. Returns whether there was one.
     pub(super) fn apply_next(&mut self) -> bool {
+        if S::IS_ON_HEAP && self.pace == Pace::Paused {
+            return false;
+        }
         let Some((at, content)) = self.next_entry() else { return false };
+        if S::IS_ON_HEAP && self.pace == Pace::One {
+            self.pace = Pace::Paused;
+        }
         let stamp = content.as_ref().map(|stamped| stamped.time);
         let entry = EntryMeta { index: at.index, time: self.clock.on_applied(at.term, stamp, self.now) };
         self.applied = at;

@@ -15,7 +15,7 @@ use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Member, MemberRole, Record};
 use crate::space::List;
-use crate::{Batch, Index, NodeId, SnapshotId, Space};
+use crate::{Batch, Index, NodeId, Position, SnapshotId, Space};
 
 /// More entries than a cluster appends in months. Indexes fit into 53 bits, as some clients need, for a few thousand
 /// recoveries.
@@ -31,15 +31,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     DetachedState<A, S, SESSIONS, REPLIES>
 {
     /// Applies the whole log of a restored node, which must have loaded its snapshot. The new log continues after `index`,
-    /// if that is far enough.
+    /// if that is far enough. `notify` receives the notifications of the application.
     ///
     /// # Panics
     /// The node still waits for its snapshot.
-    pub fn new(mut node: Replicated<A, S, SESSIONS, REPLIES>, index: Index) -> Self {
+    pub fn new(
+        mut node: Replicated<A, S, SESSIONS, REPLIES>,
+        index: Index,
+        mut notify: impl FnMut(A::Notification),
+    ) -> Self {
         let last = node.last_entry();
         node.commit_index = last.index;
         while node.apply_next() {
-            while node.application.next_notification().is_some() {}
+            core::iter::from_fn(|| node.application.next_notification()).for_each(&mut notify);
         }
         assert!(node.applied == last, "a node loads its snapshot before it applies its log");
         // Rule recover.indexes: A new cluster gives out no index that a lost node may have given out.
@@ -71,10 +75,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         snapshot
     }
 
-    /// The first record of that node, and the ID of the snapshot, which is stored as `bytes`.
-    pub fn checkpoint(&self, bytes: &[u8]) -> (SnapshotId, Record<'_, StampedOperation<A::Command>>) {
-        let snapshot = SnapshotId::of(self.0.applied, bytes);
-        let (term, entries) = (self.0.raft.status().term, Batch::empty());
-        (snapshot, Record::Checkpoint { term, vote: None, snapshot: Some(snapshot), entries })
+    /// The last entry that this snapshot covers.
+    pub const fn last_included(&self) -> Position {
+        self.0.applied
+    }
+
+    /// The first record of that node, once the snapshot is stored under this ID.
+    pub fn checkpoint(&self, snapshot: SnapshotId) -> Record<'_, StampedOperation<A::Command>> {
+        Record::Checkpoint {
+            term: self.0.raft.status().term,
+            vote: None,
+            snapshot: Some(snapshot),
+            entries: Batch::empty(),
+        }
     }
 }

@@ -4,7 +4,7 @@ use super::clock::ClusterClock;
 use super::forward::Delivery;
 use super::output::{Event, Message};
 use super::session::Sessions;
-use super::{Outcome, OwnSession, PendingCommands, Replicated, StampedOperation, Ticket};
+use super::{Outcome, OwnSession, Pace, PendingCommands, Replicated, StampedOperation, Ticket};
 use crate::application::{Application, Timestamp};
 use crate::codec::{
     BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_numbers, encode, encode_batch,
@@ -37,6 +37,9 @@ pub struct Settings<S: Space> {
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
+    /// The application stores its state itself. A snapshot then [needs the state](crate::Snapshot::needs_state) only if a
+    /// follower waits for it. The default is false. Has an effect only on the heap.
+    pub is_state_durable: bool,
 }
 
 impl<S: Space> Settings<S> {
@@ -52,6 +55,7 @@ impl<S: Space> Settings<S> {
             tick_interval: Duration::from_secs(1),
             snapshot_entries: S::WINDOW / 2,
             snapshot_bytes: raft.window_bytes / 2,
+            is_state_durable: false,
             raft,
         }
     }
@@ -123,6 +127,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             last_stamp: Timestamp::default(),
             is_writing_snapshot: false,
             is_snapshot_requested: false,
+            is_state_durable: settings.is_state_durable,
+            omits_state: false,
+            pace: Pace::Free,
             refused_snapshot: None,
             limits: settings.limits(),
         }
@@ -137,6 +144,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.raft.restore_in_place(seed, stored)?;
         self.rng = Rng::new(mix(self.raft.incarnation()));
         self.commit_index = self.raft.last_applied();
+        // Rule replicated.state.restart: After a restart, a node does not know whether its snapshot has the state.
+        if self.is_state_durable() {
+            self.raft.withhold_snapshot();
+        }
         self.assert_invariants();
         Ok(())
     }
@@ -230,6 +241,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         Raft::<StampedOperation<A::Command>, S>::record_kind(record)
     }
 
+    fn pace(&mut self) -> bool {
+        self.pace = Pace::One;
+        S::IS_ON_HEAP
+            && self.applied.index < self.commit_index
+            && self.raft.entry(self.applied.index.next()).is_some()
+    }
+
     #[cfg(feature = "alloc")]
     fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
         Some(self)
@@ -264,7 +282,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             SnapshotResult::Written(snapshot) => {
                 (self.is_writing_snapshot, self.is_snapshot_requested) = (false, false);
                 // Raft refuses a snapshot that a later one has overtaken.
-                let _ = self.raft.request(now, crate::raft::Request::Compact(snapshot));
+                let is_compacted = self.raft.request(now, crate::raft::Request::Compact(snapshot)).is_ok();
+                // Rule replicated.state.omitted: A snapshot that was written without the state is withheld.
+                if self.is_state_durable() && self.omits_state && is_compacted {
+                    self.raft.withhold_snapshot();
+                }
             }
             SnapshotResult::Abandoned(_) => self.is_writing_snapshot = false,
             SnapshotResult::Read { to, snapshot, offset, bytes } => {

@@ -124,11 +124,16 @@ pub struct StateSnapshot<'a, A: Application, S: Space, const SESSIONS: usize, co
     application: &'a A,
     sessions: &'a Sessions<A::Reply, S, SESSIONS, REPLIES>,
     time: Timestamp,
+    needs_state: bool,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snapshot
     for StateSnapshot<'_, A, S, SESSIONS, REPLIES>
 {
+    fn needs_state(&self) -> bool {
+        self.needs_state
+    }
+
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
         let rest = self.application.freeze()?;
@@ -322,7 +327,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn propose_tick(&mut self) {
-        if self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
+        // Rule replicated.state.idle: A new snapshot has to cover a new entry, so an idle leader appends one.
+        let lacks_entry =
+            self.is_state_durable() && self.raft.window_usage().0 == 0 && self.raft.awaits_snapshot();
+        if lacks_entry || self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
             self.propose(LogOperation::Tick);
         }
     }
@@ -412,6 +420,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Some(ReplicatedPlan::SnapshotRefused(refused));
         }
         self.is_writing_snapshot = true;
+        self.omits_state = self.is_state_durable() && !self.raft.is_snapshot_needed();
         Some(ReplicatedPlan::WriteSnapshot)
     }
 
@@ -464,8 +473,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The replicated state after the last applied entry.
     pub fn snapshot(&self) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
         let members = self.raft.members_at(self.applied.index);
-        let time = self.clock.applied();
-        StateSnapshot { members, application: &self.application, sessions: &self.sessions, time }
+        let (time, needs_state) = (self.clock.applied(), !(self.is_writing_snapshot && self.omits_state));
+        StateSnapshot { members, application: &self.application, sessions: &self.sessions, time, needs_state }
     }
 
     /// The next committed entry that is not applied: its position, and its operation unless it is empty.

@@ -1,30 +1,25 @@
 //! Quiescence of a replicated application: when a node in a group has no work.
 
-use super::Replicated;
-use super::output::{Message, ReplicatedPlan};
-use crate::application::Application;
-use crate::cluster::GroupStatus;
-use crate::multi_raft::{GroupMachine, QuiescentState};
-use crate::raft::{Member, WantedMember};
+use super::output::ReplicatedPlan;
+use super::{Replicated, StampedOperation};
+use crate::raft::QuiescentState;
 use crate::space::Window;
-use crate::{GroupId, Instant, NodeId, Space};
+use crate::{Application, Instant, NodeId, Raft, Space};
 
-impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> GroupMachine
-    for Replicated<A, S, SESSIONS, REPLIES>
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
 {
-    fn node(&self) -> NodeId {
-        self.raft.node()
+    pub(crate) const fn raft(&self) -> &Raft<StampedOperation<A::Command>, S> {
+        &self.raft
     }
 
-    fn peers(&self) -> &[Member] {
-        self.raft.members()
+    /// The Raft node, for a call at the time `now`.
+    pub(crate) fn raft_at(&mut self, now: Instant) -> &mut Raft<StampedOperation<A::Command>, S> {
+        self.advance_clock(now);
+        &mut self.raft
     }
 
-    fn incarnation(&self) -> u64 {
-        self.raft.incarnation()
-    }
-
-    fn recipient(&self, plan: &ReplicatedPlan<A>) -> Option<NodeId> {
+    pub(crate) fn recipient(&self, plan: &ReplicatedPlan<A>) -> Option<NodeId> {
         match plan {
             ReplicatedPlan::Raft(plan) => self.raft.recipient(plan),
             ReplicatedPlan::Forward { to, .. }
@@ -38,7 +33,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
-    fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+    pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         // Rule quiesce.commands: A node with pending commands does not quiesce.
         let idle = self.pending_commands.len() == 0
             && self.expired.is_none()
@@ -52,50 +47,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.raft.quiescent_state(absent).filter(is_idle)
     }
 
-    fn group_status(&self) -> Option<GroupStatus> {
-        Some(GroupStatus {
-            group: GroupId::default(),
-            raft: self.status(),
-            members: self.applied_members().to_vec(),
-            outdated_followers: self.outdated_followers().collect(),
-            has_successor: self.has_successor(),
-            has_diverged: self.has_diverged(),
-            election_timeout: self.election_timeout(),
-        })
-    }
-
-    fn shrink_to_fit(&mut self) {
+    pub(crate) fn shrink_to_fit(&mut self) {
         self.raft.shrink_to_fit();
         self.pending_commands.shrink_to_fit();
         self.pending_queries.shrink_to_fit();
         self.sessions.shrink_to_fit();
-    }
-
-    fn wakes(&self, message: &Message<'_, A::Command>) -> bool {
-        !matches!(message, Message::Raft(message) if !self.raft.wakes(message))
-    }
-
-    fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
-        self.advance_clock(now);
-        self.raft.resume(now, leader_heard_at);
-    }
-
-    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        self.advance_clock(now);
-        self.raft.change_towards(now, wanted)
-    }
-
-    fn leader(&self) -> Option<NodeId> {
-        GroupMachine::leader(&self.raft)
-    }
-
-    fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
-        self.advance_clock(now);
-        self.raft.transfer_leadership(now, to)
-    }
-
-    fn resign(&mut self, now: Instant) {
-        self.advance_clock(now);
-        self.raft.resign(now);
     }
 }

@@ -19,6 +19,9 @@ pub struct Config<S: Space> {
     pub resend_interval: Duration,
     /// Largest size of one participant's write set.
     pub write_set_bytes: usize,
+    /// A transaction with one participant commits in one phase. That saves a round trip and two syncs, but the application
+    /// has to remember what it has [applied](super::participant::Request::Acknowledge). The default is true.
+    pub allows_one_phase: bool,
 }
 
 impl<S: Space> Config<S> {
@@ -32,6 +35,7 @@ impl<S: Space> Config<S> {
             vote_timeout: Duration::from_millis(500),
             resend_interval: Duration::from_millis(50),
             write_set_bytes: 64 << 10,
+            allows_one_phase: true,
         }
     }
 

@@ -95,6 +95,8 @@ struct CoordinatorTransaction<W: Command, S: Space> {
     outcome: Option<Outcome>,
     /// True if the application has an outcome, which may be `Unknown`.
     is_reported: bool,
+    /// See [`Config::allows_one_phase`].
+    allows_one_phase: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -274,7 +276,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         }
         let timestamp = timestamp.unwrap_or(self.latest_timestamp.next());
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
-        let transaction = CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, self.now);
+        let transaction =
+            CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, &self.config, self.now);
         let placed = self.transactions.insert(tx, transaction);
         assert!(placed == Some(at), "the slot is free and matches the transaction number");
         self.ready.push(at);
@@ -351,6 +354,7 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         phase: Phase,
         timestamp: TxTimestamp,
         participants: S::PeerList<TransactionParticipant<W>>,
+        config: &Config<S>,
         now: Instant,
     ) -> Self {
         let all = NodeSet::first(participants.len());
@@ -365,6 +369,7 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
             heuristic_aborts: NodeSet::EMPTY,
             outcome: None,
             is_reported: false,
+            allows_one_phase: config.allows_one_phase,
         }
     }
 
@@ -402,7 +407,7 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
 
     /// Returns true if the only participant decides.
     fn is_one_phase(&self) -> bool {
-        self.participants.len() == 1
+        self.allows_one_phase && self.participants.len() == 1
     }
 
     /// Returns true if there is a record of the decision: not for aborts, and not if all participants only read.

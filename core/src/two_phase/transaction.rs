@@ -49,6 +49,18 @@ pub enum InvalidTransaction {
     },
 }
 
+impl core::fmt::Display for InvalidTransaction {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        match self {
+            Self::Empty => f.write_str("a transaction needs at least one write set"),
+            Self::DuplicateNode(node) => write!(f, "two write sets name node {}: merge them", node.get()),
+            Self::TooManyNodes { limit } => write!(f, "a transaction has at most {limit} participants"),
+        }
+    }
+}
+
+impl core::error::Error for InvalidTransaction {}
+
 // Not derived: the lists of a `Space` need not be `Clone`.
 impl<W: Command, S: Space> Clone for Transaction<W, S> {
     fn clone(&self) -> Self {

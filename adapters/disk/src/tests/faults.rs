@@ -30,7 +30,7 @@ fn failed_write_or_sync_poisons_the_log() {
         assert!(matches!(log.append(0, b"x"), Err(Error::Poisoned)));
         assert!(matches!(log.checkpoint(0, b"x", None), Err(Error::Poisoned)));
         assert!(matches!(log.write_snapshot_chunk(id, 0, b"x"), Err(Error::Poisoned)));
-        assert!(matches!(log.snapshot_writer(0, 1, 1, 7), Err(Error::Poisoned)));
+        assert!(matches!(log.snapshot_writer(0, 1, 1), Err(Error::Poisoned)));
         assert_eq!(records(&log)[0], b"synced");
     }
 }
@@ -174,9 +174,9 @@ fn log_that_fills_the_disk_leaves_space_for_the_next_snapshot() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let write_snapshot = |log: &Log, index| {
-        let mut writer = log.snapshot_writer(0, 1, index, 7)?;
+        let mut writer = log.snapshot_writer(0, 1, index)?;
         writer.write_all(&[7; 20_000]).expect("the writer reports failures at the end");
-        writer.finish()
+        writer.finish(7)
     };
     let first = write_snapshot(&log, 5).unwrap();
     log.checkpoint(0, b"checkpoint", Some(first)).unwrap();
@@ -195,14 +195,14 @@ fn reserve_holds_one_snapshot_until_the_next_checkpoint() {
     let reserve = SMALL_OPTIONS.reserve_bytes as usize;
     // One snapshot fits with the help of the reserve, and the next does not.
     disk.set_capacity(Some(disk.used_bytes() + 1536));
-    let mut writer = log.snapshot_writer(0, 1, 5, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 5).unwrap();
     writer.write_all(&vec![7; 504 + reserve]).unwrap();
-    let id = writer.finish().unwrap();
+    let id = writer.finish(7).unwrap();
     assert_eq!(id.size as usize, 504 + reserve);
     assert!(!disk.file_names().contains(&"reserve".into()));
-    let mut writer = log.snapshot_writer(0, 1, 6, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 6).unwrap();
     writer.write_all(&[7; 5000]).unwrap();
-    assert!(matches!(writer.finish(), Err(Error::DiskFull { .. })));
+    assert!(matches!(writer.finish(7), Err(Error::DiskFull { .. })));
     disk.set_capacity(None);
     log.checkpoint(0, b"checkpoint", Some(id)).unwrap();
     log.sync().unwrap();

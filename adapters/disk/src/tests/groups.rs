@@ -172,9 +172,9 @@ fn snapshots_belong_to_their_groups() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let made = [0, 1, 2].map(|group| {
-        let mut writer = log.snapshot_writer(group, 3, 40, 7).unwrap();
+        let mut writer = log.snapshot_writer(group, 3, 40).unwrap();
         writer.write_all(&[group as u8; 600]).unwrap();
-        writer.finish().unwrap()
+        writer.finish(7).unwrap()
     });
     // Two groups receive a snapshot at the same time.
     let incoming = [1, 2].map(|group| SnapshotId { group, term: 3, index: 90, size: 1000, digest: 7 });

@@ -167,10 +167,10 @@ fn damage_fails_complete_and_shortens_partial_snapshots() {
 fn snapshot_is_written_while_the_log_continues() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let mut writer = log.snapshot_writer(0, SNAPSHOT.term, SNAPSHOT.index, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, SNAPSHOT.term, SNAPSHOT.index).unwrap();
     let writing = std::thread::spawn(move || {
         writer.write_all(&contents()).unwrap();
-        writer.finish().unwrap()
+        writer.finish(7).unwrap()
     });
     log.append(0, b"meanwhile").unwrap();
     log.sync().unwrap();
@@ -185,7 +185,7 @@ fn dropped_snapshot_writer_leaves_no_file() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk).unwrap();
     let files = disk.file_names();
-    let mut writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
     writer.write_all(&[1; 100_000]).unwrap();
     let died = disk.after_process_death();
     drop(writer);
@@ -200,9 +200,9 @@ fn last_checkpoint_decides_which_snapshots_are_kept() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let make = |log: &Log, index| {
-        let mut writer = log.snapshot_writer(0, 1, index, 7).unwrap();
+        let mut writer = log.snapshot_writer(0, 1, index).unwrap();
         writer.write_all(b"state").unwrap();
-        writer.finish().unwrap()
+        writer.finish(7).unwrap()
     };
     let (one, two) = (make(&log, 1), make(&log, 2));
     log.checkpoint(0, b"from one", Some(one)).unwrap();
@@ -219,9 +219,9 @@ fn last_checkpoint_decides_which_snapshots_are_kept() {
 fn durable_checkpoint_deletes_all_other_snapshots() {
     let disk = partial(3000);
     let (mut log, _) = open(&disk).unwrap();
-    let mut writer = log.snapshot_writer(0, 9, 99, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 9, 99).unwrap();
     writer.write_all(b"newer").unwrap();
-    let newer = writer.finish().unwrap();
+    let newer = writer.finish(7).unwrap();
     let unfinished = SnapshotId { group: 0, term: 9, index: 100, size: 10, digest: 7 };
     log.write_snapshot_chunk(unfinished, 0, b"begun").unwrap();
     let missing = SnapshotId { group: 0, term: 9, index: 101, size: 1, digest: 7 };
@@ -241,9 +241,9 @@ fn durable_checkpoint_deletes_all_other_snapshots() {
 fn large_files_are_synced_while_they_are_written() {
     let (disk, options) = (MemoryDisk::new(), Options { segment_bytes: 5 << 20, ..Options::default() });
     let (log, _) = disk.open_log(IDENTITY, Options { max_record_bytes: 1 << 20, ..options }).unwrap();
-    let mut writer = log.snapshot_writer(0, 1, 1, 7).unwrap();
+    let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
     writer.write_all(&vec![7; 5 << 20]).unwrap();
-    writer.finish().unwrap();
+    writer.finish(7).unwrap();
     assert!(disk.used_bytes() > 5 << 20);
     let unsynced = disk.max_unsynced_bytes();
     assert!(unsynced < 5 << 18, "{unsynced} bytes were queued");

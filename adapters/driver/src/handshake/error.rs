@@ -14,7 +14,8 @@ pub enum HandshakeError {
     NotQuorate,
     /// The peer speaks this version of the handshake.
     Version(u8),
-    /// The peer belongs to another cluster with fixed members, or only one of the two has fixed members.
+    /// The peer belongs to another cluster with fixed members, runs another application, or only one of the two has
+    /// fixed members.
     Cluster {
         /// Cluster of the peer.
         theirs: ClusterId,
@@ -86,8 +87,8 @@ impl fmt::Display for HandshakeError {
             ),
             Self::Cluster { theirs, ours } => write!(
                 f,
-                "peer belongs to cluster {theirs}, this node to cluster {ours}: check the addresses, and \
-                 start both with the same settings"
+                "peer belongs to cluster {theirs}, this node to cluster {ours}, or it runs another application: \
+                 check the addresses, and start both with the same settings"
             ),
             Self::WrongNode { found, expected } => write!(
                 f,

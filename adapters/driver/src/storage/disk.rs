@@ -8,8 +8,7 @@ use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
 use quorate_disk::{DirectoryLock, Error, Identity, Log, LogReader, Options, owner, replace_file, set_aside};
 use tracing::info;
 
-use super::{Contents, SnapshotWriter, Storage, StorageError};
-use crate::compression::unpack;
+use super::{Contents, SnapshotWriter, Storage, StorageError, body};
 
 /// Name of the file of identity in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -75,6 +74,19 @@ impl DiskStorage {
             Err(error) => return Err(error.into()),
         };
         Ok(Self { directory: directory.into(), options, state })
+    }
+
+    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint writes all of it in one record.
+    /// Segments grow up to that size, so a new directory takes 44 MiB.
+    #[must_use]
+    pub fn options_for(window_bytes: u64) -> Options {
+        const FRAMING_BYTES: u64 = 16 << 20;
+        let record_bytes = window_bytes + FRAMING_BYTES;
+        Options {
+            max_record_bytes: u32::try_from(record_bytes).unwrap_or(u32::MAX),
+            segment_bytes: record_bytes + FRAMING_BYTES,
+            ..Options::default()
+        }
     }
 
     /// The data directory.
@@ -155,7 +167,17 @@ impl DiskReader {
     /// # Errors
     /// It does not exist or is damaged, or the device failed.
     pub fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
-        unpack(of, self.log.read_snapshot(to_disk(of))?)
+        let head = body::read_head(of, |offset, len| self.read_chunk(of, offset, len).map(Some))?;
+        head.ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
+    }
+
+    pub(crate) fn read_chunk(
+        &self,
+        of: SnapshotId,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<u8>, StorageError> {
+        Ok(self.log.read_snapshot(to_disk(of), offset, len)?)
     }
 }
 
@@ -263,23 +285,29 @@ impl Storage for DiskStorage {
         }
     }
 
-    fn begin_snapshot(&mut self, of: SnapshotId) -> Result<SnapshotWriter, StorageError> {
-        self.log()?.make_room(of.size_bytes)?;
-        let mut writer = self.log()?.snapshot_writer(
-            of.group.get(),
-            of.last_included.term.get(),
-            of.last_included.index.get(),
-            of.digest,
-        )?;
-        Ok(Box::new(move |bytes| {
-            writer.write_all(bytes).map_err(|error| match error.kind() {
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::full(error),
-                _ => StorageError::new(error),
-            })?;
-            let written = writer.finish()?;
-            assert!(written == to_disk(of), "the log stored the snapshot under another ID");
-            Ok(())
-        }))
+    fn begin_snapshot(
+        &mut self,
+        group: GroupId,
+        at: Position,
+        min_bytes: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        self.log()?.make_room(min_bytes)?;
+        Ok(Box::new(self.log()?.snapshot_writer(group.get(), at.term.get(), at.index.get())?))
+    }
+}
+
+impl SnapshotWriter for quorate_disk::SnapshotWriter {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.write_all(bytes).map_err(|error| match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::full(error),
+            _ => StorageError::new(error),
+        })
+    }
+
+    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError> {
+        let written = Self::finish(*self, of.digest)?;
+        assert!(written == to_disk(of), "the log stored the snapshot under another ID");
+        Ok(())
     }
 }
 

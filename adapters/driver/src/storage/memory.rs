@@ -1,7 +1,7 @@
 //! Storage in memory, for tests. It outlives its node and loses writes that were not synced.
 
 use quorate::cluster::IdentityFile;
-use quorate::{GroupId, SnapshotId};
+use quorate::{GroupId, Position, SnapshotId};
 
 use super::{Contents, SnapshotWriter, Storage, StorageError};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, lock, wait};
@@ -245,17 +245,32 @@ impl Storage for MemoryStorage {
         Ok(rest.map(|rest| rest[..len.min(rest.len())].to_vec()))
     }
 
-    fn begin_snapshot(&mut self, of: SnapshotId) -> Result<SnapshotWriter, StorageError> {
+    fn begin_snapshot(
+        &mut self,
+        _: GroupId,
+        _: Position,
+        _: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         drop(self.state_with_space()?);
-        let Self { disk, incarnation } = self;
-        let writer = Self { disk: Arc::clone(disk), incarnation: *incarnation };
-        Ok(Box::new(move |bytes| {
-            writer.state_when_resumed()?.apply(UnsyncedWrite::SnapshotChunk {
-                of,
-                offset: 0,
-                bytes: bytes.to_vec(),
-            })
-        }))
+        let storage = Self { disk: Arc::clone(&self.disk), incarnation: self.incarnation };
+        Ok(Box::new(MemoryWriter { storage, bytes: Vec::new() }))
+    }
+}
+
+struct MemoryWriter {
+    storage: MemoryStorage,
+    bytes: Vec<u8>,
+}
+
+impl SnapshotWriter for MemoryWriter {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError> {
+        let Self { storage, bytes } = *self;
+        storage.state_when_resumed()?.apply(UnsyncedWrite::SnapshotChunk { of, offset: 0, bytes })
     }
 }
 
@@ -325,10 +340,11 @@ mod tests {
             let mut storage = disk.open();
             storage.append(GroupId::default(), b"record").expect("the disk works");
             let of = SnapshotId::new(quorate::Position::default(), 5);
-            let write = storage.begin_snapshot(of).expect("the disk works");
+            let mut writer = storage.begin_snapshot(of.group, of.last_included, 5).expect("the disk works");
+            writer.write(b"state").expect("the disk works");
             disk.set_paused(true);
             let paused =
-                [std::thread::spawn(move || storage.sync()), std::thread::spawn(move || write(b"state"))];
+                [std::thread::spawn(move || storage.sync()), std::thread::spawn(move || writer.finish(of))];
             while disk.paused_operations() < 2 {
                 std::thread::yield_now();
             }

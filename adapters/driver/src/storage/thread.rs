@@ -13,9 +13,11 @@ use quorate::codec::BufferFull;
 use quorate::{FrozenSnapshot, GroupId, Receipt, SnapshotId};
 use tracing::{info, warn};
 
+use super::body::{self, Body};
 use super::{Contents, Storage, StorageError};
-use crate::compression::{compress, unpack};
+use crate::compression::compress;
 use crate::metrics::Metrics;
+use crate::oneshot::{OneshotSender, oneshot};
 use crate::reason::{StartError, StopReason};
 use crate::snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
 use crate::sync::thread::{Builder, JoinHandle};
@@ -66,11 +68,17 @@ struct QueueState {
     closing: Option<Closing>,
     /// Waking the storage thread costs a system call, so the queue does it only if this is set.
     has_waiter: bool,
+    /// A thread encodes or writes a snapshot.
+    is_writing_snapshot: bool,
+    /// The machine that has requested this snapshot does not exist any more.
+    is_reloading: bool,
 }
 
 /// Work other than records.
 enum Task {
     Snapshot(SnapshotTask),
+    /// Reads bytes of a snapshot by offset and length, for a [`SnapshotSource`].
+    Read(SnapshotId, u64, usize, OneshotSender<Vec<u8>>),
     StoreIdentity(Identity),
     Reload(Option<IdentityFile>),
 }
@@ -108,6 +116,7 @@ impl StorageQueue {
     pub fn reload(&self, file: Option<IdentityFile>) {
         let mut queue = lock(&self.0.queue);
         (queue.writes, queue.tasks) = (WriteBatch::default(), [Task::Reload(file)].into());
+        queue.is_reloading = true;
         self.0.wake(queue);
     }
 
@@ -116,6 +125,16 @@ impl StorageQueue {
     pub fn queued_bytes(&self) -> usize {
         let queue = lock(&self.0.queue);
         queue.writes.size_bytes() + queue.waiting_bytes
+    }
+
+    /// Returns `true` while storage has work.
+    pub(crate) fn is_busy(&self) -> bool {
+        let queue = lock(&self.0.queue);
+        !queue.has_waiter || queue.is_writing_snapshot
+    }
+
+    pub(crate) fn snapshot_source(&self) -> SnapshotSource {
+        SnapshotSource(Arc::clone(&self.0))
     }
 
     /// Closes storage after all queued work is finished.
@@ -127,8 +146,25 @@ impl StorageQueue {
         let mut queue = lock(&self.0.queue);
         // Rule storage.close.kept: A queue that is dropped after it was closed still finishes its work.
         queue.closing.get_or_insert(closing);
+        queue.tasks.retain(|task| !matches!(task, Task::Read(..)));
         // Rule storage.close.wake: Closing the queue wakes the storage thread.
         self.0.wake(queue);
+    }
+}
+
+/// Lets another thread than that of the machine read snapshots.
+pub(crate) struct SnapshotSource(Arc<Channel>);
+
+impl SnapshotSource {
+    /// Waits for bytes of a snapshot. Returns `None` if it is deleted or damaged, or storage is closed.
+    pub(crate) fn read(&self, of: SnapshotId, offset: u64, len: usize) -> Option<Vec<u8>> {
+        let ((reply, bytes), mut queue) = (oneshot(), lock(&self.0.queue));
+        if queue.closing.is_some() {
+            return None;
+        }
+        queue.tasks.push_back(Task::Read(of, offset, len, reply));
+        self.0.wake(queue);
+        bytes.wait()
     }
 }
 
@@ -187,11 +223,16 @@ impl Channel {
     /// Waits until a snapshot that did not fit may be tried again, or storage closes.
     fn pause(&self) {
         for _ in 0..SNAPSHOT_RETRY_INTERVALS {
-            if lock(&self.queue).closing.is_some() {
+            if self.is_snapshot_obsolete() {
                 return;
             }
             std::thread::sleep(FULL_RETRY_INTERVAL);
         }
+    }
+
+    fn is_snapshot_obsolete(&self) -> bool {
+        let queue = lock(&self.queue);
+        queue.closing.is_some() || queue.is_reloading
     }
 }
 
@@ -289,12 +330,16 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         }
         match task {
             None => Ok(()),
-            Some(Task::Snapshot(task)) => match self.execute(task, channel) {
-                Err(error) if error.is_damaged() => {
-                    (self.deliver)(Completion::Damaged(error));
+            Some(Task::Snapshot(task)) => {
+                self.execute(task, channel).or_else(|error| self.report_damage(error))
+            }
+            Some(Task::Read(of, offset, len, reply)) => match self.storage.read_snapshot(of, offset, len) {
+                Ok(bytes) => {
+                    // The reader waits.
+                    let _ = bytes.map(|bytes| reply.send(bytes));
                     Ok(())
                 }
-                executed => executed,
+                Err(error) => self.report_damage(error),
             },
             Some(Task::StoreIdentity(identity)) => {
                 // The log has a copy, and the next start writes the file again.
@@ -306,7 +351,9 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
             Some(Task::Reload(file)) => {
                 self.writers.drain(..).for_each(|writer| _ = writer.join());
                 // A writer may have queued its snapshot meanwhile.
-                lock(&channel.queue).tasks.clear();
+                let mut queue = lock(&channel.queue);
+                (queue.tasks, queue.is_reloading) = (VecDeque::new(), false);
+                drop(queue);
                 *writes = WriteBatch::default();
                 file.iter().try_for_each(|file| self.storage.reset(file))?;
                 self.storage.load().map(|contents| (self.deliver)(Completion::Loaded(Box::new(contents))))
@@ -314,15 +361,24 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         }
     }
 
+    /// Storage goes on after damage, and after no other error.
+    fn report_damage(&self, error: StorageError) -> Result<(), StorageError> {
+        if !error.is_damaged() {
+            return Err(error);
+        }
+        (self.deliver)(Completion::Damaged(error));
+        Ok(())
+    }
+
     fn execute(&mut self, task: SnapshotTask, channel: &Arc<Channel>) -> Result<(), StorageError> {
-        let SnapshotTask { operation, bytes, frozen, written_as } = task;
+        let SnapshotTask { operation, bytes, frozen, written_as, body } = task;
         if let Some(frozen) = frozen {
             return self.encode(operation, frozen, Arc::clone(channel));
         }
         match operation {
             SnapshotOperation::Write { group, at } => {
                 let of = written_as.unwrap_or_else(|| SnapshotId::of(at, &bytes)).in_group(group);
-                self.write_snapshot(of, operation, bytes, Arc::clone(channel))?;
+                self.write_snapshot(of, operation, (bytes, body), Arc::clone(channel))?;
             }
             SnapshotOperation::Read { of, offset, len, .. } => self.read(operation, of, offset, len)?,
             SnapshotOperation::Load { of } => self.load(operation, of)?,
@@ -351,27 +407,39 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         channel: Arc<Channel>,
     ) -> Result<(), StorageError> {
         let deliver = self.deliver.clone();
-        self.spawn_writer(move || match catch_unwind(AssertUnwindSafe(move || compress(&*frozen))) {
-            Ok(Ok(bytes)) => {
-                let written_as = operation.written_position().map(|at| SnapshotId::of(at, &bytes));
-                let mut queue = lock(&channel.queue);
-                queue.tasks.push_back(Task::Snapshot(SnapshotTask {
-                    written_as,
-                    ..SnapshotTask::new(operation, bytes)
-                }));
-                channel.wake(queue);
+        self.spawn_writer(Arc::clone(&channel), move || {
+            match catch_unwind(AssertUnwindSafe(move || compress(&*frozen))) {
+                Ok(Ok(bytes)) => {
+                    let written_as = operation.written_position().map(|at| SnapshotId::of(at, &bytes));
+                    let mut queue = lock(&channel.queue);
+                    queue.tasks.push_back(Task::Snapshot(SnapshotTask {
+                        written_as,
+                        ..SnapshotTask::new(operation, bytes)
+                    }));
+                    channel.wake(queue);
+                }
+                Ok(Err(BufferFull)) => {
+                    deliver(Completion::Failed(StorageError::new("cannot encode a snapshot")))
+                }
+                Err(panic) => deliver(snapshot_panicked(&*panic)),
             }
-            Ok(Err(BufferFull)) => deliver(Completion::Failed(StorageError::new("cannot encode a snapshot"))),
-            Err(panic) => deliver(snapshot_panicked(&*panic)),
         })
     }
 
     /// Starts the only thread that encodes or writes a snapshot. An earlier one has delivered its result.
-    fn spawn_writer(&mut self, body: impl FnOnce() + Send + 'static) -> Result<(), StorageError> {
+    fn spawn_writer(
+        &mut self,
+        channel: Arc<Channel>,
+        body: impl FnOnce() + Send + 'static,
+    ) -> Result<(), StorageError> {
         for earlier in self.writers.drain(..) {
             let _ = earlier.join();
         }
-        let writer = Builder::new().name("quorate-snapshot".into()).spawn(body);
+        lock(&channel.queue).is_writing_snapshot = true;
+        let writer = Builder::new().name("quorate-snapshot".into()).spawn(move || {
+            body();
+            lock(&channel.queue).is_writing_snapshot = false;
+        });
         self.writers.push(writer.map_err(StorageError::new)?);
         Ok(())
     }
@@ -384,39 +452,43 @@ impl<D: Fn(Completion) + Clone + Send + 'static> Worker<'_, D> {
         &mut self,
         of: SnapshotId,
         operation: SnapshotOperation,
-        bytes: Vec<u8>,
+        (bytes, body): (Vec<u8>, Option<Body>),
         channel: Arc<Channel>,
     ) -> Result<(), StorageError> {
-        let write = match self.storage.begin_snapshot(of) {
+        let writer = match self.storage.begin_snapshot(of.group, of.last_included, of.size_bytes) {
             Err(error) if !error.is_full() => return Err(error),
-            write => write,
+            writer => writer,
         };
         let deliver = self.deliver.clone();
-        let body = move || {
-            let result = catch_unwind(AssertUnwindSafe(|| write.and_then(|write| write(&bytes))));
-            deliver(match result {
-                Ok(Ok(())) => {
-                    Completion::Finished(FinishedTask { operation, result: TaskResult::Written(of) })
+        self.spawn_writer(Arc::clone(&channel), move || {
+            let write = || match (writer?, body) {
+                (mut writer, None) => writer.write(&bytes).and_then(|()| writer.finish(of)).map(|()| Some(of)),
+                (writer, Some(body)) => {
+                    let empty = SnapshotId::new(of.last_included, 0).in_group(of.group);
+                    body::write(writer, empty, &bytes, body, &|| channel.is_snapshot_obsolete())
                 }
+            };
+            // The machine requests a snapshot of its state at that time.
+            let abandon = || {
+                channel.pause();
+                Completion::Finished(FinishedTask { operation, result: TaskResult::Missing })
+            };
+            deliver(match catch_unwind(AssertUnwindSafe(write)) {
+                Ok(Ok(Some(of))) => Completion::Finished(FinishedTask { operation, result: TaskResult::Written(of) }),
+                Ok(Ok(None)) => abandon(),
                 Ok(Err(error)) if error.is_full() => {
                     warn!(code = "Q204", group = %of.group, bytes = of.size_bytes, "cannot write a snapshot; trying again: {error}");
-                    channel.pause();
-                    // The machine requests a snapshot of its state at that time.
-                    Completion::Finished(FinishedTask { operation, result: TaskResult::Missing })
+                    abandon()
                 }
                 Ok(Err(error)) => Completion::Failed(error),
                 Err(panic) => snapshot_panicked(&*panic),
             });
-        };
-        self.spawn_writer(body)
+        })
     }
 
     fn load(&mut self, operation: SnapshotOperation, of: SnapshotId) -> Result<(), StorageError> {
-        let length = usize::try_from(of.size_bytes).unwrap_or(usize::MAX);
-        let result = match self.storage.read_snapshot(of, 0, length)? {
-            Some(bytes) if bytes.len() == length => TaskResult::Bytes(unpack(of, bytes)?),
-            Some(_) | None => TaskResult::Missing,
-        };
+        let head = body::read_head(of, |offset, len| self.storage.read_snapshot(of, offset, len))?;
+        let result = head.map_or(TaskResult::Missing, TaskResult::Bytes);
         (self.deliver)(Completion::Finished(FinishedTask { operation, result }));
         Ok(())
     }

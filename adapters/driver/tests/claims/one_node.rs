@@ -371,8 +371,25 @@ impl Storage for PanickingStorage {
         self.storage.read_snapshot(of, offset, len)
     }
 
-    fn begin_snapshot(&mut self, _: SnapshotId) -> Result<SnapshotWriter, StorageError> {
-        Ok(Box::new(|_| panic!("panic in a snapshot writer")))
+    fn begin_snapshot(
+        &mut self,
+        _: GroupId,
+        _: quorate::Position,
+        _: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        Ok(Box::new(PanickingWriter))
+    }
+}
+
+struct PanickingWriter;
+
+impl SnapshotWriter for PanickingWriter {
+    fn write(&mut self, _: &[u8]) -> Result<(), StorageError> {
+        panic!("panic in a snapshot writer")
+    }
+
+    fn finish(self: Box<Self>, _: SnapshotId) -> Result<(), StorageError> {
+        Ok(())
     }
 }
 

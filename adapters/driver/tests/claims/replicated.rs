@@ -7,11 +7,11 @@ use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{Index, NodeId, Replicated};
-use quorate_driver::StopReason;
+use quorate_driver::{MemoryDisk, StopReason};
 use quorate_kv::keyspace::{Command, Keyspace, OperationReply, Query, Reply, WriteOperation};
 
 use super::{ONE, THREE, TWO, run_with_timeout, wait_for_outcome, wait_until};
-use crate::driver::{Handle, TestCluster, clusters};
+use crate::driver::{Handle, Node, TestCluster, clusters};
 
 type Store = Replicated<Keyspace, Heap<3, 1024>>;
 /// Takes snapshots often and sends them in small chunks.
@@ -203,4 +203,66 @@ fn lagging_node_receives_a_snapshot() {
         let applied = cluster.handle(THREE).inspect(|store| store.status().applied).expect("the node runs");
         assert!(applied > Index::new(200));
     }
+}
+
+/// Each command takes a while.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Slow;
+
+impl quorate::State for Slow {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: quorate::EntryMeta, (): &()) {
+        sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn slow_application_lets_its_node_work_between_two_commands() {
+    for cluster in clusters::<Replicated<Slow, Heap>>(1, Settings::new) {
+        let handle = cluster.handle(ONE);
+        let submit = || handle.submit(Request::Command(())).expect("the node runs");
+        wait_for_outcome("the first command", submit()).expect("the node runs");
+        let pending: Vec<_> = (0..60).map(|_| submit()).collect();
+        // An inspection takes place between two steps, as a heartbeat does.
+        let mut backlogs = std::collections::BTreeSet::new();
+        let status = || handle.inspect(Replicated::status).expect("the node runs");
+        while status().applied < Index::new(63) {
+            let status = status();
+            backlogs.insert(status.commit.get() - status.applied.get());
+        }
+        assert!(backlogs.iter().any(|backlog| *backlog > 0), "it applies all entries in one step");
+        drop(pending);
+    }
+}
+
+/// A later release of `Slow`, with commands that it does not know.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Later;
+
+impl quorate::State for Later {
+    type Command = Option<u8>;
+    type Reply = ();
+
+    fn apply(&mut self, _: quorate::EntryMeta, _: &Option<u8>) {}
+}
+
+#[test]
+fn follower_that_cannot_decode_the_log_stops_with_the_reason() {
+    let ([(first, one), (second, two)], ids) = ([super::bind(), super::bind()], [ONE, TWO]);
+    let peers = [(ONE, one), (TWO, two)];
+    let mut patient = Settings::new(TWO, &ids);
+    (patient.raft.election_timeout, patient.raft.max_election_timeout) = (super::TIMEOUT, super::TIMEOUT);
+    let new = Node::<Replicated<Later, Heap>>::builder(super::CLUSTER, ONE, Settings::new(ONE, &ids));
+    let new =
+        new.peers(peers.clone()).listener(first).start(MemoryDisk::default().open()).expect("it starts");
+    let old = Node::<Replicated<Slow, Heap>>::builder(super::CLUSTER, TWO, patient);
+    let old = old.peers(peers).listener(second).start(MemoryDisk::default().open()).expect("it starts");
+    wait_until("it leads", || {
+        new.handle().inspect(|node| node.status().role == Role::Leader).expect("it runs")
+    });
+    let (_pending, handle) = (new.handle().submit(Request::Command(Some(200))), old.handle().clone());
+    let reason = run_with_timeout("it stops", move || handle.stopped()).to_string();
+    assert!(reason.contains("node 1, sends commands that this release cannot decode"), "{reason}");
 }

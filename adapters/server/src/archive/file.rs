@@ -1,14 +1,14 @@
 //! Files of backups, and those with their keys.
 
 use crate::arguments::Encryption;
-use quorate_server::{BackupKey, BackupReader, BackupWriter, open_backup};
+use quorate_server::{BackupReader, open_backup};
+use quorate_tokio::backup::{BackupKey, explain};
 use std::fs::File;
-use std::io::{self, BufWriter, ErrorKind, Read};
-use std::path::{Path, PathBuf};
-use tempfile::NamedTempFile;
+use std::io::{ErrorKind, Read};
+use std::path::Path;
 
 /// The key of encrypted backups, or none.
-pub(super) struct Key(Option<BackupKey>);
+pub(super) struct Key(pub(super) Option<BackupKey>);
 
 impl Key {
     pub(super) fn read(Encryption { key }: &Encryption) -> Result<Self, String> {
@@ -30,49 +30,12 @@ fn parse_key(digits: &str) -> Option<BackupKey> {
     [decode(high)?, decode(low)?].concat().try_into().ok()
 }
 
-/// A backup that is being written. If it is dropped, nothing remains.
-pub(super) struct NewBackup {
-    path: PathBuf,
-    blocks: BackupWriter<BufWriter<NamedTempFile>>,
-}
-
-impl NewBackup {
-    pub(super) fn create(path: &Path, Key(key): &Key) -> io::Result<Self> {
-        let file = BufWriter::new(NamedTempFile::new_in(directory(path))?);
-        Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key.as_ref())? })
-    }
-
-    pub(super) fn write_block(&mut self, block: &[u8]) -> io::Result<()> {
-        self.blocks.write_block(block)
-    }
-
-    /// Makes the file durable under its name. Returns its size.
-    pub(super) fn finish(self) -> io::Result<u64> {
-        let file = self.blocks.finish()?.into_inner()?;
-        file.as_file().sync_all()?;
-        let file = file.persist(&self.path)?;
-        File::open(directory(&self.path))?.sync_all()?;
-        Ok(file.metadata()?.len())
-    }
-}
-
-fn directory(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Opens a backup and reads its header.
 pub(super) fn open(path: &Path, Key(key): &Key) -> Result<BackupReader<impl Read + use<>>, String> {
-    File::open(path).and_then(|file| open_backup(file, key.as_ref())).map_err(|error| explain(path, &error))
-}
-
-/// Says what is wrong with a file.
-pub(super) fn explain(path: &Path, error: &io::Error) -> String {
-    let path = path.display();
-    match error.kind() {
-        ErrorKind::UnexpectedEof => format!("{path} cannot be used: it is truncated"),
-        ErrorKind::NotFound | ErrorKind::PermissionDenied => format!("cannot open {path}: {error}"),
-        _ => format!("{path} cannot be used: {error}"),
-    }
+    File::open(path).and_then(|file| open_backup(file, key.as_ref())).map_err(|error| {
+        let option = if error.kind() == ErrorKind::InvalidInput { " (--key)" } else { "" };
+        format!("{}{option}", explain(path, &error))
+    })
 }
 
 #[cfg(test)]

@@ -288,6 +288,5 @@ pub(super) fn decide_heuristically(request: &Request<'_>, _: &ScriptCache) -> Pa
 
 /// Parses a transaction ID such as `n1.17`.
 fn parse_transaction_id(text: &[u8]) -> Option<TxId> {
-    let (node, number) = str::from_utf8(text).ok()?.strip_prefix('n')?.split_once('.')?;
-    Some(TxId { coordinator: NodeId::new(node.parse().ok()?), number: number.parse().ok()? })
+    str::from_utf8(text).ok()?.parse().ok()
 }

@@ -1,7 +1,7 @@
 //! The clients of this node, for logs and `CLIENT LIST`.
 
-use crate::tls::Role;
 use quorate_kv::keyspace::Blob;
+use quorate_tokio::tls::Role;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 

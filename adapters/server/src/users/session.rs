@@ -13,13 +13,13 @@ use crate::command::{
 use crate::resp::{Request, Value};
 use crate::scan::{Scan, ScanKind};
 use crate::scripts::LockScript;
-use crate::tls::Role;
 use crate::waits::Awaited;
 use quorate::saga;
 use quorate_kv::keyspace::{
     Blob, CollectionCommand, GroupCommand, HashCommand, ListCommand, ListMove, SetCommand, SortedSetCommand,
     StreamCommand, WriteOperation,
 };
+use quorate_tokio::tls::Role;
 use std::sync::Arc;
 use tokio::sync::watch;
 

@@ -1,6 +1,5 @@
 //! Tests of the server through its socket.
 
-mod certificates;
 mod channels;
 mod client;
 mod collections;

@@ -86,7 +86,8 @@ pub trait Shape: DurableMachine<Settings: Configure> + 'static {
 impl Shape for OneGroup {
     fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
         let settings = replicated::Settings::new(NodeId::new(1), &[NodeId::new(1)]);
-        (1, replicated::Settings { snapshot_entries: rng.choose(&[8, 32]), ..settings })
+        let settings = replicated::Settings { snapshot_entries: rng.choose(&[8, 32]), ..settings };
+        (1, crate::replicated::vary_snapshots(settings, &mut quorate::Rng::new(rng.below(u64::MAX))))
     }
 
     fn to_group(_: GroupId, request: replicated::Request<Chain>) -> Self::Request {

@@ -1,6 +1,5 @@
 //! Connections that peers have dialled. One thread accepts them, and each has a thread that reads from it.
 
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
@@ -12,8 +11,8 @@ use quorate_driver::sync::atomic::{AtomicUsize, Ordering};
 use quorate_driver::{LocalNode, StopSignal};
 use tracing::{info, warn};
 
-use super::stream::{self, Connection};
-use super::{Network, Route, join_all, read_exact_until, set_options};
+use super::stream::{self, Connection, Socket, Stream};
+use super::{Network, Route, join_all, set_options};
 
 /// Delay after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -128,7 +127,10 @@ impl AcceptContext {
             return Ok(None);
         }
         set_options(&stream, context.network.local.limits.tcp_user_timeout);
-        let connection = Arc::new(Connection::new(stream));
+        let connection = Arc::new(Connection::new(
+            stream,
+            Instant::now() + context.network.local.limits.handshake_timeout,
+        ));
         let (serving, served) = (Arc::clone(context), Arc::clone(&connection));
         let body = move || {
             serving.serve(&served, address);
@@ -149,8 +151,8 @@ impl AcceptContext {
         let LocalNode { limits, metrics, .. } = &**local;
         let caller = self.handshake(connection, address);
         self.handshakes.fetch_sub(1, Ordering::Relaxed);
-        let caller = match caller {
-            Ok(caller) => caller,
+        let (caller, mut stream) = match caller {
+            Ok(accepted) => accepted,
             Err(error) => return local.on_accept_error(address, &error),
         };
         let Caller { route, lane, address: peer, .. } = &caller;
@@ -161,7 +163,7 @@ impl AcceptContext {
         {
             wakers.dialer.notify();
         }
-        let end = stream::receive(connection, *route, limits.frame_bytes, frames, metrics);
+        let end = stream::receive(&mut *stream, connection, *route, limits.frame_bytes, frames, metrics);
         match connection.malformed.get().map_or(end, |malformed| ReceiveEnd::Malformed(*malformed)) {
             end @ (ReceiveEnd::BadLength(_) | ReceiveEnd::Malformed(_)) => {
                 warn!(peer, %address, "closed a connection: {end}");
@@ -172,14 +174,19 @@ impl AcceptContext {
     }
 
     /// Completes the handshake, and replaces the previous connection of the caller.
-    fn handshake(&self, connection: &Arc<Connection>, address: SocketAddr) -> Result<Caller, HandshakeError> {
-        let (network, mut stream) = (&self.network, &connection.stream);
-        let deadline = Instant::now() + network.local.limits.handshake_timeout;
+    fn handshake(
+        &self,
+        connection: &Arc<Connection>,
+        address: SocketAddr,
+    ) -> Result<(Caller, Box<dyn Stream>), HandshakeError> {
+        let network = &self.network;
+        let (mut stream, credential) = network.security.accept(Socket(Arc::clone(connection)))?;
         let (mut head, mut tail) = ([0; HEAD_BYTES], [0; TAIL_BYTES]);
-        read_exact_until(stream, &mut head, deadline)?;
+        stream.read_exact(&mut head)?;
         let head = Head::decode(&head)?;
-        read_exact_until(stream, &mut tail[..head.tail_bytes()], deadline)?;
-        let (reply, caller) = network.local.answer(head, &tail, None);
+        stream.read_exact(&mut tail[..head.tail_bytes()])?;
+        connection.on_handshake()?;
+        let (reply, caller) = network.local.answer(head, &tail, credential.as_deref());
         if let Ok(caller) = &caller {
             let is_peer = |route| network.links.get(route).is_some();
             // Before the reply is sent: after it, the peer may dial again, and that connection is newer.
@@ -187,7 +194,7 @@ impl AcceptContext {
             replaced.inspect(|old| network.close(old));
         }
         // Does not block: the bytes fit into the buffer of the new connection. A failure also ends the first read.
-        let _ = stream.write_all(&reply);
-        caller
+        let _ = stream.write_all(&reply).and_then(|()| stream.flush());
+        Ok((caller?, stream))
     }
 }

@@ -1,7 +1,7 @@
 //! Connections that this node dials. Each has a thread that writes to it, and another that detects its end.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::OnceLock;
 use std::thread::{Builder, JoinHandle, scope};
@@ -13,8 +13,11 @@ use quorate_driver::sync::{self, Arc, Mutex, lock};
 use quorate_driver::{Backoff, Dial, Lane, Link, PerLane, StopSignal, random_seed};
 use tracing::{error, info};
 
-use super::stream::Connection;
-use super::{LoopbackLink, Network, Route, Wakers, join_all, read_exact_until, set_options};
+use super::stream::{Connection, Socket, Stream};
+use super::{LoopbackLink, Network, Route, Wakers, join_all, set_options};
+
+/// A connection after its handshake, and the stream that writes to it.
+type Dialled = (Arc<Connection>, Box<dyn Stream>);
 
 /// A thread for each peer. Dropping it closes their connections, and waits until they have ended.
 pub(crate) struct Dialers {
@@ -97,7 +100,7 @@ impl Dialer {
                 Ok(connections) => {
                     info!(peer = self.address, "connected");
                     backoff.on_connected();
-                    let error = self.send_over(&connections);
+                    let error = self.send_over(connections);
                     info!(peer = self.address, "disconnected: {error}");
                 }
                 Err(_) if self.stop.reason().is_some() => {}
@@ -126,7 +129,7 @@ impl Dialer {
         Lane::ALL.into_iter().for_each(|lane| self.wakers().writers[lane].notify());
     }
 
-    fn connect(&self, may_bypass: bool) -> Result<PerLane<Arc<Connection>>, HandshakeError> {
+    fn connect(&self, may_bypass: bool) -> Result<PerLane<Dialled>, HandshakeError> {
         let stream = match (self.connect_by_name(), self.network.accepted.address_of(self.peer)) {
             (Err(_), Some(address)) if may_bypass => self.connect_to(address)?,
             (by_name, _) => by_name?,
@@ -136,22 +139,24 @@ impl Dialer {
         Ok(PerLane { data, urgent: self.handshake(self.connect_to(address)?, Lane::Urgent)? })
     }
 
-    fn handshake(&self, stream: TcpStream, lane: Lane) -> Result<Arc<Connection>, HandshakeError> {
+    fn handshake(&self, stream: TcpStream, lane: Lane) -> Result<Dialled, HandshakeError> {
         let local = &self.network.local;
         set_options(&stream, local.limits.tcp_user_timeout);
-        let connection = Arc::new(Connection::new(stream));
+        let connection = Arc::new(Connection::new(stream, Instant::now() + local.limits.handshake_timeout));
         lock(&self.connections).push(Arc::clone(&connection));
         // `close` does not see a connection that is stored after `stop` was set.
         if self.stop.reason().is_some() {
             return Err(HandshakeError::TimedOut);
         }
+        let mut stream = self.network.security.connect(Socket(Arc::clone(&connection)), &self.address)?;
         // Does not block: the bytes fit into the buffer of the new connection.
-        (&connection.stream).write_all(&local.hello(self.peer, lane))?;
+        stream.write_all(&local.hello(self.peer, lane)).and_then(|()| stream.flush())?;
         let mut reply = [0; REPLY_BYTES];
-        read_exact_until(&connection.stream, &mut reply, Instant::now() + local.limits.handshake_timeout)?;
+        stream.read_exact(&mut reply)?;
+        connection.on_handshake()?;
         local.check_reply(self.peer, &reply)?;
         local.metrics.connections.add(1);
-        Ok(connection)
+        Ok((connection, stream))
     }
 
     fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
@@ -172,39 +177,39 @@ impl Dialer {
     }
 
     /// Sends the messages for the peer until one of the connections ends.
-    fn send_over(&self, connections: &PerLane<Arc<Connection>>) -> io::Error {
+    fn send_over(&self, connections: PerLane<Dialled>) -> io::Error {
+        let PerLane { data: (data, to_data), urgent: (urgent, to_urgent) } = connections;
         let first_error = OnceLock::new();
         let end = |error| {
             first_error.get_or_init(|| error);
             self.close();
         };
-        let write = |lane| {
-            self.write_to(&connections[lane].stream, lane, || first_error.get().is_some())
-                .unwrap_or_else(end);
+        let write = |mut stream: Box<dyn Stream>, lane| {
+            self.write_to(&mut *stream, lane, || first_error.get().is_some()).unwrap_or_else(end);
         };
         self.link.set_connected(true);
         scope(|scope| {
             let started = [
-                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&connections.data.stream))),
-                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&connections.urgent.stream))),
-                self.thread("urgent").spawn_scoped(scope, || write(Lane::Urgent)),
+                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&data.stream))),
+                self.thread("end").spawn_scoped(scope, || end(wait_for_close(&urgent.stream))),
+                self.thread("urgent").spawn_scoped(scope, || write(to_urgent, Lane::Urgent)),
             ];
             started.into_iter().filter_map(Result::err).for_each(end);
-            write(Lane::Data);
+            write(to_data, Lane::Data);
         });
         self.link.set_connected(false);
         first_error.into_inner().expect("the writers return only after an error")
     }
 
     /// Writes the buffered frames of a lane until `has_ended` returns `true`.
-    fn write_to(&self, mut stream: &TcpStream, lane: Lane, has_ended: impl Fn() -> bool) -> io::Result<()> {
+    fn write_to(&self, stream: &mut dyn Stream, lane: Lane, has_ended: impl Fn() -> bool) -> io::Result<()> {
         let mut buffer = Vec::new();
         while !has_ended() {
             if self.stop.reason().is_some() {
                 return Err(io::Error::new(ErrorKind::Interrupted, "the node is stopping"));
             }
             while self.link.take_frames(lane, &mut buffer, &self.network.local.metrics) {
-                stream.write_all(&buffer)?;
+                stream.write_all(&buffer).and_then(|()| stream.flush())?;
             }
             self.wakers().writers[lane].wait(None);
         }

@@ -1,9 +1,10 @@
 //! Frames from a peer.
 
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Instant;
 
 use quorate::NodeId;
 use quorate::codec::Malformed;
@@ -42,13 +43,25 @@ impl FrameBatch for ReceivedFrames {
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
     closed: AtomicBool,
+    /// Reads fail after this time, until the handshake is complete.
+    deadline: Mutex<Option<Instant>>,
     /// The first frame that the machine has rejected.
     pub(crate) malformed: OnceLock<Malformed>,
 }
 
 impl Connection {
-    pub(crate) const fn new(stream: TcpStream) -> Self {
-        Self { stream, closed: AtomicBool::new(false), malformed: OnceLock::new() }
+    pub(crate) const fn new(stream: TcpStream, deadline: Instant) -> Self {
+        Self {
+            stream,
+            closed: AtomicBool::new(false),
+            deadline: Mutex::new(Some(deadline)),
+            malformed: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn on_handshake(&self) -> io::Result<()> {
+        *self.deadline.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.stream.set_read_timeout(None)
     }
 
     /// Closes the connection, and ends all reads and writes on it.
@@ -63,8 +76,38 @@ impl Connection {
     }
 }
 
+/// The bytes of a connection, encrypted or not.
+pub(crate) trait Stream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Stream for S {}
+
+/// The bytes of a connection as they are.
+pub(crate) struct Socket(pub(crate) Arc<Connection>);
+
+impl Read for Socket {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        // A read timeout alone would start again with each byte of a slow peer.
+        if let Some(deadline) = *self.0.deadline.lock().unwrap_or_else(PoisonError::into_inner) {
+            let left = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
+            self.0.stream.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
+        }
+        (&self.0.stream).read(bytes)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (&self.0.stream).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Passes frames to the machine until the connection ends.
 pub(crate) fn receive(
+    stream: &mut dyn Stream,
     connection: &Arc<Connection>,
     from: NodeId,
     limit: usize,
@@ -75,7 +118,7 @@ pub(crate) fn receive(
     let mut filled = 0;
     // Bounded by the connection.
     loop {
-        match (&connection.stream).read(&mut buffer[filled..]) {
+        match stream.read(&mut buffer[filled..]) {
             Ok(0) => return ReceiveEnd::Closed,
             Ok(read) => {
                 metrics.bytes_in.add(read);

@@ -28,6 +28,28 @@ pub trait Security: fmt::Debug + Send + Sync {
     fn accept(&self, socket: TcpStream) -> SecurityFuture<'_, (Box<dyn Stream>, Box<dyn Credential>)>;
 }
 
+#[cfg(feature = "tls")]
+impl Security for crate::tls::Tls {
+    fn connect<'s>(&'s self, socket: TcpStream, address: &'s str) -> SecurityFuture<'s, Box<dyn Stream>> {
+        Box::pin(async move {
+            let (current, host) = (self.current(), crate::tls::server_name(address)?);
+            let connecting =
+                tokio_rustls::TlsConnector::from(Arc::clone(&current.connector)).connect(host, socket);
+            let stream = connecting.await.map_err(crate::tls::explain_tls_error)?;
+            current.check_node(stream.get_ref().1).map(|_| Box::new(stream) as _)
+        })
+    }
+
+    fn accept(&self, socket: TcpStream) -> SecurityFuture<'_, (Box<dyn Stream>, Box<dyn Credential>)> {
+        Box::pin(async move {
+            let current = self.current();
+            let accepting = tokio_rustls::TlsAcceptor::from(Arc::clone(&current.for_peers)).accept(socket);
+            let stream = accepting.await.map_err(crate::tls::explain_tls_error)?;
+            current.check_node(stream.get_ref().1).map(|credential| (Box::new(stream) as _, credential))
+        })
+    }
+}
+
 pub(crate) type OptionalSecurity = Option<Arc<dyn Security>>;
 
 /// Secures a connection to `address`, if the node has a [`Security`].

@@ -73,7 +73,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             fits &= parts.push(TransactionParticipant { node, write_set: None, prepare_id }).is_ok();
         });
         let phase = Phase::Completing { commit: true };
-        let mut transaction = CoordinatorTransaction::new(phase, TxTimestamp::default(), parts, self.now);
+        let mut transaction =
+            CoordinatorTransaction::new(phase, TxTimestamp::default(), parts, &self.config, self.now);
         // Rule 2pc.recovery.read-only: A restarted coordinator does not wait for participants that only read.
         transaction.unanswered = transaction.writers();
         transaction.is_reported = true;

@@ -23,7 +23,7 @@ pub trait Space: Copy + Debug + 'static {
     const REQUESTS: usize;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
-    /// True if the collections are on the heap. It affects only default settings.
+    /// True if the collections are on the heap. It affects default settings, and a few settings have no effect without it.
     const IS_ON_HEAP: bool = false;
 
     /// One item per voter.
@@ -159,6 +159,14 @@ pub trait Window<T>: Default + Debug {
 
 /// Collections that store their items inline, without an allocator.
 ///
+/// | parameter | limits | in [`Space`] |
+/// |---|---|---|
+/// | `MAX_NODES` | the nodes of a cluster, and one more if it can grow | `PEERS` |
+/// | `LOG_ENTRIES` | the entries since the last snapshot | `WINDOW` |
+/// | `CHUNK_BYTES` | the part of a snapshot in one message | `CHUNK` |
+/// | `MAX_REQUESTS` | the requests in flight on one node | `REQUESTS` |
+/// | `MEMBERSHIP_CHANGES` | whether nodes can be added and removed | `MEMBERSHIP_CHANGES` |
+///
 /// ```
 /// use quorate::{Raft, Space, space::Fixed};
 ///
@@ -168,32 +176,32 @@ pub trait Window<T>: Default + Debug {
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub enum Fixed<
-    const PEERS: usize,
-    const WINDOW: usize,
-    const CHUNK: usize = 64,
-    const CALLS: usize = WINDOW,
+    const MAX_NODES: usize = 3,
+    const LOG_ENTRIES: usize = 16,
+    const CHUNK_BYTES: usize = 64,
+    const MAX_REQUESTS: usize = LOG_ENTRIES,
     const MEMBERSHIP_CHANGES: bool = false,
 > {}
 
 impl<
-    const PEERS: usize,
-    const WINDOW: usize,
-    const CHUNK: usize,
-    const CALLS: usize,
+    const MAX_NODES: usize,
+    const LOG_ENTRIES: usize,
+    const CHUNK_BYTES: usize,
+    const MAX_REQUESTS: usize,
     const MEMBERSHIP_CHANGES: bool,
-> Space for Fixed<PEERS, WINDOW, CHUNK, CALLS, MEMBERSHIP_CHANGES>
+> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES>
 {
-    const PEERS: usize = PEERS;
-    const WINDOW: usize = WINDOW;
-    const CHUNK: usize = CHUNK;
-    const REQUESTS: usize = CALLS;
+    const PEERS: usize = MAX_NODES;
+    const WINDOW: usize = LOG_ENTRIES;
+    const CHUNK: usize = CHUNK_BYTES;
+    const REQUESTS: usize = MAX_REQUESTS;
     const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
-    type PeerList<T: Debug> = heapless::Vec<T, PEERS>;
-    type Window<T: Debug> = heapless::Deque<T, WINDOW>;
-    type Requests<T: Debug> = heapless::Deque<T, CALLS>;
-    type RequestSlots<T: Debug> = heapless::Vec<T, CALLS>;
-    type NodeIds = heapless::Vec<NodeId, PEERS>;
-    type Chunk = heapless::Vec<u8, CHUNK>;
+    type PeerList<T: Debug> = heapless::Vec<T, MAX_NODES>;
+    type Window<T: Debug> = heapless::Deque<T, LOG_ENTRIES>;
+    type Requests<T: Debug> = heapless::Deque<T, MAX_REQUESTS>;
+    type RequestSlots<T: Debug> = heapless::Vec<T, MAX_REQUESTS>;
+    type NodeIds = heapless::Vec<NodeId, MAX_NODES>;
+    type Chunk = heapless::Vec<u8, CHUNK_BYTES>;
     type Items<T: Debug, const N: usize> = heapless::Vec<T, N>;
     type Queue<T: Debug, const N: usize> = heapless::Deque<T, N>;
 }
@@ -310,36 +318,36 @@ mod heap {
     /// Collections that allocate as they fill, with the same parameters and limits as [`Fixed`](super::Fixed). The members
     /// of a cluster can change by default.
     ///
-    /// Unused places cost nothing, so leave room for the cluster to grow: `Heap<16, 1024>` allows 15 members.
+    /// Unused places cost nothing, so the defaults leave room: a plain `Heap` allows 15 members.
     #[derive(Clone, Copy, Debug)]
     pub enum Heap<
-        const PEERS: usize,
-        const WINDOW: usize,
-        const CHUNK: usize = 65_536,
-        const CALLS: usize = WINDOW,
+        const MAX_NODES: usize = 16,
+        const LOG_ENTRIES: usize = 65_536,
+        const CHUNK_BYTES: usize = 65_536,
+        const MAX_REQUESTS: usize = LOG_ENTRIES,
         const MEMBERSHIP_CHANGES: bool = true,
     > {}
 
     impl<
-        const PEERS: usize,
-        const WINDOW: usize,
-        const CHUNK: usize,
-        const CALLS: usize,
+        const MAX_NODES: usize,
+        const LOG_ENTRIES: usize,
+        const CHUNK_BYTES: usize,
+        const MAX_REQUESTS: usize,
         const MEMBERSHIP_CHANGES: bool,
-    > Space for Heap<PEERS, WINDOW, CHUNK, CALLS, MEMBERSHIP_CHANGES>
+    > Space for Heap<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES>
     {
-        const PEERS: usize = PEERS;
-        const WINDOW: usize = WINDOW;
-        const CHUNK: usize = CHUNK;
-        const REQUESTS: usize = CALLS;
+        const PEERS: usize = MAX_NODES;
+        const WINDOW: usize = LOG_ENTRIES;
+        const CHUNK: usize = CHUNK_BYTES;
+        const REQUESTS: usize = MAX_REQUESTS;
         const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
         const IS_ON_HEAP: bool = true;
-        type PeerList<T: Debug> = BoundedVec<T, PEERS>;
-        type Window<T: Debug> = BoundedDeque<T, WINDOW>;
-        type Requests<T: Debug> = BoundedDeque<T, CALLS>;
-        type RequestSlots<T: Debug> = BoundedVec<T, CALLS>;
-        type NodeIds = BoundedVec<NodeId, PEERS>;
-        type Chunk = BoundedVec<u8, CHUNK>;
+        type PeerList<T: Debug> = BoundedVec<T, MAX_NODES>;
+        type Window<T: Debug> = BoundedDeque<T, LOG_ENTRIES>;
+        type Requests<T: Debug> = BoundedDeque<T, MAX_REQUESTS>;
+        type RequestSlots<T: Debug> = BoundedVec<T, MAX_REQUESTS>;
+        type NodeIds = BoundedVec<NodeId, MAX_NODES>;
+        type Chunk = BoundedVec<u8, CHUNK_BYTES>;
         type Items<T: Debug, const N: usize> = BoundedVec<T, N>;
         type Queue<T: Debug, const N: usize> = BoundedDeque<T, N>;
     }

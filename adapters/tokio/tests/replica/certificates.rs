@@ -1,7 +1,7 @@
 //! Certificates that nodes accept from their peers, and those that they refuse.
 
-use quorate_server::{Certificate, Tls};
 use quorate_tokio::Security;
+use quorate_tokio::tls::{self, Certificate, Tls};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,
 };
@@ -53,11 +53,11 @@ async fn connect(from: &Tls, to: &Tls) -> [String; 2] {
     let address = listener.local_addr().expect("an address").to_string();
     let dialling = async {
         let socket = TcpStream::connect(&address).await?;
-        from.connect(socket, &address).await
+        Security::connect(from, socket, &address).await
     };
     let accepting = async {
         let (socket, _) = listener.accept().await?;
-        to.accept(socket).await
+        Security::accept(to, socket).await
     };
     let (dialled, accepted) = tokio::join!(dialling, accepting);
     let accepted = match accepted {
@@ -123,10 +123,10 @@ async fn certificate_of_a_user_is_not_that_of_a_node() {
     let address = listener.local_addr().expect("an address").to_string();
     let client = async {
         let socket = TcpStream::connect(&address).await.expect("it listens");
-        let tls = quorate_server::tls_connector(&user).expect("valid");
-        let _ = tls.connect(quorate_server::server_name(&address).expect("a host"), socket).await;
+        let connector = tokio_rustls::TlsConnector::from(tls::client_config(&user).expect("valid"));
+        let _ = connector.connect(tls::server_name(&address).expect("a host"), socket).await;
     };
-    let accept = async { node.accept(listener.accept().await.expect("a client").0).await.err() };
+    let accept = async { Security::accept(&*node, listener.accept().await.expect("a client").0).await.err() };
     let (_, refused) = tokio::join!(client, accept);
     let refused = refused.expect("it is refused").to_string();
     assert_eq!(refused, "the peer has the certificate of user 'ann', and not of a node");
@@ -146,11 +146,7 @@ async fn new_certificate_is_used_without_a_restart() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::select! {
-        () = replaced => {}
-        () = node.watch() => {}
-        () = tokio::time::sleep(super::support::TIMEOUT) => panic!("the old certificate is still in use"),
-    }
+    crate::nodes::within(replaced).await;
     let written = fs::read(files.join("tls.crt")).expect("it exists");
     assert_eq!(Certificate::read_all(&written).expect("valid")[0].hosts, ["127.0.0.7"]);
 }

@@ -71,7 +71,7 @@ name! {
 /// use quorate::{NodeId, TxId};
 ///
 /// let tx = TxId { coordinator: NodeId::new(1), number: 17 };
-/// assert_eq!(tx.to_string(), "n1.17");
+/// assert_eq!((tx.to_string(), "n1.17".parse()), ("n1.17".into(), Ok(tx)));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxId {
@@ -84,6 +84,18 @@ pub struct TxId {
 impl fmt::Display for TxId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.coordinator, self.number)
+    }
+}
+
+impl core::str::FromStr for TxId {
+    type Err = crate::codec::Malformed;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let (node, number) = text.strip_prefix('n')?.split_once('.')?;
+            Some(Self { coordinator: NodeId::new(node.parse().ok()?), number: number.parse().ok()? })
+        };
+        parse().ok_or(crate::codec::Malformed::Content)
     }
 }
 

@@ -14,8 +14,7 @@
 mod probe;
 mod round_trip;
 
-pub(crate) use round_trip::check_readable;
-pub use round_trip::{EncodingError, encoded_bytes, round_trip};
+pub use round_trip::{EncodingError, check_readable, encoded_bytes, round_trip};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;

@@ -115,7 +115,10 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, Encodi
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
-pub(crate) fn check_readable(
+///
+/// # Errors
+/// It does not, or a value lacks a field. The error names the likely cause.
+pub fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), EncodingError> {

@@ -3,12 +3,15 @@
 //! An encrypted file begins with [`MAGIC`] and a random nonce. Segments of 64 KiB follow, each with its tag, in the STREAM
 //! construction with XChaCha20-Poly1305. It detects segments that are altered, moved or missing.
 
-use super::BackupReader;
+use super::{BLOCK_BYTES, BlockReader};
 use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::Generate;
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
 
 /// The first bytes of an encrypted backup. An LZ4 frame begins otherwise.
 const MAGIC: &[u8; 8] = b"qrt-bkup";
@@ -48,7 +51,7 @@ impl<W: Write> BackupWriter<W> {
         )))
     }
 
-    /// Appends a block, as `QUORATE.BACKUP` returns it.
+    /// Appends a block of at most [`BLOCK_BYTES`].
     ///
     /// # Errors
     /// The file cannot be written.
@@ -58,6 +61,16 @@ impl<W: Write> BackupWriter<W> {
         self.0.write_all(block)
     }
 
+    /// Appends the blocks of the bytes that `write` produces, and an empty one.
+    ///
+    /// # Errors
+    /// The file cannot be written, or `write` fails.
+    pub fn write_state(&mut self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        let mut blocks = BufWriter::with_capacity(BLOCK_BYTES, Blocks(self));
+        write(&mut blocks)?;
+        blocks.into_inner().map_err(io::IntoInnerError::into_error)?.0.write_block(&[])
+    }
+
     /// Writes the end, and returns the file.
     ///
     /// # Errors
@@ -65,6 +78,54 @@ impl<W: Write> BackupWriter<W> {
     pub fn finish(self) -> io::Result<W> {
         self.0.finish().map_err(io::Error::other)?.finish()
     }
+}
+
+/// Makes a block of each write.
+struct Blocks<'w, W: Write>(&'w mut BackupWriter<W>);
+
+impl<W: Write> Write for Blocks<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let block = bytes.chunks(BLOCK_BYTES).next();
+        block.map_or(Ok(0), |block| self.0.write_block(block).map(|()| block.len()))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A backup that is being written under a temporary name. If it is dropped, nothing remains.
+pub struct NewBackup {
+    /// Takes the content.
+    pub blocks: BackupWriter<BufWriter<NamedTempFile>>,
+    path: PathBuf,
+}
+
+impl NewBackup {
+    /// Begins the backup that will replace the file at `path`.
+    ///
+    /// # Errors
+    /// No file can be created in its directory.
+    pub fn create(path: &Path, key: Option<&BackupKey>) -> io::Result<Self> {
+        let file = BufWriter::new(NamedTempFile::new_in(directory(path))?);
+        Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)? })
+    }
+
+    /// Makes the file durable under its name. Returns its size in bytes.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn finish(self) -> io::Result<u64> {
+        let file = self.blocks.finish()?.into_inner()?;
+        file.as_file().sync_all()?;
+        let file = file.persist(&self.path)?;
+        File::open(directory(&self.path))?.sync_all()?;
+        Ok(file.metadata()?.len())
+    }
+}
+
+fn directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Encrypts what is written to it, if there is a key.
@@ -135,15 +196,15 @@ impl<R: Read> Read for DecryptedFile<R> {
     }
 }
 
-/// Reads the header of a backup from a file.
+/// Opens the blocks of a backup.
 ///
 /// # Errors
 /// The file is not a backup, was truncated or altered, or has another key.
-pub fn open_backup<'f, F: Read + 'f>(
+pub fn open_blocks<'f, F: Read + 'f>(
     file: F,
     key: Option<&BackupKey>,
-) -> io::Result<BackupReader<impl Read + use<'f, F>>> {
-    BackupReader::new(FrameDecoder::new(decrypt(file, key)?))
+) -> io::Result<BlockReader<impl Read + use<'f, F>>> {
+    Ok(BlockReader::new(FrameDecoder::new(decrypt(file, key)?)))
 }
 
 fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<dyn Read + 'f>> {
@@ -161,11 +222,8 @@ fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<
             Ok(Box::new(DecryptedFile { file, decryptor, segment: io::Cursor::default() }))
         }
         None if !is_encrypted => Ok(Box::new(file)),
-        Some(_) => Err(io::Error::new(ErrorKind::InvalidInput, "it is not encrypted; omit --key")),
-        None => Err(io::Error::new(
-            ErrorKind::InvalidInput,
-            "it is encrypted; name the file with its key in --key",
-        )),
+        Some(_) => Err(io::Error::new(ErrorKind::InvalidInput, "it is not encrypted; omit the key")),
+        None => Err(io::Error::new(ErrorKind::InvalidInput, "it is encrypted; give its key")),
     }
 }
 
@@ -184,8 +242,8 @@ mod tests {
 
     #[test]
     fn other_file_is_named_as_such() {
-        for (file, reason) in [(&b"{\"key\":1}"[..], "not a backup"), (MAGIC, "--key")] {
-            let error = open_backup(file, None).err().expect("it is no backup").to_string();
+        for (file, reason) in [(&b"{\"key\":1}"[..], "not a backup"), (MAGIC, "its key")] {
+            let error = open_blocks(file, None).err().expect("it is no backup").to_string();
             assert!(error.contains(reason), "{error}");
         }
     }

@@ -38,7 +38,7 @@ impl Timestamp {
 }
 
 /// Index and time of an entry, identical on all nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryMeta {
     /// Index of the entry in the log. Strictly increasing and never reused, so applications can derive IDs
     /// and fencing tokens from it.
@@ -53,6 +53,9 @@ pub struct EntryMeta {
 ///
 /// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
 /// type or in the code, not in the configuration of a node.
+///
+/// Most applications implement the shorter [`State`](crate::State). This trait adds queries and notifications, and leaves
+/// the encoding to the application. [`Replicated`](crate::Replicated) has an example.
 pub trait Application: Debug + Default + 'static {
     /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if that
     /// fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).

@@ -172,6 +172,11 @@ pub trait Snapshot {
     /// The sink is full.
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
 
+    /// Returns false if the snapshot may leave out a state that the application stores itself. No follower gets it.
+    fn needs_state(&self) -> bool {
+        true
+    }
+
     /// A copy that another thread can encode while the machine goes on. `None` if a copy would take as long as
     /// encoding the state.
     #[cfg(feature = "alloc")]
@@ -408,6 +413,14 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::De
     /// since the last snapshot.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
+    }
+
+    /// Lets the application apply one more entry. Returns true if one is waiting.
+    ///
+    /// A machine applies all committed entries in `poll`, however long they take. From the first call on, it applies one for
+    /// each call. So a driver that calls this whenever `poll` has returned `None` can send heartbeats in between.
+    fn pace(&mut self) -> bool {
+        false
     }
 
     /// The Raft groups of the machine, for a [`Cluster`](crate::cluster::Cluster) that changes their members or hands

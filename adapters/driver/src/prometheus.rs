@@ -1,0 +1,142 @@
+//! Metrics for `prometheus-client`: a table of them, and the rows that every node has.
+
+use std::fmt;
+
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
+
+use crate::{Counters, Durations};
+
+/// A metric whose values are read from an observation of the type `T`.
+#[derive(Debug)]
+pub struct Metric<T> {
+    /// Name in Prometheus.
+    pub name: &'static str,
+    /// Name of its label, or empty.
+    pub label: &'static str,
+    /// Its meaning.
+    pub help: &'static str,
+    kind: MetricType,
+    read: fn(&T) -> Samples,
+}
+
+/// The values of a metric, each with that of its label.
+pub type Samples = Vec<(String, Sample)>;
+
+/// A value of a metric.
+#[derive(Clone, Copy, Debug)]
+#[allow(clippy::large_enum_variant, reason = "there are few, and only during a scrape")]
+pub enum Sample {
+    /// Of a counter or a gauge.
+    Number(f64),
+    /// Of a histogram.
+    Durations(Durations),
+}
+
+/// What every node knows about itself at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct NodeFigures {
+    /// Each group, whether this node leads it, and its committed entries that are not applied.
+    pub groups: Vec<(u64, bool, u64)>,
+    /// Changes of the leaders of all groups.
+    pub leader_changes: u64,
+    /// Those of the driver.
+    pub counters: Counters,
+    /// The durations of commands.
+    pub commits: Durations,
+    /// The durations of syncs.
+    pub syncs: Durations,
+    /// The size and the free space of the disk in bytes, and whether it is almost full.
+    pub disk: Option<(u64, u64, bool)>,
+    /// Unix time in seconds at which the certificate ends.
+    pub certificate_ends_at: Option<u64>,
+}
+
+#[rustfmt::skip]
+#[allow(missing_docs, reason = "each has its help")]
+impl<T: AsRef<NodeFigures>> Metric<T> {
+    pub const LEADER: Self = Self::new("quorate_group_leader", "group", Gauge, "1 if this node leads the group, 0 if not.", |all| groups(all.as_ref(), |(_, leads, _)| leads.into()));
+    pub const LEADER_CHANGES: Self = Self::new("quorate_leader_changes_total", "", Counter, "Changes of the leaders of all groups, as this node has seen them.", |all| one(all.as_ref().leader_changes));
+    pub const APPLY_LAG: Self = Self::new("quorate_apply_lag_entries", "group", Gauge, "Committed log entries that this node has not applied yet.", |all| groups(all.as_ref(), |(.., lag)| lag));
+    pub const COMMIT: Self = Self::new("quorate_commit_seconds", "", Histogram, "Time from the submission of a command or transaction until it is durable on a majority and applied.", |all| times(all.as_ref().commits));
+    pub const DISK_SYNC: Self = Self::new("quorate_disk_sync_seconds", "", Histogram, "Time of a sync, which also writes the records.", |all| times(all.as_ref().syncs));
+    pub const DISK_WRITTEN: Self = Self::new("quorate_disk_written_bytes_total", "", Counter, "Bytes of durable log records, without snapshots.", |all| one(all.as_ref().counters.record_bytes));
+    pub const DISK_FREE: Self = Self::new("quorate_disk_free_bytes", "", Gauge, "Free space on the disk of the data directory.", |all| optional(all.as_ref().disk.map(|(_, free, _)| free)));
+    pub const DISK_SIZE: Self = Self::new("quorate_disk_size_bytes", "", Gauge, "Size of this disk.", |all| optional(all.as_ref().disk.map(|(size, ..)| size)));
+    pub const DISK_ALMOST_FULL: Self = Self::new("quorate_disk_almost_full", "", Gauge, "1 if the next snapshots may not fit on this disk, 0 if they do.", |all| optional(all.as_ref().disk.map(|(.., is_full)| is_full.into())));
+    pub const SENT: Self = Self::new("quorate_peer_sent_bytes_total", "", Counter, "Bytes sent to other nodes.", |all| one(all.as_ref().counters.bytes_out));
+    pub const RECEIVED: Self = Self::new("quorate_peer_received_bytes_total", "", Counter, "Bytes received from other nodes.", |all| one(all.as_ref().counters.bytes_in));
+    pub const CERTIFICATE_EXPIRY: Self = Self::new("quorate_certificate_expiry_timestamp_seconds", "", Gauge, "Unix time from which the certificate of this node is not valid any more.", |all| optional(all.as_ref().certificate_ends_at));
+}
+
+impl<T> Metric<T> {
+    /// A row of a table.
+    pub const fn new(
+        name: &'static str,
+        label: &'static str,
+        kind: MetricType,
+        help: &'static str,
+        read: fn(&T) -> Samples,
+    ) -> Self {
+        Self { name, label, help, kind, read }
+    }
+
+    /// `counter`, `gauge` or `histogram`.
+    #[must_use]
+    pub fn kind(&self) -> &str {
+        self.kind.as_str()
+    }
+
+    /// Encodes the values of this metric in an observation.
+    ///
+    /// # Errors
+    /// The encoder fails.
+    pub fn encode(&self, observation: &T, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        // The encoder appends the suffix of counters.
+        let name = self.name.strip_suffix("_total").unwrap_or(self.name);
+        let mut encoder = encoder.encode_descriptor(name, self.help, None, self.kind)?;
+        (self.read)(observation).into_iter().try_for_each(|(value, sample)| {
+            if self.label.is_empty() {
+                sample.encode(self.kind, &mut encoder)
+            } else {
+                sample.encode(self.kind, &mut encoder.encode_family(&[(self.label, value)])?)
+            }
+        })
+    }
+}
+
+impl Sample {
+    fn encode(&self, kind: MetricType, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
+        match self {
+            Self::Number(value) if matches!(kind, Counter) => {
+                encoder.encode_counter::<NoLabelSet, _, f64>(value, None)
+            }
+            Self::Number(value) => encoder.encode_gauge(value),
+            Self::Durations(Durations { counts, sum }) => {
+                let limit = |bucket| Durations::limit(bucket).map_or(f64::MAX, |limit| limit.as_secs_f64());
+                let buckets: Vec<_> =
+                    counts.iter().enumerate().map(|(bucket, count)| (limit(bucket), *count)).collect();
+                encoder.encode_histogram::<NoLabelSet>(sum.as_secs_f64(), counts.iter().sum(), &buckets, None)
+            }
+        }
+    }
+}
+
+/// A value without a label.
+#[must_use]
+pub fn one(value: u64) -> Samples {
+    optional(Some(value))
+}
+
+fn optional(value: Option<u64>) -> Samples {
+    value.into_iter().map(|value| (String::new(), Sample::Number(value as f64))).collect()
+}
+
+fn times(times: Durations) -> Samples {
+    vec![(String::new(), Sample::Durations(times))]
+}
+
+fn groups(all: &NodeFigures, read: fn((u64, bool, u64)) -> u64) -> Samples {
+    all.groups.iter().map(|group| (group.0.to_string(), Sample::Number(read(*group) as f64))).collect()
+}

@@ -1,0 +1,239 @@
+//! Backups of a replica, and new clusters from them or from surviving nodes.
+//!
+//! A backup has two states: the head and the body of a snapshot.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_channel::oneshot;
+use quorate::cluster::{Configure, Identity};
+use quorate::replicated::DetachedState;
+use quorate::{ClusterId, Position, SnapshotId};
+use serde::{Deserialize, Serialize};
+
+use super::builder::{check_directory, claim_directory};
+use super::log::{self, Delivery, Detached, Log};
+use super::shared::Input;
+use super::state_directory::{OpenState, state_directory};
+use super::{Builder, Error, ErrorKind, Handle, Runtime, StateError, StateMachine};
+use crate::backup::{self, BackupKey, FirstNode, NewBackup, next_index};
+use crate::storage::body;
+use crate::{DiskReader, random_seed};
+
+const FORMAT: u32 = 1;
+/// More than all sessions take.
+const MAX_HEAD_BYTES: u64 = 16 << 20;
+/// The election timeout of machines that are only read.
+const ANY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    format: u32,
+    application: String,
+    /// Unix time in seconds.
+    created: u64,
+    /// The last entry that the state includes.
+    last: Position,
+}
+
+impl<S: StateMachine> Handle<S> {
+    /// Writes the state to a file on this machine, with all commands that any node has answered before. Commands go on
+    /// meanwhile. The file is compressed, encrypted if there is a key, and replaced only when the new one is durable. Returns
+    /// its size in bytes. [`Builder::restore`] uses it.
+    ///
+    /// # Errors
+    /// No majority has answered in time, the node has stopped, or the file cannot be written.
+    pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
+        let (file, key, application) = (file.into(), key.copied(), self.0.name.clone());
+        self.read(|_| ()).await?;
+        let ((freeze, frozen), (done, written)) = (oneshot::channel(), oneshot::channel());
+        self.0.send(Input::Freeze(freeze));
+        let (last, head, body) = frozen.await.map_err(|_| self.0.stopped())?;
+        let failed = format!("cannot write the backup {}", file.display());
+        let write = move || {
+            let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let mut backup = NewBackup::create(&file, key.as_ref())?;
+            backup.blocks.write_block(&serde_json::to_vec(&Header {
+                format: FORMAT,
+                application,
+                created,
+                last,
+            })?)?;
+            backup.blocks.write_state(|to| to.write_all(&head))?;
+            backup.blocks.write_state(body)?;
+            backup.finish()
+        };
+        let started =
+            std::thread::Builder::new().name("quorate-backup".into()).spawn(move || done.send(write()));
+        let written = match started {
+            Ok(_) => written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
+            Err(error) => Err(error),
+        };
+        written.map_err(|error| Error::new(ErrorKind::Setup, format!("{failed}: {error}")))
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Builder<S, R> {
+    /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The directory has to be
+    /// empty. Its indexes, and so its fencing tokens, are greater than all of the old cluster.
+    ///
+    /// # Errors
+    /// The directory is not empty, or the file is damaged, has another key, or belongs to another application.
+    pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
+        let file = file.as_ref();
+        let explain = |error| backup::explain(file, &error);
+        self.begin_cluster(|builder| {
+            let mut blocks =
+                File::open(file).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
+            let header = serde_json::from_slice::<Header>(&blocks.next_block().map_err(explain)?).ok();
+            let Some(Header { last, .. }) =
+                header.filter(|one| (one.format, &one.application) == (FORMAT, &builder.name))
+            else {
+                return Err(
+                    format!("{} is no backup of the application '{}'", file.display(), builder.name).into()
+                );
+            };
+            let mut head = Vec::new();
+            blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
+            let log: Log = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
+            let identity = builder.identity_after(&log, log.application().version())?;
+            let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
+            let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
+            builder.write_first_node(identity, &DetachedState::new(log, next_index(), drop), copy)
+        })
+    }
+
+    /// Begins a new cluster from the directories of nodes whose majority is lost for good, as [`init`](Self::init) does from
+    /// nothing. Stop these nodes first, and never start them or the lost ones again. The own directory has to be empty.
+    ///
+    /// The longest log counts, with all its commands. **Commands that only the lost nodes had are lost**, although they were
+    /// answered.
+    ///
+    /// # Errors
+    /// The own directory is not empty, or one of the others is in use, is damaged, or belongs to another cluster.
+    pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
+        self.begin_cluster(|builder| {
+            let survivors =
+                survivors.into_iter().map(|directory| Survivor::read(directory.as_ref(), &builder.name));
+            let survivors = survivors.collect::<Result<Vec<_>, _>>()?;
+            if survivors.windows(2).any(|pair| pair[0].identity.cluster != pair[1].identity.cluster) {
+                return Err("the directories belong to different clusters".into());
+            }
+            let mut best =
+                survivors.into_iter().max_by_key(|one| one.log.last_entry()).ok_or("name a directory")?;
+            let snapshot = backup::load_snapshot(&mut best.log, |of| best.reader.read_snapshot(of))?;
+            let identity = builder.identity_after(&best.log, best.identity.version)?;
+            let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
+            let mut open = best.copy_state::<S>(snapshot, &directory)?;
+            let mut applied = Ok(());
+            let state = DetachedState::new(best.log, next_index(), |delivery| {
+                if let (Delivery::Entry(entry, command), Ok(())) = (delivery, &applied) {
+                    applied = open.apply(entry, command.as_ref()).map(drop);
+                }
+            });
+            applied.and_then(|()| open.sync())?;
+            let version = state.application().version();
+            let identity = Identity { version: identity.version.max(version), ..identity };
+            builder.write_first_node(identity, &state, open.body(Some(version))?)
+        })
+    }
+
+    /// Fills the empty directory, or leaves it empty.
+    fn begin_cluster(self, fill: impl FnOnce(&Self) -> Result<(), StateError>) -> Result<Self, Error> {
+        let entries = || {
+            fs::read_dir(&self.directory)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .filter(|entry| entry.file_name() != "lost+found")
+        };
+        if entries().next().is_some() {
+            return Err(Error::setup(format!(
+                "{} is not empty: choose a new directory",
+                self.directory.display()
+            )));
+        }
+        claim_directory(&self.directory, &self.name)?;
+        let Err(error) = fill(&self) else { return Ok(self) };
+        entries().for_each(|entry| {
+            _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir_all(entry.path()))
+        });
+        Err(Error::setup(format!("no cluster was begun: {error}")))
+    }
+
+    fn identity_after(&self, log: &Log, version: u8) -> Result<Identity, StateError> {
+        if version > S::VERSION {
+            return Err(format!(
+                "the data have version {version} of the application: use a release that knows it"
+            )
+            .into());
+        }
+        let old = log.members().iter().map(|member| member.id);
+        Ok(FirstNode::identity(old, ClusterId::new(random_seed()), &self.address, 1, version))
+    }
+
+    fn write_first_node(
+        &self,
+        identity: Identity,
+        state: &Detached,
+        body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), StateError> {
+        let mut first = FirstNode::create(identity, &self.directory, log::disk_options())?;
+        let id = first.id();
+        let snapshot = first.write_with_body(state.last_included(), &state.snapshot(id), body)?;
+        first.write_checkpoint::<Log>(state.checkpoint(snapshot), snapshot)?;
+        Ok(first.finish().map(drop)?)
+    }
+}
+
+/// A node that does not run.
+struct Survivor {
+    directory: PathBuf,
+    reader: DiskReader,
+    identity: Identity,
+    log: Log,
+}
+
+impl Survivor {
+    fn read(directory: &Path, name: &str) -> Result<Self, StateError> {
+        check_directory(directory, name)?;
+        let unreadable = |error| format!("cannot read {}: {error}", directory.display());
+        let reader = DiskReader::open(directory).map_err(unreadable)?;
+        if let Some(damage) = reader.damage() {
+            tracing::warn!(
+                code = "Q401",
+                "the log in {} is read only up to its damage: {damage}",
+                directory.display()
+            );
+        }
+        let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
+        let (identity, log) = backup::read_node(&reader, settings).map_err(unreadable)?;
+        Ok(Self { directory: directory.into(), reader, identity, log })
+    }
+
+    /// Creates a state in `directory` that has all entries of the loaded snapshot, and maybe more.
+    fn copy_state<S: StateMachine>(
+        &self,
+        snapshot: Option<SnapshotId>,
+        directory: &Path,
+    ) -> Result<OpenState<S>, StateError> {
+        let (Some(snapshot), last) = (snapshot, self.log.application().last()) else {
+            return OpenState::open(directory);
+        };
+        let read = |offset, len| self.reader.read_chunk(snapshot, offset, len).map_err(io::Error::other);
+        if let Some(restored) = OpenState::restore(directory, last, body::open(snapshot, read)?)? {
+            return Ok(restored);
+        }
+        let own = state_directory(&self.directory, (self.identity.cluster, self.identity.id));
+        let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
+        let old = old.as_mut().filter(|old| old.applied >= last);
+        let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
+        let (body, (from, mut to)) = (old.body(Some(S::VERSION))?, io::pipe()?);
+        let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
+        let restored = OpenState::restore(directory, old.applied, from)?;
+        writer.join().map_err(|_| "the application panicked")??;
+        restored.ok_or_else(|| "the state was not copied".into())
+    }
+}

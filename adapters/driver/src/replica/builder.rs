@@ -1,0 +1,356 @@
+//! The settings of a replica, and its data directory.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::marker::PhantomData;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
+use quorate::{ClusterId, NodeId, Position, SnapshotId};
+
+use super::bridge::Bridge;
+use super::log::{self, Log, MAX_MEMBERS};
+use super::shared::Shared;
+use super::{Error, Handle, StateMachine};
+#[cfg(feature = "tls")]
+use crate::tls::Tls;
+use crate::{DiskStorage, Endpoint, Limits, OpenStorage, Setup, Storage, StorageError, random_seed};
+
+/// The file in a data directory that names its application.
+const NAME_FILE: &str = "application";
+
+/// The settings of one node. `Replica::at` of `quorate-tokio` or `quorate-threads` begins them.
+///
+/// A node with data goes on with those. What an **empty** node does depends on [`cluster`](Self::cluster):
+///
+/// | the list | the node |
+/// |---|---|
+/// | has three or more addresses, and its own | begins a cluster once all of them have met empty |
+/// | lacks its own address | joins the cluster of these nodes |
+/// | is not given | has to be [`alone`](Self::alone), or needs [`init`](Self::init) once |
+///
+/// In any case, it takes the place of the member that a running cluster has at its address. So the same settings start a node
+/// for the first time, after a restart, and after the loss of its disk, and never make a second cluster.
+#[must_use = "a builder does nothing until it is started"]
+pub struct Builder<S, R> {
+    pub(super) address: String,
+    pub(super) directory: PathBuf,
+    pub(super) name: String,
+    nodes: Vec<String>,
+    role: Role,
+    is_alone: bool,
+    listen: Option<String>,
+    listener: Option<TcpListener>,
+    storage: Option<Box<dyn Storage>>,
+    timeout: Duration,
+    election_timeout: Duration,
+    snapshot_entries: Option<usize>,
+    #[cfg(feature = "tls")]
+    certificates: Option<PathBuf>,
+    types: PhantomData<fn() -> (S, R)>,
+}
+
+/// A driver that can run a replica.
+pub trait Runtime: 'static {
+    /// What [`Builder::start`] returns.
+    type Start<S: StateMachine>;
+
+    /// Starts the node, or passes the error on.
+    fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S>;
+}
+
+/// A driver that secures its connections with [`Prepared::tls`].
+#[cfg(feature = "tls")]
+pub trait SecureRuntime: Runtime {}
+
+/// The parts of a replica for its driver.
+#[non_exhaustive]
+pub struct Prepared<S: StateMachine> {
+    /// The machine, with all that connects it to the application.
+    pub setup: Setup<Log>,
+    /// Opens its storage.
+    pub open: OpenStorage,
+    /// The socket to listen on, or else the address.
+    pub listen: Result<TcpListener, String>,
+    /// The certificates.
+    #[cfg(feature = "tls")]
+    pub tls: Option<Arc<Tls>>,
+    /// Works once the node has started.
+    pub handle: Handle<S>,
+}
+
+/// The driver that leaves sockets and timers to its caller: it starts an [`Endpoint`].
+#[derive(Debug)]
+pub enum WithoutIo {}
+
+impl Runtime for WithoutIo {
+    type Start<S: StateMachine> = Result<(Handle<S>, Endpoint<Log>), Error>;
+
+    fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S> {
+        let Prepared { setup, open, handle, .. } = prepared?;
+        Ok((handle, Endpoint::start(setup, open)?))
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Builder<S, R> {
+    /// A node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    pub fn new(address: impl Into<String>, directory: impl Into<PathBuf>) -> Self {
+        let path = std::any::type_name::<S>().split('<').next().unwrap_or_default();
+        Self {
+            address: address.into(),
+            directory: directory.into(),
+            name: path.rsplit("::").next().unwrap_or(path).to_owned(),
+            nodes: Vec::new(),
+            role: Role::Voter,
+            is_alone: false,
+            listen: None,
+            listener: None,
+            storage: None,
+            timeout: Duration::from_secs(5),
+            election_timeout: Duration::from_millis(300),
+            snapshot_entries: None,
+            #[cfg(feature = "tls")]
+            certificates: None,
+            types: PhantomData,
+        }
+    }
+
+    /// Lists the first nodes of the cluster, or any of its running ones, in any order. A cluster has up to 15.
+    pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.nodes = addresses.into_iter().map(Into::into).collect();
+        self.nodes.sort();
+        self.nodes.dedup();
+        self
+    }
+
+    /// Makes this node a cluster of its own, which no other can join while it has this setting. For development and tests.
+    pub const fn alone(mut self) -> Self {
+        self.is_alone = true;
+        self
+    }
+
+    /// The role in which this node joins. The default is a voter.
+    pub const fn role(mut self, role: Role) -> Self {
+        self.role = role;
+        self
+    }
+
+    /// Listens on another address than the one that the others use, such as `0.0.0.0:7501`.
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.listen = Some(address.into());
+        self
+    }
+
+    /// Listens on a bound socket, for example one on a free port.
+    pub fn listener(mut self, listener: TcpListener) -> Self {
+        self.listener = Some(listener);
+        self
+    }
+
+    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without it, anyone who can
+    /// connect can take part.** [`tls`](crate::tls) describes the files in the directory, and makes them. New ones are used
+    /// without a restart.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self
+    where
+        R: SecureRuntime,
+    {
+        self.certificates = Some(directory.into());
+        self
+    }
+
+    /// Names the application. A node refuses directories, backups and peers with another name. The default is the name of the
+    /// type without its module, so set the old name when you rename the type.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// The time for which a request waits for a leader, and then again for a majority. The default is 5 s.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// The shortest time without a leader before an election. It grows by itself on slow networks and disks. The default is
+    /// 300 ms.
+    pub const fn election_timeout(mut self, timeout: Duration) -> Self {
+        self.election_timeout = timeout;
+        self
+    }
+
+    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or 32 MiB if that comes first. A
+    /// quarter as many stay for nodes that are a little behind.
+    pub const fn snapshot_entries(mut self, entries: usize) -> Self {
+        self.snapshot_entries = Some(entries);
+        self
+    }
+
+    /// Keeps the log in another storage than files in the directory.
+    pub fn storage(mut self, storage: impl Storage) -> Self {
+        self.storage = Some(Box::new(storage));
+        self
+    }
+
+    /// Begins a new cluster in the directory, with this node as its only member. Others can then join it. Call this when a
+    /// person asks for it, and not at each start: a node that has lost its disk would begin a second cluster.
+    ///
+    /// # Errors
+    /// The directory has data, or cannot be written.
+    pub fn init(mut self) -> Result<Self, Error> {
+        claim_directory(&self.directory, &self.name)?;
+        let identity = first_identity(&self.address, S::VERSION);
+        match &mut self.storage {
+            Some(storage) => storage.init(identity)?,
+            None => DiskStorage::open_managed(&self.directory, log::disk_options())?.init(identity)?,
+        }
+        Ok(self)
+    }
+
+    /// Starts the node. It does not wait for the other nodes: [`Handle::ready`] does.
+    ///
+    /// # Errors
+    /// The port or the directory is in use, the directory belongs to another application or a later release, or a certificate
+    /// or a setting is not valid.
+    pub fn start(self) -> R::Start<S> {
+        R::start(self.prepare())
+    }
+
+    fn prepare(mut self) -> Result<Prepared<S>, Error> {
+        let config = self.config()?;
+        #[cfg(feature = "tls")]
+        let tls = self.certificates.as_deref().map(|directory| {
+            let tls = Tls::open(directory).map_err(Error::setup)?;
+            tls.check_address(&self.address).map(|()| tls).map_err(Error::setup)
+        });
+        #[cfg(feature = "tls")]
+        let tls = tls.transpose()?;
+        claim_directory(&self.directory, &self.name)?;
+
+        let mut machine = log::settings(self.election_timeout, S::IS_DURABLE);
+        machine.snapshot_entries = self.snapshot_entries.unwrap_or(machine.snapshot_entries);
+        machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
+        machine.request_timeout = self.timeout;
+        let mut setup = Setup::new(cluster::Settings {
+            version_of: log::version_of,
+            ..cluster::Settings::managed(config, machine)
+        });
+        let shared = Arc::new(Shared::new(self.name.clone(), self.timeout));
+        #[cfg(feature = "tls")]
+        tls.iter().for_each(|tls| _ = shared.tls.set(Arc::clone(tls)));
+        setup.limits = Limits { max_backoff: Duration::from_secs(1), ..Limits::default() };
+        setup.application = SnapshotId::of(Position::ORIGIN, self.name.as_bytes()).digest;
+        setup.companion = Some(Box::new(Bridge::new(Arc::clone(&shared), self.directory.clone())));
+        let listen =
+            self.listener.take().ok_or_else(|| self.listen.take().unwrap_or_else(|| self.address.clone()));
+        Ok(Prepared {
+            setup,
+            open: Box::new(move || self.open()),
+            listen,
+            #[cfg(feature = "tls")]
+            tls,
+            handle: Handle(shared),
+        })
+    }
+
+    fn config(&self) -> Result<Config, Error> {
+        let has_port =
+            |address: &&String| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if let Some(wrong) = self.nodes.iter().chain([&self.address]).find(|address| !has_port(address)) {
+            return Err(Error::setup(format!("'{wrong}' is not an address: write it as HOST:PORT")));
+        } else if self.is_alone && !self.nodes.is_empty() {
+            return Err(Error::setup("a node cannot be `alone` and have a `cluster`: remove one of the two"));
+        } else if !self.is_alone && ["0.0.0.0:", "[::]:"].iter().any(|any| self.address.starts_with(any)) {
+            let address = &self.address;
+            return Err(Error::setup(format!(
+                "no node can reach {address}: name this host, and pass {address} to `listen`"
+            )));
+        }
+        let nodes = (1..).map(NodeId::new).zip(self.nodes.iter().cloned());
+        let start = match nodes.clone().find(|(_, address)| *address == self.address) {
+            Some((id, _)) => Start::Listed { id, nodes: nodes.collect() },
+            None if self.nodes.is_empty() => Start::Wait,
+            None => Start::Join { cluster: None, role: self.role, replaces: None },
+        };
+        let mut config = Config::new(&self.address, start);
+        config.seeds = self.nodes.iter().filter(|other| **other != self.address).cloned().collect();
+        (config.node.version, config.election_timeout) = (S::VERSION, self.election_timeout);
+        config.max_members = if self.is_alone { 1 } else { MAX_MEMBERS };
+        Ok(config)
+    }
+
+    fn open(self) -> Result<Box<dyn Storage>, StorageError> {
+        let mut storage = match self.storage {
+            Some(storage) => storage,
+            None => Box::new(DiskStorage::open_managed(&self.directory, log::disk_options())?),
+        };
+        if self.nodes.iter().any(|other| *other != self.address) {
+            return Ok(storage);
+        }
+        let contents = storage.load()?;
+        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
+        if !is_member && contents.damage.is_none() && contents.records.is_empty() {
+            if !self.is_alone {
+                let directory = self.directory.display();
+                return Err(StorageError::new(format!(
+                    "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` or `init`"
+                )));
+            }
+            storage.init(first_identity(&self.address, S::VERSION))?;
+        }
+        Ok(storage)
+    }
+}
+
+fn first_identity(address: &str, version: u8) -> Identity {
+    let id = NodeId::new(1);
+    Identity::first(ClusterId::new(random_seed()), id, &[(id, address.to_owned())].into(), 1, version)
+}
+
+/// Creates a data directory for an application, or checks that it belongs to that one.
+pub(super) fn claim_directory(directory: &Path, name: &str) -> Result<(), Error> {
+    if check_directory(directory, name)? {
+        return Ok(());
+    }
+    let created = quorate_disk::DirectoryLock::new(directory).map_err(Error::setup)?;
+    let written = quorate_disk::replace_file(directory, NAME_FILE, format!("{name}\n").as_bytes());
+    drop(created);
+    written.map_err(|error| Error::setup(format!("cannot write in {}: {error}", directory.display())))
+}
+
+/// Checks that a directory has no data of another application. Returns whether it names this one.
+pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Error> {
+    let shown = directory.display();
+    match std::fs::read_to_string(directory.join(NAME_FILE)) {
+        Ok(found) if found.trim_end() == name => Ok(true),
+        Ok(found) => Err(Error::setup(format!(
+            "{shown} has the data of the application '{0}', and this is '{name}': choose another directory, or set \
+             `name(\"{0}\")` if you have renamed the type",
+            found.trim_end()
+        ))),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::setup(format!("cannot read {shown}: {error}")))
+        }
+        Err(_) if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => {
+            Err(Error::setup(format!(
+                "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another directory"
+            )))
+        }
+        Err(_) => Ok(false),
+    }
+}
+
+impl<S, R> fmt::Debug for Builder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Builder({} at {} in {})", self.name, self.address, self.directory.display())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Prepared<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Prepared({:?})", self.setup)
+    }
+}

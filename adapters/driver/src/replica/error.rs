@@ -1,0 +1,143 @@
+//! The one error of replicas, locks and transactions.
+
+use std::fmt;
+
+use quorate::cluster::{Reason, Rejection};
+
+use crate::{StartError, StopReason, StorageError};
+
+const IN_DOUBT: &str = "the request may have taken effect: ";
+
+/// What went wrong, and what to do about it. Before repeating a command, ask
+/// [`may_have_taken_effect`](Self::may_have_taken_effect).
+///
+/// ```
+/// use quorate_driver::replica::{Error, ErrorKind};
+///
+/// fn is_worth_repeating(error: &Error) -> bool {
+///     error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect()
+/// }
+/// assert!(!is_worth_repeating(&Error::new(ErrorKind::Refused, "the command is too large")));
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct Error {
+    kind: ErrorKind,
+    may_have_taken_effect: bool,
+    message: String,
+}
+
+/// The kind of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The cluster has not answered in time. A later attempt may succeed.
+    Unavailable,
+    /// The request is not valid, or not allowed. Repeating it does not help.
+    Refused,
+    /// The command needs a version that some node does not run yet.
+    Outdated,
+    /// The command took effect, but this node has skipped it by loading a snapshot, and does not know its reply.
+    ReplyLost,
+    /// A transaction was aborted.
+    Aborted,
+    /// A lock was lost.
+    LockLost,
+    /// The node has stopped, or has lost its data.
+    Stopped,
+    /// A setting, a file, a certificate or a port cannot be used.
+    Setup,
+}
+
+impl Error {
+    /// An error after which the request has had no effect.
+    pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, may_have_taken_effect: false, message: message.to_string() }
+    }
+
+    /// The same error, for a request whose outcome is unknown.
+    #[must_use]
+    pub fn in_doubt(self) -> Self {
+        Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
+    }
+
+    /// The same error, for a request whose effect does not matter to the caller.
+    pub(super) fn without_effect(self) -> Self {
+        Self::new(self.kind, self.message.trim_start_matches(IN_DOUBT))
+    }
+
+    pub(super) fn reply_lost() -> Self {
+        let message =
+            "the command took effect, but this node was too far behind to learn its reply: read the state";
+        Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
+    }
+
+    pub(super) fn setup(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Setup, message)
+    }
+
+    /// The kind of the error.
+    #[must_use]
+    pub const fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns true if the request has taken effect, or still may. It does so at most once. Otherwise it is safe to repeat.
+    #[must_use]
+    pub const fn may_have_taken_effect(&self) -> bool {
+        self.may_have_taken_effect
+    }
+}
+
+impl From<StopReason> for Error {
+    fn from(reason: StopReason) -> Self {
+        match reason {
+            StopReason::Rejected(Rejection::UnknownAddress) => {
+                Self::new(ErrorKind::Stopped, format!("{reason} by leaving its own address out of `cluster`"))
+            }
+            _ => Self::new(ErrorKind::Stopped, reason),
+        }
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
+        Self::setup(error)
+    }
+}
+
+impl From<StorageError> for Error {
+    fn from(error: StorageError) -> Self {
+        Self::setup(error)
+    }
+}
+
+impl From<Reason> for Error {
+    fn from(reason: Reason) -> Self {
+        let kind = match reason {
+            Reason::NotMember | Reason::Busy | Reason::Rejected(Rejection::Unconfirmed) => {
+                ErrorKind::Unavailable
+            }
+            Reason::Version(_) | Reason::Rejected(Rejection::Outdated(_)) => ErrorKind::Outdated,
+            Reason::Fixed | Reason::Rejected(_) => ErrorKind::Refused,
+        };
+        Self {
+            may_have_taken_effect: reason == Reason::Rejected(Rejection::Unconfirmed),
+            ..Self::new(kind, reason)
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+/// As readable as `Display`, because that is what `main` and `unwrap` print.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.kind, self.message)
+    }
+}
+
+impl std::error::Error for Error {}

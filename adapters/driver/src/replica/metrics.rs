@@ -1,0 +1,73 @@
+//! The metrics of a replica.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType::Gauge;
+use quorate::cluster::DiskState;
+use quorate::raft::Role;
+
+use super::{Handle, StateMachine, Status};
+use crate::prometheus::{Metric, NodeFigures, one};
+use crate::sync::lock;
+
+struct Observation(NodeFigures, Status);
+
+#[rustfmt::skip]
+static METRICS: &[Metric<Observation>] = &[
+    Metric::new("quorate_has_leader", "", Gauge, "1 if this node knows a leader, 0 if not.", |all| one(all.1.leader.is_some().into())),
+    Metric::new("quorate_members", "", Gauge, "Members of the cluster.", |all| one(all.1.members.len() as u64)),
+    Metric::new("quorate_members_silent", "", Gauge, "Members that this node has not heard for two seconds.", |all| one(all.1.members.iter().filter(|one| !one.is_live).count() as u64)),
+    Metric::new("quorate_problems", "", Gauge, "Problems in the status, which need the attention of a person.", |all| one(all.1.problems.len() as u64)),
+    Metric::LEADER, Metric::LEADER_CHANGES, Metric::APPLY_LAG, Metric::COMMIT,
+    Metric::DISK_SYNC, Metric::DISK_WRITTEN, Metric::DISK_FREE, Metric::DISK_SIZE, Metric::DISK_ALMOST_FULL,
+    Metric::SENT, Metric::RECEIVED, Metric::CERTIFICATE_EXPIRY,
+];
+
+impl AsRef<NodeFigures> for Observation {
+    fn as_ref(&self) -> &NodeFigures {
+        &self.0
+    }
+}
+
+impl<S: StateMachine> Handle<S> {
+    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/metrics.md` lists them.
+    #[must_use]
+    pub fn metrics(&self) -> Box<dyn Collector> {
+        Box::new(self.clone())
+    }
+}
+
+impl<S: StateMachine> Collector for Handle<S> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (figures, applied) = (lock(&self.0.figures).clone(), self.0.applied.load(Ordering::Relaxed));
+        let metrics = self.0.driver.get().map(|(_, local)| &local.metrics);
+        // Entries that the application never sees do not count.
+        let lag = |raft: quorate::raft::Status| {
+            raft.commit.get().saturating_sub(raft.applied.get())
+                + figures.delivered.get().saturating_sub(applied)
+        };
+        let node = NodeFigures {
+            groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
+            leader_changes: figures.leader_changes,
+            counters: metrics.map(|metrics| metrics.read()).unwrap_or_default(),
+            commits: self.0.commits.read(),
+            syncs: metrics.map(|metrics| metrics.sync_timer.finished.read()).unwrap_or_default(),
+            disk: figures
+                .disk
+                .map(|disk| (disk.total_bytes, disk.free_bytes, figures.disk_state != DiskState::Ample)),
+            #[cfg(feature = "tls")]
+            certificate_ends_at: self
+                .0
+                .tls
+                .get()
+                .and_then(|tls| Some(tls.ends_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
+            #[cfg(not(feature = "tls"))]
+            certificate_ends_at: None,
+        };
+        let observation = Observation(node, self.status());
+        METRICS.iter().try_for_each(|metric| metric.encode(&observation, &mut encoder))
+    }
+}

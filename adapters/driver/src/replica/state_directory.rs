@@ -1,0 +1,139 @@
+//! The state of an application in its directory, with the index up to which it is applied.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use quorate::codec::decode_exact;
+use quorate::{ClusterId, EntryMeta, Index, NodeId};
+
+use super::log::Encoded;
+use super::{StateError, StateMachine};
+use crate::storage::body::Body;
+
+/// A body begins with the version of its state, or with this number if it has none.
+const NO_STATE: u8 = 0;
+
+/// The directory for the state of a node with this identity.
+pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
+    data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
+}
+
+pub(super) struct OpenState<S> {
+    pub(super) state: S,
+    pub(super) applied: Index,
+    committed: Index,
+}
+
+impl<S: StateMachine> OpenState<S> {
+    pub(super) fn open(directory: &Path) -> Result<Self, StateError> {
+        // Rule replica.restore.partial: A state that was restored in part is never opened.
+        if S::IS_DURABLE && (marker(directory).exists() || !directory.exists()) {
+            clear(directory)?;
+            unmark(directory)?;
+        }
+        let state = S::open(directory).map_err(|error| format!("its state cannot be opened: {error}"))?;
+        Ok(Self { applied: state.applied(), committed: state.applied(), state })
+    }
+
+    /// Replaces what the directory has by the state after the entry `last`. Returns `None` if the body has no state.
+    pub(super) fn restore(
+        directory: &Path,
+        last: Index,
+        mut body: impl Read,
+    ) -> Result<Option<Self>, StateError> {
+        let mut version = [0];
+        body.read_exact(&mut version)?;
+        let [version] = version;
+        if version == NO_STATE {
+            return Ok(None);
+        } else if version > S::VERSION {
+            return Err(format!("a snapshot has version {version} of the state: upgrade this node").into());
+        } else if S::IS_DURABLE {
+            clear(directory)?;
+        }
+        let state = S::restore(directory, version, &mut body);
+        let state =
+            state.map_err(|error| format!("its state cannot be restored from a snapshot: {error}"))?;
+        // The digest is checked at the end.
+        io::copy(&mut body, &mut io::sink())?;
+        let mut restored = Self { state, applied: last, committed: Index::default() };
+        restored.sync()?;
+        if S::IS_DURABLE {
+            unmark(directory)?;
+        }
+        Ok(Some(restored))
+    }
+
+    /// Applies an entry, unless the state has it. Returns its command with the reply.
+    pub(super) fn apply(
+        &mut self,
+        entry: EntryMeta,
+        command: Option<&Encoded>,
+    ) -> Result<Option<(S::Command, S::Reply)>, StateError> {
+        // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
+        if entry.index <= self.applied {
+            return Ok(None);
+        }
+        let index = entry.index.get();
+        let undecodable =
+            |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
+        let command = command.map(|command| decode_exact(&command.bytes).map_err(undecodable)).transpose()?;
+        let failed = |error| format!("entry {index} cannot be applied: {error}");
+        self.state.tick(entry).map_err(failed)?;
+        let reply =
+            command.as_ref().map(|command| self.state.apply(entry, command)).transpose().map_err(failed)?;
+        self.applied = entry.index;
+        Ok(command.zip(reply))
+    }
+
+    pub(super) fn commit(&mut self) -> Result<(), StateError> {
+        if self.committed < self.applied {
+            self.state
+                .commit(self.applied)
+                .map_err(|error| format!("its state cannot be stored: {error}"))?;
+            self.committed = self.applied;
+        }
+        Ok(())
+    }
+
+    pub(super) fn sync(&mut self) -> Result<(), StateError> {
+        self.commit()?;
+        self.state.sync().map_err(|error| format!("its state cannot be synced: {error}").into())
+    }
+
+    /// The body of a snapshot of the committed state, or one without the state if there is no `version`.
+    pub(super) fn body(&mut self, version: Option<u8>) -> Result<Body, StateError> {
+        let write = version.map(|version| self.state.snapshot(version)).transpose()?;
+        Ok(Box::new(move |to| {
+            to.write_all(&[version.unwrap_or(NO_STATE)])?;
+            write.map_or(Ok(()), |write| write(to).map_err(io::Error::other))
+        }))
+    }
+}
+
+/// A file that exists while the directory is not complete.
+fn marker(directory: &Path) -> PathBuf {
+    directory.with_extension("incomplete")
+}
+
+/// Empties or creates the directory, and marks it as incomplete.
+fn clear(directory: &Path) -> io::Result<()> {
+    File::create(marker(directory))?;
+    sync_parent(directory)?;
+    if directory.exists() {
+        fs::remove_dir_all(directory)?;
+    }
+    fs::create_dir(directory)?;
+    sync_parent(directory)
+}
+
+fn unmark(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()?;
+    fs::remove_file(marker(directory))?;
+    sync_parent(directory)
+}
+
+fn sync_parent(directory: &Path) -> io::Result<()> {
+    directory.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}

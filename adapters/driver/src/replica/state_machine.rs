@@ -1,0 +1,188 @@
+//! The application of a replica.
+
+use std::io::{Read, Write};
+use std::path::Path;
+
+use quorate::codec::{EncodingError, check_readable};
+use quorate::{EntryMeta, Index, State, Timestamp};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next start applies
+/// the log again. A command that is invalid on all nodes is no such failure: say so in its reply.
+pub type StateError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Writes a state as it was at an earlier moment. It runs on another thread while commands are applied.
+pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
+
+/// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each [`State`] is
+/// one. All methods run on one thread, and may block.
+///
+/// The node applies commands in batches, each followed by [`commit`](Self::commit). After a restart it resumes at
+/// [`applied`](Self::applied). It streams the whole state only to a node that is new or far behind, and to backups.
+/// `examples/sqlite.rs` of `quorate-tokio` replicates a database.
+///
+/// It has to be deterministic, and is upgraded, as [`State`] describes.
+///
+/// ```
+/// use quorate::{EntryMeta, Index};
+/// use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+/// use std::fs::{self, File};
+/// use std::io::{Read, Write};
+/// use std::path::{Path, PathBuf};
+///
+/// /// A sum in a file, with the index of its last command.
+/// struct Sum {
+///     directory: PathBuf,
+///     applied: u64,
+///     sum: u64,
+/// }
+///
+/// impl StateMachine for Sum {
+///     const IS_DURABLE: bool = true;
+///     type Command = u64;
+///     type Reply = u64;
+///
+///     fn open(directory: &Path) -> Result<Self, StateError> {
+///         let file = directory.join("sum");
+///         let (applied, sum) = if file.exists() { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
+///         Ok(Self { directory: directory.into(), applied, sum })
+///     }
+///     fn applied(&self) -> Index {
+///         Index::new(self.applied)
+///     }
+///     fn apply(&mut self, _: EntryMeta, number: &u64) -> Result<u64, StateError> {
+///         self.sum = self.sum.wrapping_add(*number);
+///         Ok(self.sum)
+///     }
+///     fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+///         self.applied = applied.get();
+///         let mut new = File::create(self.directory.join("new"))?;
+///         new.write_all(&serde_json::to_vec(&(self.applied, self.sum))?)?;
+///         new.sync_all()?;
+///         Ok(fs::rename(self.directory.join("new"), self.directory.join("sum"))?)
+///     }
+///     fn sync(&mut self) -> Result<(), StateError> {
+///         Ok(File::open(&self.directory)?.sync_all()?)
+///     }
+///     fn snapshot(&mut self, _version: u8) -> Result<StateWriter, StateError> {
+///         let sum = self.sum;
+///         Ok(Box::new(move |to| Ok(to.write_all(&sum.to_le_bytes())?)))
+///     }
+///     fn restore(directory: &Path, _version: u8, from: &mut dyn Read) -> Result<Self, StateError> {
+///         let mut sum = [0; 8];
+///         from.read_exact(&mut sum)?;
+///         Ok(Self { directory: directory.into(), applied: 0, sum: u64::from_le_bytes(sum) })
+///     }
+/// }
+/// ```
+#[allow(clippy::missing_errors_doc, reason = "each error is a `StateError`")]
+pub trait StateMachine: Sized + 'static {
+    /// True if the state is still there after a restart. Otherwise each snapshot contains it.
+    const IS_DURABLE: bool;
+    /// The version of this release, from 1 on.
+    const VERSION: u8 = 1;
+
+    /// A request to change the state. Any type that [postcard can decode again](quorate::codec::round_trip).
+    type Command: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// The result of a command.
+    type Reply: Clone + Send + Sync + 'static;
+
+    /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets a new ID gets
+    /// a new directory. It exists only for a durable state.
+    fn open(directory: &Path) -> Result<Self, StateError>;
+
+    /// The index of the last [`commit`](Self::commit) that the opened state includes, or zero.
+    fn applied(&self) -> Index;
+
+    /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError>;
+
+    /// Stores all changes since the last call together with `applied`, in one transaction. A crash may undo the latest
+    /// commits, but only as a whole: the log has their commands.
+    fn commit(&mut self, applied: Index) -> Result<(), StateError>;
+
+    /// Makes all commits durable. The log is shortened after that.
+    fn sync(&mut self) -> Result<(), StateError>;
+
+    /// Returns a function that writes the state as it is now, after a commit. The release of `version` has to be able to read
+    /// it. Commands wait for this method, and not for that function.
+    fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
+
+    /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is empty. A commit
+    /// and a sync follow, and the node begins anew after a crash before their end.
+    fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
+
+    /// The first version that knows a command.
+    fn version_of(_command: &Self::Command) -> u8 {
+        1
+    }
+
+    /// The time at which [`tick`](Self::tick) has work to do.
+    fn deadline(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    fn tick(&mut self, _entry: EntryMeta) -> Result<(), StateError> {
+        Ok(())
+    }
+}
+
+impl<S: State<Command: Send + Sync, Reply: Send + Sync>> StateMachine for S {
+    const IS_DURABLE: bool = false;
+    const VERSION: u8 = <S as State>::VERSION;
+
+    type Command = <S as State>::Command;
+    type Reply = <S as State>::Reply;
+
+    fn open(_: &Path) -> Result<Self, StateError> {
+        Ok(S::default())
+    }
+
+    fn applied(&self) -> Index {
+        Index::default()
+    }
+
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError> {
+        Ok(State::apply(self, entry, command))
+    }
+
+    fn commit(&mut self, _: Index) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
+        // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
+        check_readable(&|sink| self.encode(version, sink), &|bytes| S::decode(version, bytes).is_ok())?;
+        let mut bytes = Vec::new();
+        self.encode(version, &mut bytes).map_err(|_| EncodingError::Unencodable)?;
+        Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
+    }
+
+    fn restore(_: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        let explain = |error| {
+            format!("{error}; if its fields have changed, implement `State::decode` for version {version}")
+        };
+        Ok(S::decode(version, &bytes).map_err(explain)?)
+    }
+
+    fn version_of(command: &Self::Command) -> u8 {
+        <S as State>::version_of(command)
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        State::deadline(self)
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        State::tick(self, entry);
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! What a replica shows of its cluster and of its state.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use async_broadcast::{Receiver, RecvError};
+use futures_util::{Stream, StreamExt};
+use quorate::cluster::{self, Leadership, NodeState, Problem, Role};
+use quorate::{EntryMeta, NodeId};
+
+/// The cluster, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// The ID of this node. `None` while it waits for one.
+    pub id: Option<NodeId>,
+    /// The address of the leader, if this node knows one. Another node may have taken over already, so rely on a lock
+    /// for what only one node may do.
+    pub leader: Option<String>,
+    /// True if that leader is this node.
+    pub is_leader: bool,
+    /// The members, also those that are joining or leaving.
+    pub members: Vec<Member>,
+    /// The version of the application that the cluster uses.
+    pub version: u8,
+    /// What needs the attention of a person.
+    pub problems: Vec<Problem>,
+}
+
+/// A node of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its ID. A node that has lost its data gets a new one.
+    pub id: NodeId,
+    /// Its address for other nodes.
+    pub address: String,
+    /// Its role once it has joined.
+    pub role: Role,
+    /// How much it is wanted as leader.
+    pub leadership: Leadership,
+    /// Whether it is joining, active or leaving.
+    pub state: NodeState,
+    /// It is this node, or this node has heard it within two seconds.
+    pub is_live: bool,
+    /// The version of its release.
+    pub version: u8,
+}
+
+impl Status {
+    pub(super) fn new(cluster: &cluster::Status, leader: Option<NodeId>) -> Self {
+        let members =
+            cluster.nodes.iter().filter(|node| node.state != NodeState::Removed).map(|node| Member {
+                id: node.row.id,
+                address: node.row.node.address.clone(),
+                role: node.row.role,
+                leadership: node.row.leadership,
+                state: node.state,
+                is_live: node.is_live,
+                version: node.row.node.version,
+            });
+        let (id, members) = (cluster.member.map(|(_, id)| id), members.collect::<Vec<_>>());
+        Self {
+            id,
+            leader: members
+                .iter()
+                .find(|member| Some(member.id) == leader)
+                .map(|member| member.address.clone()),
+            is_leader: leader.is_some() && leader == id,
+            members,
+            version: cluster.version,
+            problems: cluster.problems.clone(),
+        }
+    }
+}
+
+/// A table of the members, and the problems.
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Member { id, address, role, state, is_live, .. } in &self.members {
+            let role =
+                if self.leader.as_ref() == Some(address) { "Leader".into() } else { format!("{role:?}") };
+            let state = if *is_live { format!("{state:?}") } else { format!("{state:?}, silent") };
+            writeln!(
+                f,
+                "{:>3}  {address:<24}  {:<8}  {}",
+                id.get(),
+                role.to_lowercase(),
+                state.to_lowercase()
+            )?;
+        }
+        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}"))
+    }
+}
+
+/// A change of the state on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change<C, R> {
+    /// A command was applied, whichever node had received it.
+    Applied {
+        /// Its index and its time.
+        entry: EntryMeta,
+        /// The command.
+        command: C,
+        /// Its reply.
+        reply: R,
+    },
+    /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes behind. Read the state.
+    Skipped,
+}
+
+/// A stream of changes or of statuses. It ends when the node has stopped.
+pub struct Updates<T> {
+    pub(super) first: Option<T>,
+    pub(super) receiver: Receiver<T>,
+    /// Takes the place of items that a slow receiver has missed.
+    pub(super) gap: Option<T>,
+}
+
+impl<T: Clone> Updates<T> {
+    /// Waits for the next item.
+    pub async fn next(&mut self) -> Option<T> {
+        StreamExt::next(self).await
+    }
+}
+
+impl<T> Unpin for Updates<T> {}
+
+impl<T: Clone> Stream for Updates<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        // Ends at the latest with the item after a gap.
+        while self.first.is_none() {
+            self.first = match ready!(Pin::new(&mut self.receiver).poll_recv(context)) {
+                Some(Ok(item)) => Some(item),
+                Some(Err(RecvError::Overflowed(_))) => self.gap.clone(),
+                Some(Err(RecvError::Closed)) | None => break,
+            };
+        }
+        Poll::Ready(self.first.take())
+    }
+}
+
+impl<T> fmt::Debug for Updates<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Updates({} waiting)", self.receiver.len())
+    }
+}

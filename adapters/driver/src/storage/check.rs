@@ -1,0 +1,209 @@
+//! Tests for an implementation of [`Storage`].
+
+use std::collections::BTreeMap;
+
+use quorate::cluster::{Identity, IdentityFile};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Rng, SnapshotId, Term};
+
+use super::{Contents, Storage, StorageError};
+
+const GROUPS: [GroupId; 3] = [GroupId::new(0), GroupId::new(1), quorate::cluster::NODE_GROUP];
+const ROUNDS: usize = 40;
+
+type Check<S> = fn(&mut Subject<'_, S>) -> Result<(), StorageError>;
+
+/// Checks a storage against requirements 9 to 14, 17 and 18 of `docs/driver.md`.
+///
+/// `open(place)` opens the storage in one of a few numbered places, such as directories, which are empty at first. The
+/// checks drop the storage without a sync and open it again. To test a power failure too, let `open` first discard what
+/// is not durable in that place. While a storage is open, a second `open` has to fail or to shut the first one out.
+///
+/// # Errors
+/// The first requirement that is not met, and how.
+///
+/// ```
+/// use quorate_driver::{MemoryDisk, check_storage};
+///
+/// let mut disks = std::collections::BTreeMap::<usize, MemoryDisk>::new();
+/// assert_eq!(check_storage(|place| Ok(disks.entry(place).or_default().open())), Ok(()));
+/// ```
+pub fn check_storage<S: Storage>(
+    mut open: impl FnMut(usize) -> Result<S, StorageError>,
+) -> Result<(), String> {
+    let checks: [(&str, Check<S>); 6] = [
+        ("9 and 10: synced records stay in order, and no others appear", |subject| subject.check_log(false)),
+        ("11: a checkpoint replaces the records of its group", |subject| subject.check_log(true)),
+        ("12: chunks of a snapshot are durable after a sync", |subject| subject.check_chunks()),
+        ("13: a finished snapshot is durable", |subject| subject.check_writer()),
+        ("14: one process at a time uses a storage", |subject| subject.check_exclusion()),
+        ("17 and 18: the identity is durable, and a new one has no data", |subject| subject.check_identity()),
+    ];
+    for (place, (requirement, check)) in checks.into_iter().enumerate() {
+        let mut subject = Subject { open: &mut || open(place), storage: None, rng: Rng::new(7) };
+        let checked = subject
+            .reopen()
+            .and_then(|_| subject.storage()?.init(identity(1)))
+            .and_then(|()| check(&mut subject));
+        checked.map_err(|error| format!("requirement {requirement}: {error}"))?;
+    }
+    Ok(())
+}
+
+struct Subject<'o, S> {
+    open: &'o mut dyn FnMut() -> Result<S, StorageError>,
+    storage: Option<S>,
+    rng: Rng,
+}
+
+/// A record, and whether it is a checkpoint. Its first byte is the position of its group.
+type Written = (Vec<u8>, bool);
+
+impl<S: Storage> Subject<'_, S> {
+    fn storage(&mut self) -> Result<&mut S, StorageError> {
+        self.storage.as_mut().ok_or_else(|| StorageError::new("it is not open"))
+    }
+
+    fn reopen(&mut self) -> Result<Contents, StorageError> {
+        self.storage = None;
+        let contents = self.storage.insert((self.open)()?).load()?;
+        contents.damage.clone().map_or(Ok(contents), Err)
+    }
+
+    fn bytes(&mut self, len: usize) -> Vec<u8> {
+        (0..len).map(|_| self.rng.next() as u8).collect()
+    }
+
+    fn check_log(&mut self, has_checkpoints: bool) -> Result<(), StorageError> {
+        let mut written = Vec::<Written>::new();
+        for _ in 0..ROUNDS {
+            let mut synced = written.len();
+            for _ in 0..self.rng.next() % 12 {
+                let (group, len) = (self.rng.next() as usize % GROUPS.len(), 1 << (self.rng.next() % 12));
+                let record = [vec![group as u8], self.bytes(8 + len)].concat();
+                let is_checkpoint = has_checkpoints && self.rng.next().is_multiple_of(5);
+                if is_checkpoint {
+                    self.storage()?.checkpoint(GROUPS[group], &record, None)?;
+                } else {
+                    self.storage()?.append(GROUPS[group], &record)?;
+                }
+                written.push((record, is_checkpoint));
+                if self.rng.next().is_multiple_of(3) {
+                    self.storage()?.sync()?;
+                    synced = written.len();
+                }
+            }
+            let found = self.reopen()?.records;
+            let kept = (synced..=written.len()).find(|&count| live_records(&written[..count]) == found);
+            let (found, due) = (found.len(), live_records(&written[..synced]).len());
+            let problem =
+                format!("its {found} records are not the {due} synced ones and the first of the later ones");
+            written.truncate(kept.ok_or_else(|| StorageError::new(problem))?);
+        }
+        Ok(())
+    }
+
+    fn check_chunks(&mut self) -> Result<(), StorageError> {
+        let (bytes, junk) = (self.bytes(100_000), self.bytes(70_000));
+        let of = SnapshotId::of(at(9), &bytes).in_group(GROUPS[1]);
+        // A transfer that begins again, a repeated chunk, and a restart in the middle.
+        for (offset, chunk) in [(0, &junk[..]), (0, &bytes[..20_000]), (20_000, &bytes[20_000..30_001])] {
+            self.storage()?.write_snapshot_chunk(of, offset, chunk)?;
+            self.storage()?.sync()?;
+        }
+        self.storage()?.write_snapshot_chunk(of, 20_000, &bytes[20_000..30_001])?;
+        self.storage()?.sync()?;
+        self.expect_snapshot(of, &bytes[..30_001])?;
+        self.storage()?.write_snapshot_chunk(of, 30_001, &bytes[30_001..])?;
+        self.storage()?.sync()?;
+        self.expect_snapshot(of, &bytes)?;
+        let other = SnapshotId { digest: !of.digest, ..of };
+        expect(
+            self.storage()?.read_snapshot(other, 0, 9)?.is_none(),
+            "it confuses snapshots with different digests",
+        )
+    }
+
+    fn check_writer(&mut self) -> Result<(), StorageError> {
+        let mut kept = BTreeMap::new();
+        for (group, index) in [(GROUPS[0], 5), (GROUPS[1], 5), (GROUPS[0], 8)] {
+            let bytes = self.bytes(50_000);
+            let of = SnapshotId::of(at(index), &bytes).in_group(group);
+            let mut writer = self.storage()?.begin_snapshot(group, at(index), 0)?;
+            bytes.chunks(7000).try_for_each(|chunk| writer.write(chunk))?;
+            self.storage()?.append(group, b"the log goes on")?;
+            self.storage()?.sync()?;
+            writer.finish(of)?;
+            kept.insert(group, (of, bytes.clone()));
+            self.expect_snapshot(of, &bytes)?;
+            self.storage()?.checkpoint(group, b"checkpoint", Some(of))?;
+            self.storage()?.sync()?;
+        }
+        self.storage()?.begin_snapshot(GROUPS[0], at(11), 0)?.write(b"given up")?;
+        kept.values().try_for_each(|(of, bytes)| self.expect_snapshot(*of, bytes))?;
+        let is_listed = self.reopen()?.snapshots.iter().any(|(of, _)| of.last_included == at(11));
+        expect(!is_listed, "it lists a snapshot that was not finished")
+    }
+
+    /// Checks that these are the stored bytes of a snapshot after a restart.
+    fn expect_snapshot(&mut self, of: SnapshotId, bytes: &[u8]) -> Result<(), StorageError> {
+        let listed = self.reopen()?.snapshots;
+        let problem = format!("it lists {listed:?}, and not {of:?} with {} bytes", bytes.len());
+        expect(listed.contains(&(of, bytes.len() as u64)), &problem)?;
+        for (offset, len) in [(0, bytes.len()), (1234, 4321)] {
+            let read = self.storage()?.read_snapshot(of, offset as u64, len)?;
+            expect(read.as_deref() == Some(&bytes[offset..][..len]), "it returns other bytes of a snapshot")?;
+        }
+        Ok(())
+    }
+
+    fn check_exclusion(&mut self) -> Result<(), StorageError> {
+        let Ok(_second) = (self.open)() else { return Ok(()) };
+        let first = self.storage()?;
+        expect(
+            first.append(GROUPS[0], b"record").and_then(|()| first.sync()).is_err(),
+            "two can write at once",
+        )
+    }
+
+    fn check_identity(&mut self) -> Result<(), StorageError> {
+        let file = IdentityFile::Member(Identity { contacts: vec!["host:1".into()], ..identity(1) });
+        self.storage()?.store_identity(&file)?;
+        self.storage()?.append(GROUPS[0], b"record")?;
+        self.storage()?.write_snapshot_chunk(SnapshotId::of(at(1), b"state"), 0, b"state")?;
+        self.storage()?.sync()?;
+        expect(self.reopen()?.identity == Some(file), "it has lost the file of identity")?;
+        for file in [IdentityFile::Empty { nonce: 7 }, IdentityFile::Member(identity(4))] {
+            self.storage()?.reset(&file)?;
+            for Contents { identity, records, snapshots, .. } in [self.storage()?.load()?, self.reopen()?] {
+                expect(identity.as_ref() == Some(&file), "it has not stored the new identity")?;
+                expect(
+                    records.is_empty() && snapshots.is_empty(),
+                    "a new identity gets the data of the old one",
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The records of each group from its last checkpoint on.
+fn live_records(written: &[Written]) -> Vec<Vec<u8>> {
+    let mut live = Vec::<Vec<u8>>::new();
+    for (record, is_checkpoint) in written {
+        live.retain(|earlier| !is_checkpoint || earlier[0] != record[0]);
+        live.push(record.clone());
+    }
+    live
+}
+
+fn expect(holds: bool, problem: &str) -> Result<(), StorageError> {
+    if holds { Ok(()) } else { Err(StorageError::new(problem)) }
+}
+
+fn identity(id: u64) -> Identity {
+    Identity::first(ClusterId::new(7), NodeId::new(id), &BTreeMap::new(), 1, 1)
+}
+
+const fn at(index: u64) -> Position {
+    Position { term: Term::new(2), index: Index::new(index) }
+}

@@ -1,0 +1,421 @@
+//! Mutual TLS for the connections of a node to its peers and clients.
+//!
+//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory. Kubernetes uses these names too. They are read again
+//! when they change. A connection keeps the certificates with which it was opened.
+//!
+//! The certificate of a node names its hosts and its cluster. A node accepts as peers only nodes of its cluster, and only
+//! at the addresses for which their certificates are valid. A client may present the certificate of a user, and is then
+//! logged in. An [`Authority`] makes such certificates, and so does `quorate certificates`.
+
+mod authority;
+mod certificate;
+
+pub use authority::{AUTHORITY_KEY_FILE, Authority, write_file};
+pub use certificate::{Certificate, Owner, Role};
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, fs};
+
+use rustls::client::{Resumption, verify_server_name};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, CommonState, Error, RootCertStore, ServerConfig,
+    ServerConnection, StreamOwned,
+};
+
+use crate::Credential;
+
+/// Certificates of the authorities that are trusted. There may be several, so that one can be replaced.
+pub const AUTHORITY_FILE: &str = "ca.crt";
+/// Certificate of the owner of the directory.
+pub const CERTIFICATE_FILE: &str = "tls.crt";
+/// Private key of the owner of the directory.
+pub const KEY_FILE: &str = "tls.key";
+
+/// Time between two looks at the files.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Remaining time of a certificate from which on a node warns, and the time between two warnings.
+pub const RENEWAL_TIME: Duration = Duration::from_secs(30 * 86_400);
+const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// The certificates of a node. They are read again when the files change.
+pub struct Tls {
+    directory: PathBuf,
+    current: RwLock<Arc<NodeTls>>,
+}
+
+/// The settings for connections that come from one state of the files.
+pub struct NodeTls {
+    /// For connections to peers.
+    pub connector: Arc<ClientConfig>,
+    /// For connections from peers, which need a certificate.
+    pub for_peers: Arc<ServerConfig>,
+    /// For connections from clients, which may have one.
+    pub for_clients: Arc<ServerConfig>,
+    files: Files,
+    cluster: String,
+    ends_at: SystemTime,
+}
+
+/// The contents of the files.
+#[derive(Clone, PartialEq, Eq)]
+struct Files {
+    authorities: Vec<u8>,
+    /// Certificate and key. A client can do without.
+    own: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Tls({})", self.directory.display())
+    }
+}
+
+impl fmt::Debug for NodeTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NodeTls({})", self.cluster)
+    }
+}
+
+/// The cryptography of `ring`, which builds in seconds. It is deprecated because a quantum computer could decrypt recorded
+/// connections. The alternative builds for minutes.
+#[expect(deprecated, reason = "see above")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Settings of a client that trusts the authorities in a directory. If it has a certificate there, it presents that.
+///
+/// # Errors
+/// A file is missing or damaged.
+pub fn client_config(directory: &Path) -> Result<Arc<ClientConfig>, String> {
+    Files::read(directory)?.connector().map_err(|error| format!("{}: {error}", directory.display()))
+}
+
+/// The name in the certificate of the host of an address, `host:port`.
+///
+/// # Errors
+/// The host is neither a DNS name nor an IP address.
+pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).map_err(|_| invalid(format!("'{host}' is not the name of a host")))
+}
+
+/// Says what a refused certificate means. The text stays the same while the cause lasts, so that it is logged once.
+#[must_use]
+pub fn explain_tls_error(error: io::Error) -> io::Error {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    let Some(Error::InvalidCertificate(reason)) = inner else { return error };
+    let reason = match reason {
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has ended",
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "is not valid yet",
+        CertificateError::UnknownIssuer => {
+            return invalid(
+                "the other end has a certificate of an authority that is not in ca.crt".to_owned(),
+            );
+        }
+        _ => return error,
+    };
+    invalid(format!("the certificate of the other end {reason}, by the clock of this machine"))
+}
+
+fn invalid(message: String) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message)
+}
+
+impl Files {
+    fn read(directory: &Path) -> Result<Self, String> {
+        let read = |name| {
+            let path = directory.join(name);
+            match fs::read(&path) {
+                Ok(bytes) => Ok(Some(bytes)),
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+            }
+        };
+        let missing = |name| {
+            format!(
+                "{} does not exist; `quorate certificates issue` or `tls::Authority` makes it",
+                directory.join(name).display()
+            )
+        };
+        let authorities = read(AUTHORITY_FILE)?.ok_or_else(|| missing(AUTHORITY_FILE))?;
+        let own = match (read(CERTIFICATE_FILE)?, read(KEY_FILE)?) {
+            (Some(certificate), Some(key)) => Some((certificate, key)),
+            (None, None) => None,
+            (None, Some(_)) => return Err(missing(CERTIFICATE_FILE)),
+            (Some(_), None) => return Err(missing(KEY_FILE)),
+        };
+        Ok(Self { authorities, own })
+    }
+
+    fn roots(&self) -> Result<Arc<RootCertStore>, String> {
+        let mut roots = RootCertStore::empty();
+        for authority in certificates(&self.authorities, AUTHORITY_FILE)? {
+            roots.add(authority).map_err(|error| format!("{AUTHORITY_FILE}: {error}"))?;
+        }
+        Ok(Arc::new(roots))
+    }
+
+    /// The own certificate, with those that lead to its authority, and the key.
+    fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+        let Some((chain, key)) = &self.own else { return Ok(None) };
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| format!("{KEY_FILE}: {error}"))?;
+        Ok(Some((certificates(chain, CERTIFICATE_FILE)?, key)))
+    }
+
+    fn connector(&self) -> Result<Arc<ClientConfig>, String> {
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(self.roots()?);
+        let mut config = match self.own()? {
+            Some((chain, key)) => {
+                builder.with_client_auth_cert(chain, key).map_err(|error| error.to_string())?
+            }
+            None => builder.with_no_client_auth(),
+        };
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
+    }
+
+    fn acceptor(&self, needs_certificate: bool) -> Result<Arc<ServerConfig>, String> {
+        let (chain, key) =
+            self.own()?.ok_or_else(|| format!("a node needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
+        let verifier = if needs_certificate { verifier } else { verifier.allow_unauthenticated() };
+        let verifier = verifier.build().map_err(|error| error.to_string())?;
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain, key)
+            .map_err(|error| error.to_string())?;
+        // A session that is resumed would outlive the certificate of the client.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Arc::new(config))
+    }
+
+    fn into_node(self) -> Result<NodeTls, String> {
+        let (connector, for_peers, for_clients) =
+            (self.connector()?, self.acceptor(true)?, self.acceptor(false)?);
+        let own = self.own.as_ref().map_or(&[][..], |(certificate, _)| certificate);
+        let own = Certificate::read_all(own)?.swap_remove(0);
+        let cluster = match own.owner {
+            Some(Owner { cluster, role: Role::Node }) => cluster,
+            other => {
+                let owner = other.map_or_else(|| own.subject, |owner| owner.to_string());
+                return Err(format!("{CERTIFICATE_FILE} belongs to {owner}, and not to a node"));
+            }
+        };
+        Ok(NodeTls { files: self, cluster, ends_at: own.ends_at, connector, for_peers, for_clients })
+    }
+}
+
+fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<_, _>>()
+        .map_err(|error| format!("{file}: {error}"))?;
+    if certificates.is_empty() { Err(format!("{file} has no certificate in PEM")) } else { Ok(certificates) }
+}
+
+impl Tls {
+    /// Reads the certificates of a node. A thread reads them again when they change, and warns before they end.
+    ///
+    /// # Errors
+    /// A file is missing or damaged, or the certificate is not that of a node.
+    pub fn open(directory: &Path) -> Result<Arc<Self>, String> {
+        let current = Files::read(directory)?
+            .into_node()
+            .map_err(|error| format!("cannot use the certificates in {}: {error}", directory.display()))?;
+        let tls = Arc::new(Self { directory: directory.to_owned(), current: RwLock::new(Arc::new(current)) });
+        let (watched, thread) =
+            (Arc::downgrade(&tls), std::thread::Builder::new().name("quorate-tls".into()));
+        thread.spawn(move || watch(&watched)).map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(tls)
+    }
+
+    /// Time from which the certificate of the node is not valid any more.
+    #[must_use]
+    pub fn ends_at(&self) -> SystemTime {
+        self.current().ends_at
+    }
+
+    /// The settings for a new connection.
+    #[must_use]
+    pub fn current(&self) -> Arc<NodeTls> {
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Checks that the certificate is valid for the address of this node.
+    ///
+    /// # Errors
+    /// It is not, so that all peers would refuse the node.
+    pub fn check_address(&self, address: &str) -> Result<(), String> {
+        let own = self.current().files.own()?.and_then(|(chain, _)| chain.into_iter().next());
+        let directory = self.directory.display();
+        let wrong =
+            || format!("the certificate in {directory} is not valid for {address}: issue one for this host");
+        own.filter(|own| PeerCertificate(own.clone()).covers(address)).map(drop).ok_or_else(wrong)
+    }
+
+    /// Secures a blocking connection to the node at `address`.
+    ///
+    /// # Errors
+    /// The connection fails, or the other end is not that node.
+    pub fn connect<S: Read + Write>(
+        &self,
+        mut socket: S,
+        address: &str,
+    ) -> io::Result<impl Read + Write + use<S>> {
+        let current = self.current();
+        let connection = ClientConnection::new(Arc::clone(&current.connector), server_name(address)?);
+        let mut connection = connection.map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_tls_error)?;
+        current.check_node(&connection)?;
+        Ok(StreamOwned::new(connection, socket))
+    }
+
+    /// Secures a blocking connection that a peer has dialled.
+    ///
+    /// # Errors
+    /// The connection fails, or the other end is no node of this cluster.
+    pub fn accept<S: Read + Write>(
+        &self,
+        mut socket: S,
+    ) -> io::Result<(impl Read + Write + use<S>, Box<dyn Credential>)> {
+        let current = self.current();
+        let mut connection =
+            ServerConnection::new(Arc::clone(&current.for_peers)).map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_tls_error)?;
+        let credential = current.check_node(&connection)?;
+        Ok((StreamOwned::new(connection, socket), credential))
+    }
+}
+
+/// Uses new certificates as soon as they are in the directory, and warns before the present one ends. Returns when nobody
+/// uses them any more.
+fn watch(tls: &Weak<Tls>) {
+    let (mut failed, mut warned_at) = (None, None::<Instant>);
+    while let Some(tls) = tls.upgrade() {
+        let (current, directory) = (tls.current(), tls.directory.display());
+        let may_warn = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
+        let left = current.ends_at.duration_since(SystemTime::now()).ok();
+        let read = Files::read(&tls.directory);
+        let new = (read.as_ref() != Ok(&current.files)).then(|| read.and_then(Files::into_node));
+        match (new, failed.take()) {
+            (Some(Ok(new)), _) => {
+                tracing::info!("new certificates in {directory}");
+                *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                warned_at = None;
+            }
+            // The files are replaced one after the other, so the second look counts.
+            (Some(Err(error)), Some(before)) if error == before && may_warn => {
+                warned_at = Some(Instant::now());
+                tracing::error!(
+                    code = "Q305",
+                    "cannot use the new certificates in {directory}: {error}; using the old ones"
+                );
+            }
+            (Some(Err(error)), _) => failed = Some(error),
+            (None, _) if may_warn && left.is_none_or(|left| left < RENEWAL_TIME) => {
+                warned_at = Some(Instant::now());
+                let ends = left.map_or_else(
+                    || "has ended".to_owned(),
+                    |left| format!("ends in {} days", left.as_secs() / 86_400),
+                );
+                tracing::warn!(
+                    code = "Q304",
+                    "the certificate in {directory} {ends}; replace it (`quorate certificates issue`)"
+                );
+            }
+            (None, _) => {}
+        }
+        drop(tls);
+        std::thread::sleep(WATCH_INTERVAL);
+    }
+}
+
+impl NodeTls {
+    /// The owner of the certificate of a client, if it has presented one.
+    ///
+    /// # Errors
+    /// The certificate belongs to another cluster.
+    pub fn check_client(&self, connection: &CommonState) -> io::Result<Option<Role>> {
+        peer(connection)?.and_then(|(owner, _)| owner).map(|owner| self.check_cluster(owner)).transpose()
+    }
+
+    fn check_cluster(&self, owner: Owner) -> io::Result<Role> {
+        if owner.cluster == self.cluster {
+            return Ok(owner.role);
+        }
+        Err(invalid(format!(
+            "the certificate belongs to {owner}, and this node to the cluster '{}'",
+            self.cluster
+        )))
+    }
+
+    /// Returns the certificate of a peer.
+    ///
+    /// # Errors
+    /// It is not that of a node of this cluster.
+    pub fn check_node(&self, connection: &CommonState) -> io::Result<Box<dyn Credential>> {
+        let (owner, certificate) =
+            peer(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
+        let owner =
+            owner.ok_or_else(|| invalid("the certificate of the peer does not name a cluster".to_owned()))?;
+        match self.check_cluster(owner)? {
+            Role::Node => Ok(Box::new(certificate)),
+            Role::User(name) => {
+                Err(invalid(format!("the peer has the certificate of user '{name}', and not of a node")))
+            }
+            Role::Authority => {
+                Err(invalid("the peer has the certificate of an authority, and not of a node".to_owned()))
+            }
+        }
+    }
+}
+
+/// The certificate of the other end, and its owner.
+fn peer(connection: &CommonState) -> io::Result<Option<(Option<Owner>, PeerCertificate)>> {
+    let Some(der) = connection.peer_certificates().and_then(<[_]>::first) else { return Ok(None) };
+    let owner = Certificate::read(der).map_err(invalid)?.owner;
+    Ok(Some((owner, PeerCertificate(der.clone().into_owned()))))
+}
+
+#[derive(Debug)]
+struct PeerCertificate(CertificateDer<'static>);
+
+impl Credential for PeerCertificate {
+    fn covers(&self, address: &str) -> bool {
+        let parsed = ParsedCertificate::try_from(&self.0);
+        parsed.is_ok_and(|parsed| {
+            server_name(address).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::pki_types::UnixTime;
+
+    #[test]
+    fn refused_certificate_has_the_same_reason_at_each_attempt() {
+        let reason = |second| {
+            let time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+            let ended = CertificateError::ExpiredContext { time: time(second), not_after: time(1) };
+            let error = io::Error::new(ErrorKind::InvalidData, Error::InvalidCertificate(ended));
+            explain_tls_error(error).to_string()
+        };
+        assert_eq!(reason(2), reason(3));
+        assert!(reason(2).contains("has ended"), "{}", reason(2));
+    }
+}

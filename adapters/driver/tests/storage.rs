@@ -1,0 +1,137 @@
+//! The checks for a storage pass ours, and notice mistakes.
+
+use std::collections::BTreeMap;
+
+use quorate::cluster::IdentityFile;
+use quorate::{GroupId, Position, SnapshotId};
+use quorate_driver::{
+    Contents, DiskStorage, MemoryDisk, SnapshotWriter, Storage, StorageError, check_storage,
+};
+
+#[test]
+fn storage_in_files_meets_the_requirements() {
+    let root = tempfile::tempdir().expect("a directory");
+    let options = quorate_disk::Options {
+        segment_bytes: 1 << 16,
+        max_record_bytes: 1 << 12,
+        reserve_bytes: 0,
+        ..Default::default()
+    };
+    assert_eq!(
+        check_storage(|place| DiskStorage::open_managed(&root.path().join(place.to_string()), options)),
+        Ok(())
+    );
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Mistake {
+    SkipsSync,
+    SortsRecords,
+    MixesGroups,
+    AppendsCheckpoints,
+    KeepsBytesOfAnEarlierTransfer,
+    ForgetsDigest,
+    DropsSnapshotAtCheckpoint,
+    KeepsLogOfOldIdentity,
+}
+
+struct Faulty<S>(S, Mistake);
+
+impl<S: Storage> Storage for Faulty<S> {
+    fn load(&mut self) -> Result<Contents, StorageError> {
+        let mut contents = self.0.load()?;
+        match self.1 {
+            Mistake::SortsRecords => contents.records.sort(),
+            Mistake::ForgetsDigest => contents.snapshots.iter_mut().for_each(|(of, _)| of.digest = 0),
+            _ => {}
+        }
+        Ok(contents)
+    }
+
+    fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
+        self.0.append(if self.1 == Mistake::MixesGroups { GroupId::default() } else { group }, record)
+    }
+
+    fn checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        keep: Option<SnapshotId>,
+    ) -> Result<(), StorageError> {
+        match self.1 {
+            Mistake::AppendsCheckpoints => self.0.append(group, record),
+            mistake => self.0.checkpoint(
+                group,
+                record,
+                keep.filter(|_| mistake != Mistake::DropsSnapshotAtCheckpoint),
+            ),
+        }
+    }
+
+    fn write_snapshot_chunk(
+        &mut self,
+        of: SnapshotId,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), StorageError> {
+        let is_skipped = self.1 == Mistake::KeepsBytesOfAnEarlierTransfer
+            && offset == 0
+            && self.0.read_snapshot(of, 0, 1)?.is_some();
+        if is_skipped { Ok(()) } else { self.0.write_snapshot_chunk(of, offset, bytes) }
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        if self.1 == Mistake::SkipsSync { Ok(()) } else { self.0.sync() }
+    }
+
+    fn read_snapshot(
+        &mut self,
+        of: SnapshotId,
+        offset: u64,
+        len: usize,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        self.0.read_snapshot(of, offset, len)
+    }
+
+    fn begin_snapshot(
+        &mut self,
+        group: GroupId,
+        at: Position,
+        bytes: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        self.0.begin_snapshot(group, at, bytes)
+    }
+
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.0.store_identity(file)
+    }
+
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        if self.1 == Mistake::KeepsLogOfOldIdentity {
+            self.0.store_identity(file)
+        } else {
+            self.0.reset(file)
+        }
+    }
+}
+
+#[test]
+fn each_mistake_is_reported_with_its_requirement() {
+    for (mistake, requirement) in [
+        (Mistake::SkipsSync, 9),
+        (Mistake::SortsRecords, 9),
+        (Mistake::MixesGroups, 11),
+        (Mistake::AppendsCheckpoints, 11),
+        (Mistake::KeepsBytesOfAnEarlierTransfer, 12),
+        (Mistake::ForgetsDigest, 12),
+        (Mistake::DropsSnapshotAtCheckpoint, 13),
+        (Mistake::KeepsLogOfOldIdentity, 17),
+    ] {
+        let mut disks = BTreeMap::<usize, MemoryDisk>::new();
+        let found = check_storage(|place| Ok(Faulty(disks.entry(place).or_default().open(), mistake)));
+        assert!(
+            found.as_ref().is_err_and(|found| found.starts_with(&format!("requirement {requirement}"))),
+            "{mistake:?}: {found:?}"
+        );
+    }
+}

@@ -1,0 +1,80 @@
+//! Claims about the blocking replica. The tests of `quorate-tokio` cover what both share.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use quorate::{EntryMeta, State};
+use quorate_threads::tls::Authority;
+use quorate_threads::{Change, Locks, Replica};
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Text(String);
+
+impl State for Text {
+    type Command = String;
+    type Reply = usize;
+
+    fn apply(&mut self, _: EntryMeta, more: &String) -> usize {
+        self.0 += more;
+        self.0.len()
+    }
+}
+
+#[test]
+fn blocking_nodes_and_one_on_tokio_share_a_cluster_with_tls() {
+    let root = TempDir::new().expect("a directory");
+    let issue = |name| {
+        Authority::open(root.path().join(name), "text")
+            .and_then(|one| one.issue_node("127.0.0.1"))
+            .expect("a host")
+    };
+    let (ours, theirs) = (issue("ours"), issue("theirs"));
+    let listeners = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let addresses =
+        listeners.each_ref().map(|listener| listener.local_addr().expect("an address").to_string());
+    let listener = |at: usize| listeners[at].try_clone().expect("a socket");
+    let node = |at: usize| {
+        Replica::<Text>::at(&addresses[at], root.path().join(at.to_string()))
+            .cluster(&addresses[..3])
+            .listener(listener(at))
+    };
+    let [one, two] = [0, 1].map(|at| node(at).tls(&ours).timeout(TIMEOUT).start().expect("it starts"));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let three =
+        quorate_tokio::Replica::<Text>::at(&addresses[2], root.path().join("2")).cluster(&addresses[..3]);
+    let three =
+        runtime.block_on(three.listener(listener(2)).tls(&ours).timeout(TIMEOUT).start()).expect("it starts");
+
+    let mut changes = two.changes();
+    assert_eq!(one.command("x".repeat(500_000)), Ok(500_000));
+    assert!(changes.any(|change| matches!(change, Change::Applied { reply: 500_000, .. })));
+    one.shutdown().expect("it ran");
+    assert_eq!(runtime.block_on(three.command("y".into())), Ok(500_001));
+    assert_eq!(two.read(|text| text.0.len()), Ok(500_001));
+
+    let stranger = node(3).tls(theirs).timeout(Duration::from_millis(200)).start().expect("it starts");
+    assert!(
+        (0..300).any(|_| stranger.health().is_err_and(|error| error.to_string().contains("not in ca.crt")))
+    );
+}
+
+#[test]
+fn threads_take_a_lock_in_turn() {
+    let root = TempDir::new().expect("a directory");
+    let locks =
+        Replica::<Locks>::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start().expect("it starts");
+    let tokens = std::sync::Mutex::new(Vec::new());
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                let guard = locks.lock("printer").expect("it runs");
+                tokens.try_lock().expect("no other thread has the lock").push(guard.token());
+                assert!(locks.try_lock("printer").expect("it runs").is_none());
+            });
+        }
+    });
+    assert!(tokens.into_inner().expect("no panic").is_sorted_by(|one, next| one < next));
+}

@@ -1,0 +1,246 @@
+#!/usr/bin/env python3
+"""Runs the examples of the library as processes, and kills them.
+
+    cargo build -p quorate-tokio -p quorate-driver -p quorate-server --examples --bins
+    adapters/tokio/e2e/run.py target/debug
+
+`transfers` needs PostgreSQL, and runs only if --only names it.
+"""
+
+import argparse
+import contextlib
+import glob
+import os
+import pathlib
+import queue
+import random
+import re
+import shutil
+import socket
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import traceback
+
+TIMEOUT = 300
+
+
+class Process:
+    """An example whose input and output are lines."""
+
+    def __init__(self, scope, example, *arguments):
+        command = [scope.target / "examples" / example, *map(str, arguments)]
+        self.process = subprocess.Popen(
+            command, cwd=scope.directory, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+        self.lines = queue.Queue()
+        threading.Thread(target=lambda: [*map(self.lines.put, self.process.stdout), self.lines.put("ended")], daemon=True).start()
+        scope.stack.callback(self.kill)
+
+    def line(self):
+        return self.lines.get(timeout=TIMEOUT).strip()
+
+    def ready(self):
+        equal(self.line(), "ready")
+        return self
+
+    def ask(self, line):
+        print(line, file=self.process.stdin, flush=True)
+        return self.line()
+
+    def insist(self, line):
+        """Repeats a request that does no harm twice, since a busy machine may let one time out."""
+        return until(lambda: (reply := self.ask(line)) and not reply.startswith("error") and reply)
+
+    def peak_megabytes(self):
+        status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) // 1024
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+def equal(found, expected):
+    assert found == expected, f"{found!r} is not {expected!r}"
+
+
+def until(look):
+    end = time.monotonic() + TIMEOUT
+    while not (found := look()):
+        assert time.monotonic() < end, f"not within {TIMEOUT} s"
+        time.sleep(0.05)
+    return found
+
+
+def addresses(count):
+    """Free ones, below the ports that outgoing connections get."""
+    found = []
+    for port in random.sample(range(10_000, 16_000), 1000):
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            found.append(f"127.0.0.1:{port}")
+        if len(found) == count:
+            return found
+
+
+def tutorial(scope):
+    """the steps of the tutorial print what it says"""
+    start = lambda port: Process(scope, "tutorial", port)
+    one, two, three = [node.ready() for node in [start(7501), start(7502), start(7503)]]
+    equal([one.insist("reserve 7 Ann"), two.insist("reserve 7 Bob")], ["reserved: true", "reserved: false"])
+    equal(three.insist("show"), '{7: "Ann"}')
+    one.kill()
+    equal(two.insist("reserve 8 Bob"), "reserved: true")
+    start(7501).ready().kill()
+    shutil.rmtree(scope.directory / "data-7501")
+    start(7501).ready()
+    three.kill()
+    four = start(7504).ready()
+    equal(four.insist("remove 127.0.0.1:7503"), "removed")
+    equal(four.insist("show"), '{7: "Ann", 8: "Bob"}')
+
+
+def seats(scope):
+    """the program of the README gives a seat to one of three nodes with TLS"""
+    issue = [scope.target / "quorate", "certificates", "issue", "127.0.0.1"]
+    subprocess.run(issue, cwd=scope.directory, check=True, capture_output=True)
+    nodes = addresses(3)
+    running = [Process(scope, "seats", at, "certificates/127.0.0.1", own, *nodes) for at, own in enumerate(nodes)]
+    said = [node.line().removeprefix("seat 7 is mine: ").split("; ") for node in running]
+    equal((sorted(mine for mine, _ in said), len({holder for _, holder in said})), (["false", "false", "true"], 1))
+
+
+def smol(scope):
+    """three nodes on smol count, and one that has lost its disk heals"""
+    nodes = addresses(3)
+    start = lambda at: Process(scope, "smol", at, nodes[at], *nodes)
+    running = [start(at) for at in range(3)]
+    equal(sorted(node.line() for node in running), ["Ok(1)", "Ok(2)", "Ok(3)"])
+    running[0].kill()
+    shutil.rmtree(scope.directory / "0")
+    equal(start(0).line(), "Ok(4)")
+
+
+def sqlite(scope):
+    """a database is filled, a node restarts, and a new one copies it while writes go on"""
+    nodes = addresses(4)
+    start = lambda at: Process(scope, "sqlite", at, nodes[at], *nodes[:3])
+    running = [node.ready() for node in [start(at) for at in range(3)]]
+    writer, rows = running[0], scope.megabytes * 2**20 // 400_000 + 1
+
+    def term():
+        line = writer.ask(".status")
+        return until(lambda: (last := line if line.startswith("term") else writer.line()).startswith("term") and last)
+
+    # These bytes cannot be compressed.
+    writer.insist(f"CREATE TABLE IF NOT EXISTS seed AS SELECT x'{random.randbytes(400_000).hex()}' AS bytes")
+    writer.insist("CREATE TABLE IF NOT EXISTS large (id INTEGER PRIMARY KEY, bytes BLOB)")
+    writer.insist("CREATE TABLE IF NOT EXISTS small (id INTEGER PRIMARY KEY, text TEXT)")
+    assert "not authorized" in writer.ask("INSERT INTO small VALUES (random(), '')")
+    for first in range(0, rows, 25):
+        ids = ", ".join(f"({id})" for id in range(first, min(first + 25, rows)))
+        writer.insist(f"INSERT OR IGNORE INTO large SELECT column1, bytes FROM (VALUES {ids}), seed")
+    for node in running:
+        equal(node.insist("SELECT max(id) + 1 FROM large"), f"Ok([[Integer({rows})]])")
+    peaks = [node.peak_megabytes() for node in running]
+
+    def restart(at):
+        running[at].kill()
+        began = time.monotonic()
+        running[at] = start(at).ready()
+        return time.monotonic() - began
+
+    restarts, first_term = [restart(2)], term()
+    running.append(start(3))
+    began, writes, slowest = time.monotonic(), 0, 0
+    while running[3].lines.empty():
+        sent = time.monotonic()
+        writer.insist(f"INSERT OR IGNORE INTO small VALUES ({writes}, '{'x' * 200}')")
+        writes, slowest = writes + 1, max(slowest, time.monotonic() - sent)
+        assert sent - began < 2 * TIMEOUT, "the new node is not ready"
+    running[3].ready()
+    filled, elections = time.monotonic() - began, int(term().split()[1]) - int(first_term.split()[1])
+    peaks += [node.peak_megabytes() for node in running]
+    restarts.append(restart(3))
+    count = "SELECT (SELECT count(*) FROM small), (SELECT count(*) FROM large WHERE bytes = (SELECT bytes FROM seed))"
+    equal(running[3].insist(count), f"Ok([[Integer({writes}), Integer({rows})]])")
+    figures = (
+        f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, filled in {filled:.0f} s beside {writes} writes "
+        f"of up to {slowest:.2f} s, {elections} elections, {max(peaks)} MiB of memory"
+    )
+    # A small database is for a machine of any speed.
+    assert scope.megabytes < 1000 or (max(restarts) < 5 and elections == 0 and max(peaks) < 286), figures
+    return figures
+
+
+def transfers(scope):
+    """the total in PostgreSQL and SQLite stays the same while both nodes and PostgreSQL are killed"""
+    programs, data = pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]), scope.directory / "postgres"
+    (*nodes, server), user = addresses(3), "postgres" if os.getuid() == 0 else None
+    scope.directory.chmod(0o777)
+    run = lambda name, *words: subprocess.run([programs / name, *words], user=user, cwd="/", check=True, capture_output=True, text=True)
+    port = server.split(":")[1]
+    options = f"-c listen_addresses=127.0.0.1 -p {port} -c max_prepared_transactions=100 -k {data}"
+    control = lambda *words: run("pg_ctl", "-D", data, "-l", data / "log", "-o", options, "-w", *words)
+    run("initdb", "-D", data, "-U", "postgres", "-A", "trust")
+    control("start")
+    scope.stack.callback(control, "stop", "-m", "immediate")
+    settings = f"host=127.0.0.1 port={port} user=postgres"
+    databases = [("postgres", settings), ("sqlite", "accounts.db")]
+    start = lambda at, count: Process(scope, "transfers", *databases[at], f"log-{at}", *nodes, count)
+    running, committed = [start(at, 10**9) for at in range(2)], 0
+    for node in running:
+        until(lambda: node.line().startswith("committed"))
+    for kill in range(scope.kills):
+        time.sleep(random.uniform(0.05, 0.6))
+        if kill % 10 == 9:
+            control("restart", "-m", "immediate")
+        for at in random.choice([[0], [1], [0, 1]]):
+            running[at].kill()
+            committed += sum(line.startswith("committed") for line in list(running[at].lines.queue))
+            running[at] = start(at, 10**9)
+    for at in range(2):
+        running[at].kill()
+        start(at, 0)
+
+    def totals():
+        query = "SELECT sum(balance), (SELECT count(*) FROM {}) FROM accounts"
+        with contextlib.closing(sqlite3.connect(scope.directory / "accounts.db", timeout=TIMEOUT)) as database:
+            there = database.execute(query.format("prepared")).fetchone()
+        here = [int(number) for number in run("psql", settings, "-Atc", query.format("pg_prepared_xacts")).stdout.split("|")]
+        return here[1] + there[1] == 0 and (here[0], there[0])
+
+    balances = until(totals)
+    equal(sum(balances), 2000)
+    assert committed > scope.kills, f"only {committed} transfers were committed"
+    return f"{scope.kills} kills, {committed} transfers, balances {balances}"
+
+
+def main():
+    parts = {part.__name__: part for part in [tutorial, seats, smol, sqlite, transfers]}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
+    parser.add_argument("--only", choices=parts)
+    parser.add_argument("--megabytes", type=int, default=8, help="size of the SQLite database")
+    parser.add_argument("--kills", type=int, default=200, help="during the transfers")
+    scope, results = parser.parse_args(), []
+    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, sqlite]:
+        with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:
+            scope.directory = pathlib.Path(directory)
+            try:
+                figures = part(scope)
+                print(f"ok      {part.__doc__}" + (f" [{figures}]" if figures else ""), flush=True)
+                results.append(True)
+            except Exception:
+                print(f"FAILED  {part.__doc__}\n{traceback.format_exc()}", flush=True)
+                results.append(False)
+    print(f"{sum(results)} passed, {len(results) - sum(results)} failed")
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

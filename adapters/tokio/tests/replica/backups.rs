@@ -1,0 +1,76 @@
+//! Backups, and new clusters from them or from surviving nodes.
+
+use crate::durable::{Sum, add};
+use crate::nodes::{List, Machines, kill, numbers, ready};
+
+const KEY: [u8; 32] = [7; 32];
+
+#[tokio::test]
+async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
+    let (old, new) = (Machines::new(), Machines::new());
+    let (nodes, file) = (old.three::<List>().await, old.root.path().join("backup"));
+    nodes[0].command(1).await.expect("a majority runs");
+    assert!(nodes[1].backup(&file, Some(&KEY)).await.expect("there is space") > 0);
+    let later = nodes[0].command(2).await.expect("a majority runs");
+
+    let first = ready(new.unlisted::<List>(0).restore(&file, Some(&KEY)).expect("it is intact")).await;
+    assert!(first.command(3).await.expect("it runs") > later);
+    assert_eq!(numbers(&ready(new.builder(3)).await).await, [1, 3]);
+    let used = new.unlisted::<List>(0).restore(&file, Some(&KEY)).expect_err("it has data");
+    assert!(used.to_string().contains("is not empty"), "{used}");
+}
+
+#[tokio::test]
+async fn unusable_backup_is_refused_and_leaves_the_directory_empty() {
+    let machines = Machines::new();
+    let (node, file) =
+        (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));
+    node.command(1).await.expect("it runs");
+    node.backup(&file, None).await.expect("there is space");
+    let refusal = |name: &str, key| {
+        machines.unlisted::<List>(1).name(name).restore(&file, key).expect_err("it is unusable").to_string()
+    };
+    assert!(refusal("Other", None).contains("no backup of the application 'Other'"));
+    assert!(refusal("List", Some(&KEY)).contains("not encrypted"));
+    let bytes = std::fs::read(&file).expect("it exists");
+    for length in [0, 20, bytes.len() - 1] {
+        std::fs::write(&file, &bytes[..length]).expect("there is space");
+        assert!(refusal("List", None).contains("truncated"), "{}", refusal("List", None));
+    }
+    assert_eq!(std::fs::read_dir(machines.directory(1)).expect("it exists").count(), 0);
+    assert!(node.backup(machines.root.path().join("missing/backup"), None).await.is_err());
+}
+
+#[tokio::test]
+async fn survivor_with_the_longest_log_begins_a_new_cluster() {
+    // With a snapshot that lacks the state, and without any.
+    for entries in [20, 1000] {
+        let machines = Machines::new();
+        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(entries)).await;
+        add(&nodes[0], 5).await;
+        kill(nodes.remove(2)).await;
+        add(&nodes[0], 45).await;
+        let in_use = machines.unlisted::<Sum>(3).recover([machines.directory(0)]);
+        assert!(in_use.is_err(), "the node runs");
+        for node in nodes {
+            kill(node).await;
+        }
+        let recovered = machines.unlisted::<Sum>(3).recover([2, 0].map(|at| machines.directory(at)));
+        let first = ready(recovered.expect("they are intact")).await;
+        assert_eq!(first.command(1).await, Ok(51));
+        let second = ready(machines.unlisted::<Sum>(4).cluster([&machines.addresses[3]])).await;
+        assert_eq!(second.read(|state| state.sum).await, Ok(51));
+    }
+}
+
+#[tokio::test]
+async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<List>(0).alone().snapshot_entries(20)).await;
+    for number in 0..50 {
+        node.command(number).await.expect("it runs");
+    }
+    kill(node).await;
+    let recovered = ready(machines.unlisted(1).recover([machines.directory(0)]).expect("it is intact")).await;
+    assert!(numbers(&recovered).await.into_iter().eq(0..50));
+}

@@ -1,0 +1,130 @@
+//! Mistakes get an error that says what to do, and lose nothing.
+
+use std::time::Duration;
+
+use quorate::{EntryMeta, State};
+use quorate_tokio::{Error, ErrorKind, Locks, MemoryDisk, Replica};
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::{List, Machines, kill, numbers, ready, within};
+
+#[track_caller]
+fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
+    let error = result.expect_err(text);
+    assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
+}
+
+#[tokio::test]
+async fn wrong_settings_are_refused_at_the_start() {
+    let machines = Machines::new();
+    let (node, address) = (ready(machines.unlisted::<List>(0).alone()).await, &machines.addresses[0]);
+    node.command(1).await.expect("it runs");
+    let at = |address: &str| Replica::<List>::at(address, machines.directory(1));
+    for (builder, text) in [
+        (at(address).alone(), "stop the process that has this port"),
+        (at("localhost").alone(), "write it as HOST:PORT"),
+        (at("0.0.0.0:7501").cluster([address]), "pass 0.0.0.0:7501 to `listen`"),
+        (machines.unlisted(1), "list them in `cluster`, or call `alone` or `init`"),
+        (machines.builder(1).alone(), "remove one of the two"),
+        (machines.unlisted(1).alone().tls(machines.directory(7)), "ca.crt does not exist"),
+        (machines.unlisted(0), "in use"),
+    ] {
+        assert_says(builder.start().await, ErrorKind::Setup, text);
+    }
+    kill(node).await;
+    assert_says(
+        machines.unlisted::<Locks>(0).start().await,
+        ErrorKind::Setup,
+        "the application 'List', and this is 'Locks'",
+    );
+    assert_says(machines.unlisted::<List>(0).init(), ErrorKind::Setup, "has the data of a node");
+    assert_eq!(numbers(&ready(machines.unlisted(0)).await).await, [1]);
+}
+
+#[tokio::test]
+async fn node_of_another_application_does_not_join() {
+    let machines = Machines::new();
+    let first = ready(machines.unlisted::<List>(0).init().expect("it is empty")).await;
+    let other =
+        machines.unlisted::<Locks>(1).cluster([&machines.addresses[0]]).timeout(Duration::from_millis(200));
+    let other = other.start().await.expect("it starts");
+    within(async {
+        while !other.health().await.expect_err("it is refused").to_string().contains("another application") {}
+    })
+    .await;
+    assert_eq!(first.status().members.len(), 1);
+}
+
+/// Divides a number by each command. The first release panics at zero.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Quotients<const IS_FIXED: bool>(Vec<u32>);
+
+impl<const IS_FIXED: bool> State for Quotients<IS_FIXED> {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, divisor: &u32) {
+        self.0.push(60_u32.checked_div(*divisor).or(IS_FIXED.then_some(0)).expect("a divisor of zero"));
+    }
+}
+
+#[tokio::test]
+async fn panic_in_apply_stops_the_node_and_one_in_a_read_does_not() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<Quotients<false>>(0).alone()).await;
+    node.command(5).await.expect("it runs");
+    assert_says(node.read(|state| state.0[7]).await, ErrorKind::Refused, "the read panicked");
+    let error = node.command(0).await.expect_err("it panics");
+    assert!(error.may_have_taken_effect() && error.to_string().contains("a divisor of zero"), "{error}");
+    assert_says(within(node.stopped()).await, ErrorKind::Stopped, "panicked in entry");
+    let fixed = ready(machines.unlisted::<Quotients<true>>(0)).await;
+    assert_eq!(fixed.read(|state| state.0.clone()).await, Ok(vec![12, 0]));
+}
+
+/// Postcard cannot decode this without its note.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Order {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+}
+
+impl State for Order {
+    type Command = Order;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, _: &Order) {}
+}
+
+#[tokio::test]
+async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
+    let (machines, order) = (Machines::new(), |bytes| Order { note: Some("x".repeat(bytes)) });
+    let node = ready(machines.unlisted::<Order>(0).alone().snapshot_entries(4)).await;
+    assert_says(node.command(Order::default()).await, ErrorKind::Refused, "note");
+    assert_says(node.command(order(1 << 20)).await, ErrorKind::Refused, "split it");
+    node.command(order((1 << 20) - 4)).await.expect("it fits");
+    within(async { while node.command(order(1)).await.and(node.health().await).is_ok() {} }).await;
+    assert_says(node.health().await, ErrorKind::Unavailable, "no snapshot can replace the log");
+    kill(node).await;
+    let _restarted = ready(machines.unlisted::<Order>(0)).await;
+}
+
+#[tokio::test]
+async fn full_disk_is_named_and_the_node_goes_on_when_there_is_space() {
+    let (machines, disk) = (Machines::new(), MemoryDisk::default());
+    let node =
+        ready(machines.unlisted::<List>(0).alone().storage(disk.open()).timeout(Duration::from_millis(500)))
+            .await;
+    disk.set_full(true);
+    within(async {
+        while !node
+            .command(1)
+            .await
+            .expect_err("it is full")
+            .to_string()
+            .contains("disk of this node is full")
+        {}
+    })
+    .await;
+    disk.set_full(false);
+    within(async { while node.command(2).await.and(node.health().await).is_err() {} }).await;
+}

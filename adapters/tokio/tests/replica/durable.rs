@@ -1,0 +1,173 @@
+//! A state that lives on disk.
+
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use quorate::codec::{decode_exact, encode};
+use quorate::{EntryMeta, Index};
+use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
+
+use crate::nodes::{Machines, kill, ready, within};
+
+/// A sum in a file. Only a sync writes it, so each stop is a power failure.
+#[derive(Default)]
+pub struct Sum {
+    file: PathBuf,
+    applied: Index,
+    pub sum: u64,
+    /// What has happened since the start of this node.
+    applies: u64,
+    copies: u64,
+    is_restored: bool,
+}
+
+impl StateMachine for Sum {
+    const IS_DURABLE: bool = true;
+
+    type Command = u64;
+    type Reply = u64;
+
+    fn open(directory: &Path) -> Result<Self, StateError> {
+        let file = directory.join("sum");
+        let (applied, sum) =
+            if file.exists() { decode_exact(&fs::read(&file)?)? } else { Default::default() };
+        Ok(Self { file, applied, sum, ..Self::default() })
+    }
+
+    fn applied(&self) -> Index {
+        self.applied
+    }
+
+    fn apply(&mut self, _: EntryMeta, number: &u64) -> Result<u64, StateError> {
+        (self.sum, self.applies) = (self.sum + number, self.applies + 1);
+        Ok(self.sum)
+    }
+
+    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+        self.applied = applied;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        let mut bytes = Vec::new();
+        encode(&(self.applied, self.sum), &mut bytes)?;
+        Ok(fs::write(&self.file, bytes)?)
+    }
+
+    fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
+        let sum = self.sum;
+        self.copies += 1;
+        Ok(Box::new(move |to| Ok(to.write_all(&sum.to_le_bytes())?)))
+    }
+
+    fn restore(directory: &Path, _: u8, from: &mut dyn Read) -> Result<Self, StateError> {
+        let mut sum = [0; 8];
+        from.read_exact(&mut sum)?;
+        Ok(Self { sum: u64::from_le_bytes(sum), is_restored: true, ..Self::open(directory)? })
+    }
+}
+
+/// Adds one, many times.
+pub async fn add(node: &Replica<Sum>, times: u64) {
+    for _ in 0..times {
+        node.command(1).await.expect("a majority runs");
+    }
+}
+
+async fn look<T: Send + 'static>(node: &Replica<Sum>, at: fn(&Sum) -> T) -> T {
+    within(node.read(at)).await.expect("a majority runs")
+}
+
+fn state_directory(data: &Path) -> PathBuf {
+    let entries = fs::read_dir(data).expect("it exists").map(|entry| entry.expect("it can be read").path());
+    entries.filter(|path| path.is_dir()).max().expect("there is a state")
+}
+
+/// Adds one until the log has been replaced by a further snapshot.
+async fn add_until_snapshot(node: &Replica<Sum>) -> u64 {
+    let snapshots = || node.node().counters().snapshot_tasks;
+    let (before, mut sum) = (snapshots(), 0);
+    while snapshots() == before {
+        sum = node.command(1).await.expect("a majority runs");
+    }
+    sum
+}
+
+#[tokio::test]
+async fn state_resumes_where_it_was_synced_and_is_never_copied() {
+    let machines = Machines::new();
+    let start = || ready(machines.unlisted::<Sum>(0).alone().snapshot_entries(50));
+    let node = start().await;
+    let sum = add_until_snapshot(&node).await;
+    add(&node, 5).await;
+    assert_eq!(look(&node, |state| state.copies).await, 0);
+    kill(node).await;
+    let (found, applies, is_restored) =
+        look(&start().await, |state| (state.sum, state.applies, state.is_restored)).await;
+    assert!(
+        found == sum + 5 && (5..=sum + 5 - 40).contains(&applies) && !is_restored,
+        "{found} after {applies}"
+    );
+}
+
+#[tokio::test]
+async fn state_that_is_ahead_of_the_snapshot_applies_nothing_twice() {
+    let machines = Machines::new();
+    let start = || ready(machines.unlisted::<Sum>(0).alone());
+    let node = start().await;
+    add(&node, 10).await;
+    // A backup syncs the state, and leaves the log as it is.
+    node.backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    add(&node, 3).await;
+    kill(node).await;
+    assert_eq!(look(&start().await, |state| (state.sum, state.applies)).await, (13, 3));
+}
+
+#[tokio::test]
+async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
+    let machines = Machines::new();
+    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(400));
+    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(400)).await;
+    // The node that stays has its snapshots from itself.
+    nodes[0]
+        .set_leadership(&machines.addresses[0], quorate::cluster::Leadership::Preferred)
+        .await
+        .expect("it votes");
+    crate::nodes::status_where(&nodes[0], |status| status.is_leader).await;
+    add(&nodes[0], 370).await;
+    look(&nodes[2], |_| ()).await;
+    kill(nodes.remove(2)).await;
+    let sum = add_until_snapshot(&nodes[0]).await;
+    let behind = start(2).await;
+    assert_eq!(look(&behind, |state| (state.sum, state.is_restored)).await, (sum, false));
+
+    kill(behind).await;
+    add_until_snapshot(&nodes[0]).await;
+    let sum = add_until_snapshot(&nodes[0]).await;
+    assert_eq!(look(&nodes[0], |state| state.copies).await, 0);
+    for at in [2, 3] {
+        assert_eq!(look(&start(at).await, |state| (state.sum, state.is_restored)).await, (sum, true));
+    }
+}
+
+#[tokio::test]
+async fn node_whose_state_is_lost_or_restored_in_part_heals() {
+    let damages: [fn(PathBuf); 2] = [
+        |state| fs::remove_dir_all(state).expect("it is closed"),
+        |state| {
+            fs::write(state.join("sum"), [0xFF, 0x7F, 0]).expect("it is closed");
+            fs::write(state.with_extension("incomplete"), "").expect("it is new");
+        },
+    ];
+    for damage in damages {
+        let machines = Machines::new();
+        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20)).await;
+        add_until_snapshot(&nodes[2]).await;
+        let sum = add_until_snapshot(&nodes[2]).await;
+        kill(nodes.remove(2)).await;
+        damage(state_directory(&machines.directory(2)));
+        let healed = ready(machines.builder::<Sum>(2)).await;
+        assert_eq!(look(&healed, |state| state.sum).await, sum);
+    }
+}

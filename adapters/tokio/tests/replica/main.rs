@@ -1,0 +1,11 @@
+//! Claims about replicas, locks and transactions, with real sockets and files.
+
+mod backups;
+mod bad_input;
+mod certificates;
+mod durable;
+mod life;
+mod locks;
+mod nodes;
+mod transactions;
+mod upgrades;

@@ -1,0 +1,118 @@
+//! Two releases of an application in one cluster.
+
+use quorate::codec::{self, BufferFull, Malformed, Sink};
+use quorate::{EntryMeta, State};
+use quorate_tokio::{ErrorKind, ReplicaBuilder, StateMachine, Tokio};
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::{Machines, ready, status_where, within};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Old(u64);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum OldCommand {
+    Add(u64),
+}
+
+impl State for Old {
+    type Command = OldCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, _: EntryMeta, OldCommand::Add(number): &OldCommand) -> u64 {
+        self.0 += number;
+        self.0
+    }
+}
+
+/// Has a further command, and a further field. Its author has set the versions if `VERSION` is 2.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct New<const VERSION: u8> {
+    sum: u64,
+    doublings: u8,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum NewCommand {
+    Add(u64),
+    Double,
+}
+
+impl<const VERSION: u8> State for New<VERSION> {
+    const VERSION: u8 = VERSION;
+
+    type Command = NewCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, _: EntryMeta, command: &NewCommand) -> u64 {
+        match command {
+            NewCommand::Add(number) => self.sum += number,
+            NewCommand::Double => (self.sum, self.doublings) = (2 * self.sum, self.doublings + 1),
+        }
+        self.sum
+    }
+
+    fn version_of(command: &NewCommand) -> u8 {
+        if matches!(command, NewCommand::Double) { VERSION } else { 1 }
+    }
+
+    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        if version < 2 { codec::encode(&self.sum, sink) } else { codec::encode(self, sink) }
+    }
+
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        if version < 2 {
+            Ok(Self { sum: codec::decode_exact(bytes)?, doublings: 0 })
+        } else {
+            codec::decode_exact(bytes)
+        }
+    }
+}
+
+fn release<S: StateMachine>(machines: &Machines, at: usize) -> ReplicaBuilder<S, Tokio> {
+    machines.builder(at).name("Sum").snapshot_entries(8)
+}
+
+#[tokio::test]
+async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_until_then() {
+    let machines = Machines::new();
+    let old = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    let mut new = Vec::new();
+    for at in [0, 1] {
+        old[at].shutdown().await.expect("it ran");
+        new.push(ready(release::<New<2>>(&machines, at)).await);
+    }
+    let refused = new[0].command(NewCommand::Double).await.expect_err("one node is old");
+    assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::Outdated, false), "{refused}");
+    for _ in 0..30 {
+        new[1].command(NewCommand::Add(1)).await.expect("all know it");
+    }
+    new[1].shutdown().await.expect("it ran");
+    let back = ready(release::<Old>(&machines, 1)).await;
+    assert_eq!(back.read(|state| state.0).await, Ok(30));
+
+    for (at, node) in [(1, &back), (2, &old[2])] {
+        node.shutdown().await.expect("it ran");
+        new.push(ready(release::<New<2>>(&machines, at)).await);
+    }
+    status_where(&new[0], |status| status.members.iter().all(|member| member.version == 2 && member.is_live))
+        .await;
+    assert_eq!(new[0].command(NewCommand::Double).await, Ok(60));
+    status_where(&new[3], |status| status.version == 2).await;
+    new[3].shutdown().await.expect("it ran");
+    let too_late = release::<Old>(&machines, 2).start().await.expect_err("the upgrade is finished");
+    assert!(too_late.to_string().contains("uses version 2"), "{too_late}");
+}
+
+#[tokio::test]
+async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_goes_on_after_its_upgrade() {
+    let machines = Machines::new();
+    let first = machines.builder::<New<1>>(0).name("Sum").start().await.expect("it starts");
+    let _second = machines.builder::<New<1>>(1).name("Sum").start().await.expect("it starts");
+    let old = ready(machines.builder::<Old>(2).name("Sum")).await;
+    first.command(NewCommand::Add(4)).await.expect("a majority runs");
+    first.command(NewCommand::Double).await.expect("nothing guards it");
+    let stopped = within(old.stopped()).await.expect_err("it cannot follow");
+    assert!(stopped.to_string().contains("cannot decode: upgrade it"), "{stopped}");
+    assert_eq!(ready(machines.builder::<New<1>>(2).name("Sum")).await.read(|state| state.sum).await, Ok(8));
+}

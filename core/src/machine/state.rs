@@ -1,0 +1,119 @@
+//! The short way to a replicated application: a type that serde encodes, and a function that applies a command.
+
+use crate::codec::{self, BufferFull, Malformed, Sink};
+use crate::{Application, EntryMeta, Timestamp};
+use core::fmt::Debug;
+use serde::{Serialize, de::DeserializeOwned};
+
+/// State in memory that every node of a cluster holds. `Replica` of `quorate-tokio` and of `quorate-threads` runs it,
+/// and it is an [`Application`] for all other drivers.
+///
+/// **It has to be deterministic.** The same commands at the same times give the same state and the same replies on every
+/// node. So they depend on no clock, no randomness and no iteration order of a hash map.
+///
+/// ```
+/// use quorate::{EntryMeta, State};
+/// use std::collections::HashMap;
+///
+/// #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+/// struct Seats(HashMap<u32, String>);
+///
+/// impl State for Seats {
+///     type Command = (u32, String);
+///     type Reply = bool;
+///
+///     /// Reserves a seat, unless another guest has it.
+///     fn apply(&mut self, _: EntryMeta, (seat, guest): &(u32, String)) -> bool {
+///         self.0.entry(*seat).or_insert_with(|| guest.clone()) == guest
+///     }
+/// }
+///
+/// let mut seats = Seats::default();
+/// assert!(seats.apply(EntryMeta::default(), &(7, "Ann".into())));
+/// assert!(!seats.apply(EntryMeta::default(), &(7, "Bob".into())));
+/// ```
+///
+/// # Upgrades
+///
+/// Nodes are upgraded one after the other, so two releases share a log for a while. Add new variants at the end of the
+/// command, raise [`VERSION`](Self::VERSION), and name them in [`version_of`](Self::version_of). The cluster refuses them
+/// until all nodes run the new release, and each node can go back until the first one is accepted. A node that gets a
+/// command which it cannot decode stops, and says so.
+pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
+    /// The version of this release, from 1 on.
+    const VERSION: u8 = 1;
+
+    /// A request to change the state. Any type that [postcard can decode again](codec::round_trip).
+    type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
+    /// The result of a command.
+    type Reply: Clone + Debug + Serialize + DeserializeOwned + 'static;
+
+    /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply;
+
+    /// The first version that knows a command.
+    fn version_of(_command: &Self::Command) -> u8 {
+        1
+    }
+
+    /// The time at which [`tick`](Self::tick) has work to do, such as the end of a lease.
+    fn deadline(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    fn tick(&mut self, _entry: EntryMeta) {}
+
+    /// Encodes the state so that the release of `version` can read it. No later command has been applied. Only a release
+    /// that changes the fields of the state needs this function and the next one.
+    ///
+    /// # Errors
+    /// The sink is full.
+    fn encode(&self, _version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        codec::encode(self, sink)
+    }
+
+    /// Decodes what [`encode`](Self::encode) has written for `version`, in this release or another one.
+    ///
+    /// # Errors
+    /// The bytes do not encode such a state.
+    fn decode(_version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        codec::decode_exact(bytes)
+    }
+}
+
+/// A query only waits until the node has applied all earlier commands. Read the state after it.
+impl<S: State> Application for S {
+    type Command = S::Command;
+    type Reply = S::Reply;
+    type Query = ();
+    type QueryReply = ();
+    type Notification = core::convert::Infallible;
+
+    fn apply(&mut self, entry: EntryMeta, command: &S::Command) -> S::Reply {
+        State::apply(self, entry, command)
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        State::tick(self, entry);
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        State::deadline(self)
+    }
+
+    fn query(&self, _: Timestamp, (): &()) {}
+
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        sink.put(&[S::VERSION])?;
+        self.encode(S::VERSION, sink)
+    }
+
+    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        *self = match bytes.split_first().ok_or(Malformed::Content)? {
+            (&version, _) if version > S::VERSION => return Err(Malformed::Version(version)),
+            (&version, bytes) => S::decode(version, bytes)?,
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,68 @@
+//! Each folder of the core imports only those below it.
+
+use std::fs;
+use std::path::Path;
+
+/// Each engine, and the other engines that it may use. All may use `base` and `machine`, which use no engine.
+const ROOMS: &[(&str, &[&str])] = &[
+    ("raft", &[]),
+    ("replicated", &["raft"]),
+    ("multi_raft", &["raft", "replicated"]),
+    ("cluster", &["raft", "replicated", "multi_raft"]),
+    ("transaction", &["raft", "replicated", "multi_raft", "lock_manager"]),
+    ("lock_service", &[]),
+    ("lock_manager", &[]),
+    ("saga", &["lock_service"]),
+    ("two_phase", &[]),
+    ("paxos", &[]),
+    ("crdt", &[]),
+    ("mutex", &[]),
+    ("swim", &[]),
+    ("textbook", &[]),
+    ("base", &[]),
+    ("machine", &[]),
+];
+
+/// The interface through which a cluster steers the groups inside it.
+const EXCEPTIONS: [&str; 2] = ["cluster::Groups", "cluster::GroupStatus"];
+
+/// The code of a file or a folder, without comments and unit tests.
+fn code(path: &Path) -> String {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.map(|entry| code(&entry.expect("an entry").path())).collect();
+    }
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let lines = text.lines().take_while(|line| *line != "#[cfg(test)]");
+    lines.filter(|line| !line.trim_start().starts_with("//")).collect()
+}
+
+/// The first names after each `crate::`, as modules.
+fn imports(code: &str) -> impl Iterator<Item = String> {
+    code.split("crate::").skip(1).flat_map(|rest| {
+        let list = rest.strip_prefix('{').and_then(|list| list.split(';').next()).unwrap_or_default();
+        let name = |path: &str| {
+            path.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
+        };
+        list.split(',').chain([rest]).map(move |path| name(path).to_lowercase())
+    })
+}
+
+#[test]
+fn rooms_import_only_what_is_below_them() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for entry in fs::read_dir(&source).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        let room = path.file_stem().and_then(|name| name.to_str()).expect("a plain name");
+        let Some((_, allowed)) = ROOMS.iter().find(|(name, _)| *name == room) else {
+            assert_eq!(room, "lib", "it is in no room");
+            continue;
+        };
+        let code = EXCEPTIONS.iter().fold(code(&path), |code, exception| code.replace(exception, ""));
+        for used in imports(&code).filter(|used| ROOMS.iter().any(|(name, _)| name == used)) {
+            assert!(
+                [room, "base", "machine"].iter().chain(*allowed).any(|name| *name == used),
+                "{room} imports {used}"
+            );
+        }
+    }
+}
