@@ -7,8 +7,8 @@
 //!
 //! A [`Coordinator`] drives the transactions that begin at its node. A [`Participant`] votes and applies
 //! decisions. [`Node`] combines the two. The application locks its keys itself, with a
-//! [`LockManager`](crate::lock_manager::LockManager) for example, or leaves that to a database that can prepare
-//! transactions (`resource`).
+//! [`LockManager`](crate::lock_manager::LockManager) for example, or leaves that to a database that can
+//! prepare transactions (`resource`).
 //!
 //! # Guarantees
 //!

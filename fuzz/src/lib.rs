@@ -33,7 +33,7 @@ mod worlds;
 
 pub use tape::Tape;
 
-use quorate_sim::MACHINES;
+use quorate_sim::workloads::MACHINES;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};

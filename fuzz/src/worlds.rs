@@ -3,7 +3,8 @@
 //! A random number generator with a seed takes over where the input ends, and after the faults have stopped.
 
 use crate::Tape;
-use quorate_sim::{Faults, SimRng, SimulatedMachine, Simulation};
+use quorate_sim::workloads::SimulatedMachine;
+use quorate_sim::{Faults, SimRng, Simulation};
 use std::time::Duration;
 
 /// Simulates a machine. The first three bytes are the seed, the number of nodes and the duration of the

@@ -1,4 +1,4 @@
-//! A replicated counter on smol. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds one, and goes on serving the others.
+//! A replicated counter on smol. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds one, and goes on serving.
 
 use quorate_driver::replica::{Builder, Log, WithoutIo};
 use quorate_driver::{Endpoint, Packet, StopReason};
@@ -25,12 +25,8 @@ async fn drive(mut node: Endpoint<Log>, incoming: Receiver<Vec<u8>>) -> Result<(
     let mut peers = HashMap::new();
     loop {
         let timer = Timer::at(node.deadline());
-        let sent = async { Ok(node.transmit().await) };
-        match sent
-            .or(async { Err(incoming.recv().await.ok()) })
-            .or(async { Err(timer.await).or(Err(None)) })
-            .await
-        {
+        let input = async { incoming.recv().await.ok() }.or(async { Err(timer.await).ok() });
+        match async { Ok(node.transmit().await) }.or(async { Err(input.await) }).await {
             Ok(packet) => {
                 let Some(Packet { to, is_urgent, bytes }) = packet? else { continue };
                 _ = peers.entry((to.clone(), is_urgent)).or_insert_with(|| dial(to)).try_send(bytes);
@@ -74,8 +70,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let _node = smol::spawn(drive(node, incoming));
     smol::block_on(async {
         let listener = TcpListener::bind(address).await?;
-        smol::spawn(async move { println!("{:?}", counter.ready().await.and(counter.command(1).await)) })
-            .detach();
+        let add = async move { println!("{:?}", counter.ready().await.and(counter.command(1).await)) };
+        smol::spawn(add).detach();
         loop {
             smol::spawn(read(listener.accept().await?.0, packets.clone())).detach();
         }

@@ -1,7 +1,9 @@
-//! Backups, and the first node of a new cluster. `Replica` has methods for both: `backup`, `restore` and `recover`.
+//! Backups, and the first node of a new cluster. `Replica` has methods for both: `backup`, `restore` and
+//! `recover`.
 //!
-//! A backup is a series of blocks, each after its length (u32, little-endian). The first one is a header in JSON. States
-//! follow, each as its blocks and an empty one. A file has them compressed, and encrypted if there is a key.
+//! A backup is a series of blocks, each after its length (u32, little-endian). The first one is a header in
+//! JSON. States follow, each as its blocks and an empty one. A file has them compressed, and encrypted if
+//! there is a key.
 
 mod file;
 mod recovery;

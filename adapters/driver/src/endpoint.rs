@@ -22,11 +22,12 @@ use crate::{
     oneshot,
 };
 
-/// A node without sockets and timers: packets go in, packets come out, and it has a deadline. Only its storage works on a
-/// thread of its own.
+/// A node without sockets and timers: packets go in, packets come out, and it has a deadline. Only its
+/// storage works on a thread of its own.
 ///
-/// The transport carries whole packets to an address. It may lose, repeat and reorder them. The node believes the sender
-/// that a packet names, so the transport has to keep strangers out. `examples/smol.rs` runs a replica on smol.
+/// The transport carries whole packets to an address. It may lose, repeat and reorder them. The node believes
+/// the sender that a packet names, so the transport has to keep strangers out. `examples/smol.rs` runs a
+/// replica on smol.
 ///
 /// ```
 /// use quorate::replicated::{Outcome, Request, Settings};
@@ -160,8 +161,9 @@ impl<M: Driven> Endpoint<M> {
         self.waker.wake();
     }
 
-    /// Runs the node until it has a packet to send. Returns `None` instead if its [`deadline`](Self::deadline) has become
-    /// earlier. Call it again at that time. The future may be dropped at any time.
+    /// Runs the node until it has a packet to send. Returns `None` instead if its
+    /// [`deadline`](Self::deadline) has become earlier. Call it again at that time. The future may be dropped
+    /// at any time.
     ///
     /// # Errors
     /// The node has stopped, and its storage is closed.
@@ -174,7 +176,8 @@ impl<M: Driven> Endpoint<M> {
         .await
     }
 
-    /// Runs the node, and returns its next packet. Otherwise the waker is woken when it has work before its deadline.
+    /// Runs the node, and returns its next packet. Otherwise the waker is woken when it has work before its
+    /// deadline.
     pub fn poll_transmit(&mut self, context: &mut Context<'_>) -> Poll<Result<Packet, StopReason>> {
         self.waker.register(context.waker());
         let running = self.state.as_mut().map_err(|reason| reason.clone())?;

@@ -190,7 +190,8 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
         [self.machine.deadline(), companion].into_iter().flatten().min()
     }
 
-    /// Returns `true` while another thread works for the node. A clock that is simulated has to wait for that.
+    /// Returns `true` while another thread works for the node. A clock that is simulated has to wait for
+    /// that.
     pub fn is_busy(&self) -> bool {
         self.outputs.storage.is_busy() || self.outputs.companion.as_ref().is_some_and(|one| one.is_busy())
     }

@@ -5,8 +5,8 @@
 //! driver, and `docs/driver.md` lists what a driver must guarantee.
 //!
 //! - [`Endpoint`] is a whole node without sockets and timers. Start here for another runtime.
-//! - [`replica`] is the typed interface that all drivers offer. The features `tls`, `prometheus` and `backup` add the
-//!   modules with these names.
+//! - [`replica`] is the typed interface that all drivers offer. The features `tls`, `prometheus` and `backup`
+//!   add the modules with these names.
 //! - [`Engine`] runs the steps of a machine inside a [`Cluster`](quorate::cluster::Cluster), which decides who the
 //!   peers are. It never blocks. A [`Setup`] starts it.
 //! - [`Storage`] keeps records and snapshots. The [`storage_thread`] calls it, and syncs all queued records

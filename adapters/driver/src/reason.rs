@@ -33,8 +33,8 @@ pub enum StopReason {
     NotMember,
     /// A record or a snapshot could not be encoded: the limits of the machine and of the driver do not match.
     EncodingFailed,
-    /// The state machine of a `Replica` has failed or panicked, or cannot decode a command. The log is intact, and the next
-    /// start applies it again.
+    /// The state machine of a `Replica` has failed or panicked, or cannot decode a command. The log is
+    /// intact, and the next start applies it again.
     Application(String),
     /// The machine, an observer or the storage thread panicked with this message. This is a bug.
     Panicked(String),

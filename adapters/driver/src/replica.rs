@@ -1,5 +1,5 @@
-//! A replicated state machine, for any driver. `Replica` of `quorate-tokio` and of `quorate-threads` is a [`Handle`] with
-//! sockets and timers.
+//! A replicated state machine, for any driver. `Replica` of `quorate-tokio` and of `quorate-threads` is a
+//! [`Handle`] with sockets and timers.
 //!
 //! ```text
 //!  Handle --commands, reads--> bridge <--> Cluster<Log> --records--> storage thread
@@ -7,9 +7,9 @@
 //!    +------ replies ------ applier thread: the StateMachine
 //! ```
 //!
-//! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them on a thread of its
-//! own, so its work never delays a heartbeat. It cannot fall behind by more than the log holds: only a snapshot shortens the
-//! log, and the application takes part in that.
+//! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them on a
+//! thread of its own, so its work never delays a heartbeat. It cannot fall behind by more than the log holds:
+//! only a snapshot shortens the log, and the application takes part in that.
 
 mod applier;
 #[cfg(feature = "backup")]

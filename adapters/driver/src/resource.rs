@@ -9,11 +9,12 @@ use serde::de::DeserializeOwned;
 /// Why a call to a [`Resource`] has failed.
 pub type ResourceError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A database that can prepare a transaction and commit it later, as in XA or with `PREPARE TRANSACTION` of PostgreSQL.
+/// A database that can prepare a transaction and commit it later, as in XA or with `PREPARE TRANSACTION` of
+/// PostgreSQL.
 ///
-/// The calls for one transaction never overlap, also across restarts of the node, and those for different ones do. A call
-/// that takes too long is dropped, and counts as failed. A [`TxId`] converts to text and back. Resources that share a
-/// database server add a name of their own to it.
+/// The calls for one transaction never overlap, also across restarts of the node, and those for different
+/// ones do. A call that takes too long is dropped, and counts as failed. A [`TxId`] converts to text and
+/// back. Resources that share a database server add a name of their own to it.
 ///
 /// ```
 /// use quorate::TxId;
@@ -54,20 +55,23 @@ pub trait Resource: Send + Sync + 'static {
     /// The part of a transaction for one resource. It has up to 64 KiB.
     type Write: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// Makes sure that the write can be committed, whatever happens, and stores that durably. An error is a vote to abort.
+    /// Makes sure that the write can be committed, whatever happens, and stores that durably. An error is a
+    /// vote to abort.
     fn prepare(
         &self,
         tx: TxId,
         write: &Self::Write,
     ) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Applies a prepared transaction durably. Succeeds without an effect if it is not prepared any more. It is repeated
-    /// after an error.
+    /// Applies a prepared transaction durably. Succeeds without an effect if it is not prepared any more. It
+    /// is repeated after an error.
     fn commit(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Undoes a prepared transaction. Succeeds without an effect if it is not prepared. It is repeated after an error.
+    /// Undoes a prepared transaction. Succeeds without an effect if it is not prepared. It is repeated after
+    /// an error.
     fn abort(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Lists the prepared transactions. The node calls it regularly, and aborts those for which it has not voted.
+    /// Lists the prepared transactions. The node calls it regularly, and aborts those for which it has not
+    /// voted.
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 }

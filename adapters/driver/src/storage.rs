@@ -94,7 +94,8 @@ pub trait Storage: Send + 'static {
         len: usize,
     ) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Begins a new snapshot of the state of a group after the entry `last_included`. It has at least `min_bytes`.
+    /// Begins a new snapshot of the state of a group after the entry `last_included`. It has at least
+    /// `min_bytes`.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -135,7 +136,8 @@ pub trait Storage: Send + 'static {
     }
 }
 
-/// Writes a new snapshot, on a thread of its own while the log continues. If it is dropped, the snapshot does not exist.
+/// Writes a new snapshot, on a thread of its own while the log continues. If it is dropped, the snapshot does
+/// not exist.
 pub trait SnapshotWriter: Send {
     /// Appends bytes.
     ///

@@ -227,7 +227,8 @@ fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 impl Tls {
-    /// Reads the certificates of a node. A thread reads them again when they change, and warns before they end.
+    /// Reads the certificates of a node. A thread reads them again when they change, and warns before they
+    /// end.
     ///
     /// # Errors
     /// A file is missing or damaged, or the certificate is not that of a node.
@@ -300,8 +301,8 @@ impl Tls {
     }
 }
 
-/// Uses new certificates as soon as they are in the directory, and warns before the present one ends. Returns when nobody
-/// uses them any more.
+/// Uses new certificates as soon as they are in the directory, and warns before the present one ends. Returns
+/// when nobody uses them any more.
 fn watch(tls: &Weak<Tls>) {
     let (mut failed, mut warned_at) = (None, None::<Instant>);
     while let Some(tls) = tls.upgrade() {

@@ -11,7 +11,7 @@ use crate::prepare::{check_unused, new_cluster_id};
 use crate::recover::begin_cluster;
 use crate::settings::NodeSettings;
 use crate::stop;
-use file::Key;
+use file::{Key, open};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate_server::{BackupHeader, check_backup, restore_backup};
 use quorate_tokio::backup::{NewBackup, explain};

@@ -1,7 +1,7 @@
 //! Backups: the state of all groups at one moment, as a series of blocks.
 //!
-//! The [first block](quorate_tokio::backup) is a [`BackupHeader`]. The state of each group follows, in the order of the
-//! groups. A client gets the blocks one by one from `QUORATE.BACKUP`.
+//! The [first block](quorate_tokio::backup) is a [`BackupHeader`]. The state of each group follows, in the
+//! order of the groups. A client gets the blocks one by one from `QUORATE.BACKUP`.
 //!
 //! The groups are [copied at one moment](crate::freeze). So a transaction over several groups is in a backup completely, or
 //! in doubt without a decision, or not at all.

@@ -3,7 +3,7 @@
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args};
-use quorate_server::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
+use quorate_tokio::tls::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use redis::{ClientTlsConfig, TlsCertificates};
 use std::ffi::OsStr;
 use std::fmt;

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Handshakes at the same time. Further clients wait. There is room for many that do not go on, so that they cannot keep out
-/// others.
+/// Handshakes at the same time. Further clients wait. There is room for many that do not go on, so that they
+/// cannot keep out others.
 static HANDSHAKES: Semaphore = Semaphore::const_new(1024);
 
 /// Completes the handshake with a client. Returns its certificate's owner, if it has presented one.

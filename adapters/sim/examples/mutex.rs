@@ -8,7 +8,7 @@
 use quorate::NodeId;
 use quorate::mutex::Request;
 use quorate_sim::Script;
-use quorate_sim::mutex::{Clients, Machine};
+use quorate_sim::workloads::mutex::{Clients, Machine};
 use std::time::Duration;
 
 fn main() {

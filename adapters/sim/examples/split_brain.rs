@@ -8,8 +8,8 @@ use quorate::NodeId;
 use quorate::election::{Algorithm, Bully, Elect, Ring};
 use quorate::three_phase::{Body, Request, State};
 use quorate_sim::Script;
-use quorate_sim::election::{self, Observers};
-use quorate_sim::three_phase::{self, Transactions};
+use quorate_sim::workloads::election::{self, Observers};
+use quorate_sim::workloads::three_phase::{self, Transactions};
 use std::time::Duration;
 
 /// Three nodes commit a transaction. The last one is cut off between its vote and the second phase. The

@@ -27,22 +27,21 @@
 //! The search is breadth-first, so the first violation has a schedule of minimal length.
 //!
 //! Each file can be read alone: `node` takes a step, `fingerprint` and `visited` compare states, `search` connects them,
-//! `setup` chooses the first state, and `counterexample` prints the schedule of a violation. `bootstrap` is a search
-//! of its own, for a machine whose nodes change their IDs.
+//! `setup` chooses the first state, and `counterexample` prints the schedule of a violation.
 
-mod bootstrap;
+pub(crate) mod fingerprint;
+pub(crate) mod visited;
+
 mod counterexample;
-mod fingerprint;
 mod node;
 mod search;
 mod setup;
-mod visited;
 
-pub use bootstrap::search_bootstrap;
 pub use counterexample::Counterexample;
 pub use search::search;
 
-use crate::workload::{Workload, WorkloadContext};
+use crate::Script;
+use crate::world::workload::{Workload, WorkloadContext};
 use quorate::{DurableMachine, NodeId};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -92,7 +91,7 @@ pub trait ExploredWorkload<M: DurableMachine>: Workload<M> + Clone + Hash {
 }
 
 /// A kind of client request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RequestKind {
     /// Changes the replicated state. In two-phase commit, this is a transaction.
     Write,
@@ -112,6 +111,28 @@ pub enum RequestKind {
     Transfer,
     /// A node of `cluster` restarts with an empty disk.
     LoseDisk,
+}
+
+impl RequestKind {
+    /// All kinds, each with its name on the command line.
+    pub const NAMED: [(&str, Self); 9] = [
+        ("write", Self::Write),
+        ("read", Self::Read),
+        ("snapshot", Self::Snapshot),
+        ("join", Self::Join),
+        ("promote", Self::Promote),
+        ("remove", Self::Remove),
+        ("replace", Self::Replace),
+        ("transfer", Self::Transfer),
+        ("lose-disk", Self::LoseDisk),
+    ];
+}
+
+impl<M: DurableMachine + 'static, S: ExploredWorkload<M>> Script<M, S> {
+    /// Submits a request of a search to a node.
+    pub fn submit(&mut self, node: NodeId, kind: RequestKind, number: u64) {
+        self.act(|workload, context| workload.submit(kind, number, node, context));
+    }
 }
 
 /// Bounds of a search.

@@ -1,16 +1,34 @@
 //! The simulated cluster and its event loop.
 
-use crate::clock::SkewedClock;
-use crate::coverage::{Coverage, Fault};
-use crate::disk_store::SnapshotJob;
-use crate::driver::node_index;
-use crate::event_queue::{EventQueue, SimEvent};
-use crate::faults::Faults;
-use crate::network::Network;
-use crate::node::SimNode;
-use crate::rng::SimRng;
-use crate::trace::Trace;
-use crate::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
+pub(crate) mod clock;
+pub(crate) mod coverage;
+pub(crate) mod disk_store;
+pub(crate) mod driver;
+pub(crate) mod faults;
+pub(crate) mod rng;
+pub(crate) mod script;
+pub(crate) mod simulation;
+pub(crate) mod trace;
+pub(crate) mod workload;
+
+mod disk;
+mod event_queue;
+mod nemesis;
+mod network;
+mod node;
+mod process;
+
+use crate::world::clock::SkewedClock;
+use crate::world::coverage::{Coverage, Fault};
+use crate::world::disk_store::SnapshotJob;
+use crate::world::driver::node_index;
+use crate::world::event_queue::{EventQueue, SimEvent};
+use crate::world::faults::Faults;
+use crate::world::network::Network;
+use crate::world::node::SimNode;
+use crate::world::rng::SimRng;
+use crate::world::trace::Trace;
+use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::{ClusterId, DurableMachine, GroupId, Instant, NodeId, Position};
 use std::fmt;
 use std::io::Write;
@@ -53,7 +71,7 @@ pub struct World<M: DurableMachine, S> {
     pub(crate) workload: S,
     pub(crate) context: WorkloadContext<M>,
     pub(crate) environment: Environment,
-    pub(crate) hold_filter: Option<crate::script::HoldFilter<M>>,
+    pub(crate) hold_filter: Option<crate::world::script::HoldFilter<M>>,
     pub(crate) held_frames: Vec<u32>,
 }
 

@@ -2,8 +2,9 @@
 
 use quorate::{DurableMachine, NodeId, Position};
 use quorate_sim::explore::{Bounds, ExploredWorkload, RequestKind, SearchReport, search};
-use quorate_sim::raft::{Machine, Proposals};
-use quorate_sim::{At, Check, SimulatedMachine, Workload, WorkloadContext, ensure, three_phase};
+use quorate_sim::workloads::raft::{Machine, Proposals};
+use quorate_sim::workloads::{SimulatedMachine, three_phase};
+use quorate_sim::{At, Check, Workload, WorkloadContext, ensure};
 use std::panic::{UnwindSafe, catch_unwind};
 
 const BOUNDS: Bounds<'_> = Bounds {

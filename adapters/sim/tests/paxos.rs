@@ -5,7 +5,7 @@ use quorate::paxos::{MultiPaxos, Update};
 use quorate::raft::{self, Raft};
 use quorate::space::Heap;
 use quorate::{DurableMachine, NodeId};
-use quorate_sim::log::{self, ReplicatedLog};
+use quorate_sim::workloads::paxos::log::{self, ReplicatedLog};
 use quorate_sim::{At, Check, Script, Workload, WorkloadContext, World};
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! Replicated state and locks on the threads of the standard library, without an async runtime.
 //!
-//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster, and heals.
+//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster,
+//! and heals.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};
@@ -43,10 +44,10 @@
 //!
 //! # Any other machine
 //!
-//! A [`Node`] runs any [`quorate`] machine. It has a thread for that, a thread for its [`Storage`], and threads for the
-//! connections to and from each peer. Nodes in one process can use a [`Loopback`] instead of connections. The
-//! driver makes no protocol decisions. A cloneable [`Handle`] sends requests and blocks. Each request returns
-//! its outcome, or a [`RequestError`] that tells whether it may have an effect.
+//! A [`Node`] runs any [`quorate`] machine. It has a thread for that, a thread for its [`Storage`], and
+//! threads for the connections to and from each peer. Nodes in one process can use a [`Loopback`] instead of
+//! connections. The driver makes no protocol decisions. A cloneable [`Handle`] sends requests and blocks.
+//! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
 //! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are fixed. With
 //! [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost their data.

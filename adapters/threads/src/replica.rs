@@ -12,11 +12,12 @@ use quorate_driver::replica::{
 
 use crate::{Builder, Node, StopReason};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. It stores its data, finds or
-/// joins its cluster, and heals after the loss of its disk. [The front page](crate) has an example.
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. It stores its
+/// data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
+/// example.
 ///
-/// Its methods block, and are otherwise those of a [`replica::Handle`], which describes them and their errors. Clones refer to
-/// the same node, which stops as in a crash when the last one is dropped.
+/// Its methods block, and are otherwise those of a [`replica::Handle`], which describes them and their
+/// errors. Clones refer to the same node, which stops as in a crash when the last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine> {
     node: Arc<Node<Log>>,
@@ -25,8 +26,8 @@ pub struct Replica<S: StateMachine> {
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> Replica<S> {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`. End with
-    /// `.start()`.
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with `.start()`.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> replica::Builder<S, Threads> {
         replica::Builder::new(address, directory)
     }
@@ -159,7 +160,8 @@ impl LockGuard {
         self.0.token()
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is lost.
+    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
+    /// lost.
     #[must_use]
     pub fn remaining(&self) -> std::time::Duration {
         self.0.remaining()

@@ -1,6 +1,4 @@
-//! Seat reservations on several machines, with TLS.
-//!
-//! `seats DIRECTORY CERTIFICATES OWN_ADDRESS ADDRESS...` reserves a seat for this node, and goes on serving the others.
+//! Seat reservations with TLS. `seats DIRECTORY CERTIFICATES OWN_ADDRESS ADDRESS...` reserves a seat.
 
 use quorate::{EntryMeta, State};
 use quorate_tokio::{Error, Replica};

@@ -4,7 +4,8 @@
 //! cargo run -p quorate-tokio --example sqlite -- data-1 127.0.0.1:7501 127.0.0.1:7501 127.0.0.1:7502 127.0.0.1:7503
 //! ```
 //!
-//! The arguments are the directory and the address of this node, and the addresses of the cluster. `.status` shows the members.
+//! The arguments are the directory and the address of this node, and the addresses of the cluster. `.status`
+//! shows the members.
 
 use std::fs::File;
 use std::io::{self, Read};

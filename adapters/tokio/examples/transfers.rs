@@ -1,5 +1,5 @@
-//! Transfers between accounts in PostgreSQL and in SQLite, with two-phase commit. Kill either process at any moment: the total
-//! stays the same.
+//! Transfers between accounts in PostgreSQL and in SQLite, with two-phase commit. Kill either process at any
+//! moment: the total stays the same.
 //!
 //! ```sh
 //! transfers postgres "host=localhost user=postgres" log-1 127.0.0.1:7501 127.0.0.1:7502 &

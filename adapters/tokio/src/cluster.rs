@@ -18,36 +18,24 @@ use crate::node::Node;
 /// cluster is dropped.
 ///
 /// ```
-/// use quorate_kv::keyspace::{OperationReply, WriteOperation, Command, Keyspace, Reply};
 /// use quorate::replicated::{Outcome, Request, Settings};
 /// use quorate::{NodeId, Replicated, space::Heap};
-/// use quorate_tokio::{Handle, TestCluster};
-///
-/// type Store = Replicated<Keyspace, Heap<3, 1024>>;
-///
-/// async fn add_one(handle: &Handle<Store>) -> Result<Outcome<Keyspace>, Box<dyn std::error::Error>> {
-///     let add = WriteOperation::Add { key: "visits".into(), delta: 1 };
-///     Ok(handle.request(Request::Command(Command::Write(add))).await?)
-/// }
+/// use quorate_kv::keyspace::{Command, Keyspace, WriteOperation};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let mut cluster = TestCluster::<Store>::start(3, Settings::new).await?;
-/// let (one, two) = (NodeId::new(1), NodeId::new(2));
-/// let first = add_one(cluster.handle(one)).await?;
-/// assert!(matches!(first, Outcome::Applied { reply: Reply::Operation(OperationReply::Integer(1)), .. }));
-///
-/// cluster.kill(one).await;
-/// let second = add_one(cluster.handle(two)).await?;
-/// assert!(matches!(second, Outcome::Applied { reply: Reply::Operation(OperationReply::Integer(2)), .. }));
+/// let mut cluster = quorate_tokio::TestCluster::<Replicated<Keyspace, Heap>>::start(3, Settings::new).await?;
+/// cluster.kill(NodeId::new(1)).await;
+/// let add = Command::Write(WriteOperation::Add { key: "visits".into(), delta: 1 });
+/// let outcome = cluster.handle(NodeId::new(2)).request(Request::Command(add)).await?;
+/// assert!(matches!(outcome, Outcome::Applied { .. }));
 /// # Ok(())
 /// # }
 /// ```
 pub struct TestCluster<M: Driven> {
     nodes: BTreeMap<NodeId, TestNode<M>>,
-    /// Pairs of nodes whose messages are dropped, the smaller ID first.
+    /// Messages from the first node to the second are dropped.
     cuts: BTreeSet<(NodeId, NodeId)>,
-    limits: Limits,
 }
 
 struct TestNode<M: Driven> {
@@ -71,10 +59,12 @@ impl<M: Driven> TestCluster<M> {
         let ids: Vec<_> = (1..=count).map(NodeId::new).collect();
         let mut nodes = BTreeMap::new();
         for id in &ids {
-            nodes.insert(*id, TestNode::new(settings(*id, &ids)).map_err(listen_error)?);
+            let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
+            let address = listener.local_addr().map_err(listen_error)?.to_string();
+            let (settings, disk) = (settings(*id, &ids), MemoryDisk::default());
+            nodes.insert(*id, TestNode { settings, disk, listener, address, node: None });
         }
-        let limits = Limits { max_backoff: Duration::from_millis(200), ..Limits::default() };
-        let mut cluster = Self { nodes, cuts: BTreeSet::new(), limits };
+        let mut cluster = Self { nodes, cuts: BTreeSet::new() };
         for id in ids {
             cluster.restart(id).await?;
         }
@@ -97,10 +87,7 @@ impl<M: Driven> TestCluster<M> {
     /// The node does not run.
     #[must_use]
     pub fn handle(&self, id: NodeId) -> &Handle<M> {
-        match self.nodes.get(&id).and_then(|member| member.node.as_ref()) {
-            Some(node) => node.handle(),
-            None => panic!("node {id} does not run"),
-        }
+        self.running(id).unwrap_or_else(|| panic!("node {id} does not run"))
     }
 
     /// Disk of a node, which can be paused or set to fail.
@@ -109,10 +96,7 @@ impl<M: Driven> TestCluster<M> {
     /// The node does not exist.
     #[must_use]
     pub fn disk(&self, id: NodeId) -> &MemoryDisk {
-        match self.nodes.get(&id) {
-            Some(member) => &member.disk,
-            None => panic!("node {id} does not exist"),
-        }
+        &self.nodes.get(&id).unwrap_or_else(|| panic!("node {id} does not exist")).disk
     }
 
     /// Stops a node as in a crash. Returns `None` if it does not run.
@@ -138,23 +122,19 @@ impl<M: Driven> TestCluster<M> {
         self.kill(id).await;
         let addresses: Vec<_> = self.nodes.iter().map(|(id, member)| (*id, member.address.clone())).collect();
         let Some(member) = self.nodes.get_mut(&id) else { panic!("node {id} does not exist") };
-        let listener = member.listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let node = Node::builder(ClusterId::new(1), id, member.settings.clone())
             .peers(addresses)
-            .listener(listener.map_err(listen_error)?)
-            .limits(self.limits)
+            .std_listener(member.listener.try_clone().map_err(listen_error)?)
+            .limits(Limits { max_backoff: Duration::from_millis(200), ..Limits::default() })
             .start(member.disk.open())
             .await?;
-        for (a, b) in self.cuts.iter().filter(|(a, b)| *a == id || *b == id) {
-            node.handle().set_cut(if *a == id { *b } else { *a }, true);
-        }
+        self.cuts.iter().filter(|(from, _)| *from == id).for_each(|(_, to)| node.handle().set_cut(*to, true));
         member.node = Some(node);
         Ok(())
     }
 
     /// Drops all messages between two nodes until [`heal`](Self::heal).
     pub fn cut(&mut self, a: NodeId, b: NodeId) {
-        self.cuts.insert((a.min(b), a.max(b)));
         self.set_cut(a, b, true);
     }
 
@@ -166,32 +146,23 @@ impl<M: Driven> TestCluster<M> {
 
     /// Stops dropping the messages between two nodes.
     pub fn heal(&mut self, a: NodeId, b: NodeId) {
-        self.cuts.remove(&(a.min(b), a.max(b)));
         self.set_cut(a, b, false);
     }
 
     /// Stops dropping messages.
     pub fn heal_all(&mut self) {
-        for (a, b) in std::mem::take(&mut self.cuts) {
-            self.set_cut(a, b, false);
+        self.cuts.clone().into_iter().for_each(|(a, b)| self.heal(a, b));
+    }
+
+    fn set_cut(&mut self, a: NodeId, b: NodeId, is_cut: bool) {
+        for (from, to) in [(a, b), (b, a)] {
+            _ = if is_cut { self.cuts.insert((from, to)) } else { self.cuts.remove(&(from, to)) };
+            self.running(from).inspect(|node| node.set_cut(to, is_cut));
         }
     }
 
-    fn set_cut(&self, a: NodeId, b: NodeId, cut: bool) {
-        for (one, other) in [(a, b), (b, a)] {
-            if let Some(node) = self.nodes.get(&one).and_then(|member| member.node.as_ref()) {
-                node.handle().set_cut(other, cut);
-            }
-        }
-    }
-}
-
-impl<M: Driven> TestNode<M> {
-    fn new(settings: M::Settings) -> io::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        listener.set_nonblocking(true)?;
-        let address = listener.local_addr()?.to_string();
-        Ok(Self { settings, disk: MemoryDisk::default(), listener, address, node: None })
+    fn running(&self, id: NodeId) -> Option<&Handle<M>> {
+        self.nodes.get(&id)?.node.as_ref().map(Node::handle)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Replicated state, locks and two-phase commit on tokio.
 //!
-//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster, and heals.
+//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster,
+//! and heals.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};
@@ -31,9 +32,9 @@
 //! # }
 //! ```
 //!
-//! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on disk.
-//! `Replica<Locks>` grants [locks](ReplicaHandle::lock), and [`Transactions`] commits to several databases together.
-//! `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on
+//! disk. `Replica<Locks>` grants [locks](ReplicaHandle::lock), and [`Transactions`] commits to several
+//! databases together. `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
 //! # Features
 //!
@@ -45,9 +46,9 @@
 //!
 //! # Any other machine
 //!
-//! A [`Node`] runs any [`quorate`] machine. It has a task for that, a thread for its [`Storage`], and connections to and from
-//! each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests. Each request returns its
-//! outcome, or a [`RequestError`] that tells whether it may have an effect.
+//! A [`Node`] runs any [`quorate`] machine. It has a task for that, a thread for its [`Storage`], and
+//! connections to and from each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests.
+//! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
 //! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are fixed. With
 //! [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost their data.

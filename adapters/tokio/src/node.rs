@@ -302,18 +302,15 @@ impl<M: Driven> fmt::Debug for Builder<M> {
 }
 
 async fn bind(listen: Option<Listen>) -> Result<Option<TcpListener>, StartError> {
-    match listen {
-        None => Ok(None),
-        Some(Listen::Listener(listener)) => Ok(Some(listener)),
+    let (bound, address) = match listen {
+        None => return Ok(None),
+        Some(Listen::Listener(listener)) => return Ok(Some(listener)),
         Some(Listen::Std(listener)) => {
-            let converted = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
-            converted.map(Some).map_err(|source| StartError::Listen { address: "the socket".into(), source })
+            (listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)), "a socket".into())
         }
-        Some(Listen::Address(address)) => TcpListener::bind(&address)
-            .await
-            .map(Some)
-            .map_err(|source| StartError::Listen { address, source }),
-    }
+        Some(Listen::Address(address)) => (TcpListener::bind(&address).await, address),
+    };
+    bound.map(Some).map_err(|source| StartError::Listen { address, source })
 }
 
 /// Waits until the machine ends for any reason, closes connections and storage, and then reports the reason.
@@ -332,8 +329,5 @@ async fn supervise(
 }
 
 fn stop_reason(error: JoinError) -> StopReason {
-    match error.try_into_panic() {
-        Ok(panic) => StopReason::of_panic(&*panic),
-        Err(_) => StopReason::Killed,
-    }
+    error.try_into_panic().map_or(StopReason::Killed, |panic| StopReason::of_panic(&*panic))
 }

@@ -10,11 +10,12 @@ use quorate_driver::replica::{self, Error, Log, Prepared, Runtime, StateMachine}
 
 use crate::{Builder, Node, StopReason};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`](crate::Locks). It stores its data,
-/// finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an example.
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`](crate::Locks). It
+/// stores its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate)
+/// has an example.
 ///
-/// Its requests are those of a [`replica::Handle`]. Clones refer to the same node, which stops as in a crash when the last
-/// one is dropped.
+/// Its requests are those of a [`replica::Handle`]. Clones refer to the same node, which stops as in a crash
+/// when the last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine> {
     node: Arc<Node<Log>>,
@@ -22,8 +23,8 @@ pub struct Replica<S: StateMachine> {
 }
 
 impl<S: StateMachine> Replica<S> {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`. End with
-    /// `.start().await`.
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with `.start().await`.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> replica::Builder<S, Tokio> {
         replica::Builder::new(address, directory)
     }

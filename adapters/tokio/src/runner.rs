@@ -42,7 +42,8 @@ pub(crate) async fn run<M: Driven>(
         let began_at = tokio::time::Instant::now();
         match step(&mut engine, &mut inbox) {
             Ok(Drained::Fully) => {
-                // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has work for them.
+                // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has
+                // work for them.
                 let held_since = began_at.elapsed().is_zero().then(std::time::Instant::now);
                 while held_since.is_some_and(|since| since.elapsed() < MAX_HOLD) {
                     let is_busy = engine.is_busy();

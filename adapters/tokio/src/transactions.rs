@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use quorate::two_phase::coordinator::{AbortReason, Outcome, Reason, Request};
 use quorate::two_phase::resource::{Call, Calls};
 use quorate::two_phase::{self, ByRole, Config, Transaction};
-use quorate::{ClusterId, NodeId, TxId, space::Heap};
+use quorate::{ClusterId, NodeId, Position, SnapshotId, TxId, space::Heap};
 use quorate_driver::sync::lock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -32,11 +32,11 @@ impl<W: Clone + std::fmt::Debug + Serialize + serde::de::DeserializeOwned + 'sta
 {
 }
 
-/// One of up to 32 nodes that change their [`Resource`]s together or not at all. Each coordinates its own transactions, up to
-/// 1,024 at once. `examples/transfers.rs` moves money between PostgreSQL and SQLite.
+/// One of up to 32 nodes that change their [`Resource`]s together or not at all. Each coordinates its own
+/// transactions, up to 1,024 at once. `examples/transfers.rs` moves money between PostgreSQL and SQLite.
 ///
-/// **A prepared transaction keeps its locks while its coordinator is down.** So a node has to come back, with its directory.
-/// [`quorate::two_phase`] has the guarantees. Dropping the value stops the node as in a crash.
+/// **A prepared transaction keeps its locks while its coordinator is down.** So a node has to come back, with
+/// its directory. [`quorate::two_phase`] has the guarantees. Dropping the value stops the node as in a crash.
 #[derive(Debug)]
 pub struct Transactions<R: Resource> {
     node: Node<Machine<R::Write>>,
@@ -51,14 +51,22 @@ pub struct TransactionsBuilder<R> {
     directory: PathBuf,
     resource: R,
     addresses: Vec<String>,
+    name: String,
     timeout: Duration,
     security: Option<Arc<dyn Security>>,
 }
 
 impl<R: Resource> TransactionsBuilder<R> {
-    /// Lists all nodes, this one included. The list never changes its order or its length, and is the same on all nodes.
+    /// Lists all nodes, this one included. The list never changes its order or its length, and is the same on
+    /// all nodes.
     pub fn cluster(self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self { addresses: addresses.into_iter().map(Into::into).collect(), ..self }
+    }
+
+    /// Names this cluster. A node refuses the peers and the directories of another name, so give each cluster
+    /// its own.
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..self }
     }
 
     /// The time for a call to the resource, and for all votes. The default is 5 s.
@@ -66,25 +74,28 @@ impl<R: Resource> TransactionsBuilder<R> {
         Self { timeout, ..self }
     }
 
-    /// Encrypts the connections, for example with `Tls::open(directory)`. **Without it, anyone who can connect can take part.**
+    /// Encrypts the connections, for example with `Tls::open(directory)`. **Without it, anyone who can
+    /// connect can take part.**
     pub fn security(self, security: Arc<dyn Security>) -> Self {
         Self { security: Some(security), ..self }
     }
 
-    /// Starts the node, which then completes the transactions of its last run. A new cluster works once all nodes have met.
+    /// Starts the node, which then completes the transactions of its last run. A new cluster works once all
+    /// nodes have met.
     ///
     /// # Errors
     /// The list lacks this node, or the port or the directory cannot be used.
     pub async fn start(self) -> Result<Transactions<R>, Error> {
-        let Self { address, directory, resource, addresses, timeout, security } = self;
+        let Self { address, directory, resource, addresses, name, timeout, security } = self;
         let peers: Vec<_> = (1..).map(NodeId::new).zip(addresses.iter().cloned()).collect();
         let (id, ids) =
             (id_of(&addresses, &address, ErrorKind::Setup)?, Vec::from_iter(peers.iter().map(|(id, _)| *id)));
         let config = Config { vote_timeout: timeout, allows_one_phase: false, ..Config::new(id, &ids) };
         let worker = Arc::new(Worker { resource, calls: Mutex::default(), changed: Notify::new(), timeout });
         let observer = Arc::clone(&worker);
-        let builder = Node::<Machine<R::Write>>::builder(ClusterId::new(ids.len() as u64), id, config)
-            .observe(move |event| {
+        let cluster = SnapshotId::of(Position::ORIGIN, format!("{name}/{}", ids.len()).as_bytes()).digest;
+        let builder =
+            Node::<Machine<R::Write>>::builder(ClusterId::new(cluster), id, config).observe(move |event| {
                 if let ByRole::Participant(event) = event {
                     lock(&observer.calls).on_event(&event);
                     observer.changed.notify_one();
@@ -111,22 +122,17 @@ impl<R: Resource> Transactions<R> {
         directory: impl Into<PathBuf>,
         resource: R,
     ) -> TransactionsBuilder<R> {
-        let (address, directory, timeout) = (address.into(), directory.into(), Duration::from_secs(5));
-        TransactionsBuilder {
-            addresses: vec![address.clone()],
-            address,
-            directory,
-            resource,
-            timeout,
-            security: None,
-        }
+        let (address, directory, name) = (address.into(), directory.into(), String::new());
+        let (addresses, timeout) = (vec![address.clone()], Duration::from_secs(5));
+        TransactionsBuilder { address, directory, resource, addresses, name, timeout, security: None }
     }
 
-    /// Makes the resource at each address apply its write, or none of them. Returns once the decision to commit is durable.
-    /// The resources apply it right after that.
+    /// Makes the resource at each address apply its write, or none of them. Returns once the decision to
+    /// commit is durable. The resources apply it right after that.
     ///
     /// # Errors
-    /// A resource has refused, or a node has not voted in time: nothing has changed. Or this node has stopped.
+    /// A resource has refused, or a node has not voted in time: nothing has changed. Or this node has
+    /// stopped.
     pub async fn transact(
         &self,
         writes: impl IntoIterator<Item = (impl AsRef<str>, R::Write)>,
@@ -233,7 +239,7 @@ impl<R: Resource> Worker<R> {
         loop {
             let prepared = self.limit(async { self.resource.prepared().await }).await;
             let admitted = node.status().borrow().admitted.clone();
-            // Rule transactions.orphan.admitted: A node aborts no orphan before its peers have confirmed that it has its log.
+            // A node aborts no orphan before its peers have confirmed that it has its log.
             let is_confirmed = |tx: &TxId| {
                 admitted.contains(&tx.coordinator)
                     || tx.coordinator == node.id() && admitted.len() >= nodes.min(2) - 1

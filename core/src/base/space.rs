@@ -23,7 +23,8 @@ pub trait Space: Copy + Debug + 'static {
     const REQUESTS: usize;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
-    /// True if the collections are on the heap. It affects default settings, and a few settings have no effect without it.
+    /// True if the collections are on the heap. It affects default settings, and a few settings have no
+    /// effect without it.
     const IS_ON_HEAP: bool = false;
 
     /// One item per voter.

@@ -192,8 +192,8 @@ const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreErro
 }
 
 impl<M: DurableMachine> Cluster<M> {
-    /// Reports a message that has arrived intact, and that [`decode_message`](DurableMachine::decode_message) has refused.
-    /// If it comes from the leader of this node, the node cannot follow, and stops.
+    /// Reports a message that has arrived intact, and that [`decode_message`](DurableMachine::decode_message)
+    /// has refused. If it comes from the leader of this node, the node cannot follow, and stops.
     pub fn handle_undecodable(&mut self, now: Instant, from: NodeId, bytes: &[u8]) {
         let Some((member, machine)) = self.running(now) else { return };
         let Some((&[1], (session, _))) =

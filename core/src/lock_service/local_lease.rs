@@ -5,8 +5,8 @@ use core::time::Duration;
 /// A hundredth of a lease is a margin for a local clock that is slower than the cluster's.
 const CLOCK_DRIFT_DIVISOR: u32 = 100;
 
-/// The time for which a holder may rely on its session, and when it renews it. All times are those of one monotonic clock of
-/// the holder, since any origin.
+/// The time for which a holder may rely on its session, and when it renews it. All times are those of one
+/// monotonic clock of the holder, since any origin.
 ///
 /// ```
 /// use core::time::Duration;
@@ -27,8 +27,8 @@ impl LocalLease {
     /// A session that has ended, or may have.
     pub const LOST: Self = Self { ttl: Duration::ZERO, ends_at: Duration::ZERO };
 
-    /// The lease after the cluster has confirmed a command that opens or renews the session. It runs from the time at which
-    /// that command was *sent*, because the cluster's begins later.
+    /// The lease after the cluster has confirmed a command that opens or renews the session. It runs from the
+    /// time at which that command was *sent*, because the cluster's begins later.
     pub fn confirmed(ttl: Duration, sent_at: Duration) -> Self {
         Self { ttl, ends_at: sent_at.saturating_add(ttl - ttl / CLOCK_DRIFT_DIVISOR) }
     }
@@ -43,7 +43,8 @@ impl LocalLease {
         self.ends_at.saturating_sub(self.ttl - self.ttl / 4)
     }
 
-    /// How long the session surely exists. A holder does not use a lock, or accept a grant, once this is zero.
+    /// How long the session surely exists. A holder does not use a lock, or accept a grant, once this is
+    /// zero.
     pub const fn remaining(self, now: Duration) -> Duration {
         self.ends_at.saturating_sub(now)
     }

@@ -54,8 +54,9 @@ pub struct EntryMeta {
 /// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
 /// type or in the code, not in the configuration of a node.
 ///
-/// Most applications implement the shorter [`State`](crate::State). This trait adds queries and notifications, and leaves
-/// the encoding to the application. [`Replicated`](crate::Replicated) has an example.
+/// Most applications implement the shorter [`State`](crate::State). This trait adds queries and
+/// notifications, and leaves the encoding to the application. [`Replicated`](crate::Replicated) has an
+/// example.
 pub trait Application: Debug + Default + 'static {
     /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if that
     /// fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).

@@ -172,7 +172,8 @@ pub trait Snapshot {
     /// The sink is full.
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
 
-    /// Returns false if the snapshot may leave out a state that the application stores itself. No follower gets it.
+    /// Returns false if the snapshot may leave out a state that the application stores itself. No follower
+    /// gets it.
     fn needs_state(&self) -> bool {
         true
     }
@@ -417,8 +418,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::De
 
     /// Lets the application apply one more entry. Returns true if one is waiting.
     ///
-    /// A machine applies all committed entries in `poll`, however long they take. From the first call on, it applies one for
-    /// each call. So a driver that calls this whenever `poll` has returned `None` can send heartbeats in between.
+    /// A machine applies all committed entries in `poll`, however long they take. From the first call on, it
+    /// applies one for each call. So a driver that calls this whenever `poll` has returned `None` can send
+    /// heartbeats in between.
     fn pace(&mut self) -> bool {
         false
     }

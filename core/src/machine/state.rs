@@ -1,15 +1,16 @@
-//! The short way to a replicated application: a type that serde encodes, and a function that applies a command.
+//! The short way to a replicated application: a type that serde encodes, and a function that applies a
+//! command.
 
 use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::{Application, EntryMeta, Timestamp};
 use core::fmt::Debug;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// State in memory that every node of a cluster holds. `Replica` of `quorate-tokio` and of `quorate-threads` runs it,
-/// and it is an [`Application`] for all other drivers.
+/// State in memory that every node of a cluster holds. `Replica` of `quorate-tokio` and of `quorate-threads`
+/// runs it, and it is an [`Application`] for all other drivers.
 ///
-/// **It has to be deterministic.** The same commands at the same times give the same state and the same replies on every
-/// node. So they depend on no clock, no randomness and no iteration order of a hash map.
+/// **It has to be deterministic.** The same commands at the same times give the same state and the same
+/// replies on every node. So they depend on no clock, no randomness and no iteration order of a hash map.
 ///
 /// ```
 /// use quorate::{EntryMeta, State};
@@ -35,10 +36,10 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// # Upgrades
 ///
-/// Nodes are upgraded one after the other, so two releases share a log for a while. Add new variants at the end of the
-/// command, raise [`VERSION`](Self::VERSION), and name them in [`version_of`](Self::version_of). The cluster refuses them
-/// until all nodes run the new release, and each node can go back until the first one is accepted. A node that gets a
-/// command which it cannot decode stops, and says so.
+/// Nodes are upgraded one after the other, so two releases share a log for a while. Add new variants at the
+/// end of the command, raise [`VERSION`](Self::VERSION), and name them in [`version_of`](Self::version_of).
+/// The cluster refuses them until all nodes run the new release, and each node can go back until the first
+/// one is accepted. A node that gets a command which it cannot decode stops, and says so.
 pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// The version of this release, from 1 on.
     const VERSION: u8 = 1;
@@ -64,8 +65,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
     fn tick(&mut self, _entry: EntryMeta) {}
 
-    /// Encodes the state so that the release of `version` can read it. No later command has been applied. Only a release
-    /// that changes the fields of the state needs this function and the next one.
+    /// Encodes the state so that the release of `version` can read it. No later command has been applied.
+    /// Only a release that changes the fields of the state needs this function and the next one.
     ///
     /// # Errors
     /// The sink is full.

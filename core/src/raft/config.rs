@@ -52,9 +52,9 @@ pub struct Config<S: Space> {
     pub record_bytes: usize,
     /// Maximum size of the log in memory. A checkpoint writes all of it in a single record.
     pub window_bytes: u64,
-    /// Number of entries that stay in memory although a snapshot covers them, so that a follower which is a little behind
-    /// needs no snapshot. They take at most a quarter of `window_bytes` more, and yield their places to new entries. The
-    /// default is 0. Only a log on the heap keeps any.
+    /// Number of entries that stay in memory although a snapshot covers them, so that a follower which is a
+    /// little behind needs no snapshot. They take at most a quarter of `window_bytes` more, and yield their
+    /// places to new entries. The default is 0. Only a log on the heap keeps any.
     pub trailing_entries: u32,
     /// The propagation of a new commit index to followers.
     pub commit_propagation: CommitPropagation,

@@ -7,8 +7,8 @@ use crate::durable::{Epoch, Ledger};
 use crate::space::Window;
 use crate::{Command, Index, Position, Space, Term};
 
-/// The entries after `base`. A snapshot covers `base` and everything before it. Some of those may stay in the window as
-/// *trailing* entries, for followers that are a little behind.
+/// The entries after `base`. A snapshot covers `base` and everything before it. Some of those may stay in the
+/// window as *trailing* entries, for followers that are a little behind.
 #[derive(Debug)]
 // The window comes last, since it is large: see `Raft`.
 #[repr(C)]
@@ -154,7 +154,8 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable = self.durable.min(index);
     }
 
-    /// Removes the entries up to `to`, which a snapshot covers. The last ones stay, up to a number and a size.
+    /// Removes the entries up to `to`, which a snapshot covers. The last ones stay, up to a number and a
+    /// size.
     pub(super) fn compact(&mut self, to: Position, (kept_entries, kept_bytes): (usize, u64)) {
         assert!(self.contains(to) && to.index >= self.base.index, "only entries in the log are compacted");
         self.base_end_bytes = self.end_bytes(to.index);

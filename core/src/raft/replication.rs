@@ -174,7 +174,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 // Rule raft.append.truncate: A conflicting entry is removed with all entries after it (Raft 5.3).
                 self.log.truncate(last_matched.index);
                 if S::MEMBERSHIP_CHANGES && self.last_change > last_matched.index {
-                    // Rule raft.members.truncated: A membership change that is removed from the log is undone.
+                    // Rule raft.members.truncated: A membership change that is removed from the log is
+                    // undone.
                     self.refresh_members().map_err(|_| Stop::Invalid)?;
                 }
             }

@@ -131,14 +131,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(())
     }
 
-    /// Keeps the current snapshot from followers, because it lacks the state: the application stores that itself. Call
-    /// this after such a snapshot has compacted the log, and after a restart. When a follower needs the state,
-    /// [`awaits_snapshot`](Self::awaits_snapshot) asks for a snapshot that has it. Has an effect only on the heap.
+    /// Keeps the current snapshot from followers, because it lacks the state: the application stores that
+    /// itself. Call this after such a snapshot has compacted the log, and after a restart. When a follower
+    /// needs the state, [`awaits_snapshot`](Self::awaits_snapshot) asks for a snapshot that has it. Has an
+    /// effect only on the heap.
     pub fn withhold_snapshot(&mut self) {
         self.withholds_snapshot = self.snapshot.is_some();
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
-            // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the state.
+            // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the
+            // state.
             if matches!(progress.state, ProgressState::Snapshot { .. }) {
                 progress.state = ProgressState::Probe { sent: false };
             }

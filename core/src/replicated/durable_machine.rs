@@ -37,8 +37,9 @@ pub struct Settings<S: Space> {
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
-    /// The application stores its state itself. A snapshot then [needs the state](crate::Snapshot::needs_state) only if a
-    /// follower waits for it. The default is false. Has an effect only on the heap.
+    /// The application stores its state itself. A snapshot then [needs the
+    /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
+    /// effect only on the heap.
     pub is_state_durable: bool,
 }
 
@@ -144,7 +145,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.raft.restore_in_place(seed, stored)?;
         self.rng = Rng::new(mix(self.raft.incarnation()));
         self.commit_index = self.raft.last_applied();
-        // Rule replicated.state.restart: After a restart, a node does not know whether its snapshot has the state.
+        // Rule replicated.state.restart: After a restart, a node does not know whether its snapshot has the
+        // state.
         if self.is_state_durable() {
             self.raft.withhold_snapshot();
         }

@@ -19,8 +19,9 @@ pub struct Config<S: Space> {
     pub resend_interval: Duration,
     /// Largest size of one participant's write set.
     pub write_set_bytes: usize,
-    /// A transaction with one participant commits in one phase. That saves a round trip and two syncs, but the application
-    /// has to remember what it has [applied](super::participant::Request::Acknowledge). The default is true.
+    /// A transaction with one participant commits in one phase. That saves a round trip and two syncs, but
+    /// the application has to remember what it has [applied](super::participant::Request::Acknowledge). The
+    /// default is true.
     pub allows_one_phase: bool,
 }
 

@@ -1,6 +1,8 @@
-//! The order of the calls to a resource that prepares transactions itself, as a database does with `PREPARE TRANSACTION`.
+//! The order of the calls to a resource that prepares transactions itself, as a database does with `PREPARE
+//! TRANSACTION`.
 //!
-//! Source: The Open Group, *Distributed Transaction Processing: The XA Specification*, 1991, section 2.3 and `xa_recover`.
+//! Source: The Open Group, *Distributed Transaction Processing: The XA Specification*, 1991, section 2.3 and
+//! `xa_recover`.
 //!
 //! # Guarantees
 //!
@@ -11,8 +13,8 @@
 //!
 //! # Assumptions
 //!
-//! A prepared transaction survives a crash of the resource. Committing or aborting one that is not prepared succeeds without
-//! an effect. No coordinator [commits in one phase](super::Config::allows_one_phase).
+//! A prepared transaction survives a crash of the resource. Committing or aborting one that is not prepared
+//! succeeds without an effect. No coordinator [commits in one phase](super::Config::allows_one_phase).
 
 use super::participant::{Event, Request};
 use crate::TxId;
@@ -77,8 +79,8 @@ impl<W: Clone> Calls<W> {
         }
     }
 
-    /// Reports a transaction that the resource lists as prepared. Do so regularly, because a call that was given up may
-    /// succeed later. Do not while the node may have lost its records.
+    /// Reports a transaction that the resource lists as prepared. Do so regularly, because a call that was
+    /// given up may succeed later. Do not while the node may have lost its records.
     pub fn on_prepared(&mut self, tx: TxId) {
         // Rule 2pc.resource.orphan: Only a transaction without a recorded vote is aborted without a decision.
         if self.is_recovered && !self.transactions.contains_key(&tx) {
@@ -103,8 +105,8 @@ impl<W: Clone> Calls<W> {
         })
     }
 
-    /// Reports the end of a call. Returns the request for the participant, if one follows. A commit or an abort that has
-    /// failed is due again at once, so report a failure after a pause.
+    /// Reports the end of a call. Returns the request for the participant, if one follows. A commit or an
+    /// abort that has failed is due again at once, so report a failure after a pause.
     pub fn on_result(&mut self, tx: TxId, is_ok: bool) -> Option<Request> {
         let transaction = self.transactions.get_mut(&tx).filter(|transaction| transaction.is_running)?;
         transaction.is_running = false;

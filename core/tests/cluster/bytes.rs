@@ -1,9 +1,9 @@
 //! The encoding of messages and records.
 
-use crate::hosts::{Hosts, Node, joining};
-use quorate::DurableMachine;
-use quorate::cluster::{Message, NODE_GROUP, Role, StoredRecord};
+use crate::hosts::{Hosts, Node, Packet, joining};
+use quorate::cluster::{Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord};
 use quorate::codec::Malformed;
+use quorate::{DurableMachine, NodeId};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -45,6 +45,26 @@ fn messages_of_a_session_have_these_bytes() {
 #[test]
 fn record_of_a_machine_without_a_cluster_is_refused() {
     assert!(matches!(StoredRecord::decode(&[1, 0, 1, 0]), Err(Malformed::Version(_))));
+}
+
+#[test]
+fn only_the_follower_stops_if_it_and_its_leader_cannot_decode_each_other() {
+    let mut hosts = Hosts::three();
+    let leader = hosts.leader(1).expect("one is elected");
+    let follower = leader % 3 + 1;
+    for (from, to) in [(follower, leader), (leader, follower)] {
+        let is_between = |packet: &Packet| (packet.from, packet.to) == (from, to) && packet.is_of_machine();
+        hosts.until(|hosts| hosts.in_flight.iter().any(is_between));
+        // The byte after the tag and the session is the kind of the message.
+        hosts
+            .in_flight
+            .iter_mut()
+            .filter(|packet| is_between(packet))
+            .for_each(|packet| packet.bytes[9] = 0x7f);
+        hosts.step();
+    }
+    assert_eq!(hosts.host(leader).stops, []);
+    assert!(hosts.has_stopped(follower, &Stop::Rejected(Rejection::Undecodable(NodeId::new(leader)))));
 }
 
 #[test]

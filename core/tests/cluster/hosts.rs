@@ -178,11 +178,12 @@ impl Hosts {
         self.now = self.now.after(STEP);
         let now = self.now;
         for Packet { from, to, bytes } in std::mem::take(&mut self.in_flight) {
-            let message = Node::decode_message(&bytes).expect("a valid message");
             let Some(host) = self.hosts.get_mut(&to) else { continue };
             let from = host.route_of(from);
-            if let Some(node) = &mut host.node {
-                node.handle(now, Input::Message { from, message });
+            let Some(node) = &mut host.node else { continue };
+            match Node::decode_message(&bytes) {
+                Ok(message) => node.handle(now, Input::Message { from, message }),
+                Err(_) => node.handle_undecodable(now, from, &bytes),
             }
         }
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {

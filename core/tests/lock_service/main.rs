@@ -4,7 +4,7 @@
 mod attempts;
 mod bytes;
 mod deadlocks;
-#[path = "../../../adapters/sim/src/lock/model.rs"]
+#[path = "../../../adapters/sim/src/workloads/lock_service/model.rs"]
 mod model;
 mod properties;
 mod queues;

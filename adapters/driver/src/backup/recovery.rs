@@ -91,8 +91,8 @@ pub fn from_snapshot<A: Application, S: Space, const SESSIONS: usize, const REPL
     load_snapshot(&mut machine, |_| Ok(state)).map(|_| machine)
 }
 
-/// The index after which the log of a new cluster begins. It rises faster than any log. So a second cluster from the same old
-/// data has greater indexes, and greater fencing tokens, than the first one.
+/// The index after which the log of a new cluster begins. It rises faster than any log. So a second cluster
+/// from the same old data has greater indexes, and greater fencing tokens, than the first one.
 #[must_use]
 pub fn next_index() -> Index {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -188,7 +188,8 @@ impl FirstNode {
         self.disk.checkpoint(group, &record, Some(snapshot.in_group(group)))
     }
 
-    /// Stores the identity last, so that an interrupted recovery leaves no directory that starts. Returns the ID.
+    /// Stores the identity last, so that an interrupted recovery leaves no directory that starts. Returns the
+    /// ID.
     ///
     /// # Errors
     /// The disk is full, or the device failed.

@@ -14,8 +14,8 @@ pub enum HandshakeError {
     NotQuorate,
     /// The peer speaks this version of the handshake.
     Version(u8),
-    /// The peer belongs to another cluster with fixed members, runs another application, or only one of the two has
-    /// fixed members.
+    /// The peer belongs to another cluster with fixed members, runs another application, or only one of the
+    /// two has fixed members.
     Cluster {
         /// Cluster of the peer.
         theirs: ClusterId,

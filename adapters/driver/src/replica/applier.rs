@@ -15,7 +15,7 @@ use tracing::{error, info, warn};
 
 use super::log::Encoded;
 use super::shared::{Input, Shared};
-use super::state_directory::OpenState;
+use super::state_directory::{OpenState, set_aside_others};
 use super::{Change, Error, StateError, StateMachine};
 use crate::reason::panic_message;
 use crate::storage::body::{self, Body};
@@ -25,10 +25,13 @@ use crate::{Control, OneshotSender, StopReason};
 
 /// Jobs between two commits.
 const MAX_BATCH: usize = 4096;
+/// Time for which replies are collected.
+const REPLY_INTERVAL: Duration = Duration::from_millis(1);
 /// Time between two measurements of the disk.
 const DISK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) type ReplySender<S> = oneshot::Sender<Result<<S as StateMachine>::Reply, Error>>;
+pub(super) type Reply<S> = (ReplySender<S>, Result<<S as StateMachine>::Reply, Error>);
 
 /// Looks at the state. Returns false to be called again after the next changes. An error is its last call.
 pub(super) type Reader<S> = Box<dyn FnMut(Result<&S, Error>) -> bool + Send>;
@@ -125,6 +128,7 @@ struct Applier<'s, S: StateMachine> {
     /// Also `None` if a snapshot has vanished while it was loaded. A later one follows then.
     open: Option<OpenState<S>>,
     last_reply: Option<(Index, S::Reply)>,
+    replies: Vec<Reply<S>>,
     /// Readers that wait for a change.
     waiting: Vec<Reader<S>>,
     deadline: Option<Timestamp>,
@@ -145,6 +149,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             open,
             last_reply,
             waiting,
+            replies: Vec::new(),
             deadline: None,
             applying: None,
             measured: None,
@@ -158,7 +163,9 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             let mut jobs = batch.drain(..);
             while jobs.len() > 0 && !is_closed.load(Ordering::Relaxed) {
                 let some = jobs.by_ref().take(MAX_BATCH).take_while(|_| !is_closed.load(Ordering::Relaxed));
-                match catch_unwind(AssertUnwindSafe(|| self.execute_all(some))) {
+                let executed = catch_unwind(AssertUnwindSafe(|| self.execute_all(some)));
+                self.send_replies();
+                match executed {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => return fail(self.shared, error.to_string()),
                     Err(panic) => {
@@ -190,9 +197,17 @@ impl<'s, S: StateMachine> Applier<'s, S> {
         !jobs.is_closed.load(Ordering::Relaxed)
     }
 
-    fn execute_all(&mut self, mut jobs: impl Iterator<Item = Job<S>>) -> Result<(), StateError> {
+    fn execute_all(&mut self, jobs: impl Iterator<Item = Job<S>>) -> Result<(), StateError> {
         let is_observed = self.shared.changes.0.receiver_count() > 0;
-        jobs.try_for_each(|job| self.execute(job, is_observed))?;
+        let mut replied_at = Instant::now();
+        for job in jobs {
+            self.execute(job, is_observed)?;
+            if !self.replies.is_empty() && replied_at.elapsed() >= REPLY_INTERVAL {
+                self.send_replies();
+                replied_at = Instant::now();
+            }
+        }
+        self.send_replies();
         let Some(open) = &mut self.open else { return Ok(()) };
         open.commit()?;
         if self.shared.applied.swap(open.applied.get(), Ordering::Relaxed) != open.applied.get() {
@@ -205,10 +220,18 @@ impl<'s, S: StateMachine> Applier<'s, S> {
         Ok(())
     }
 
+    /// The driver passes the replies on. Its runtime then wakes once, and the next commands share a sync.
+    fn send_replies(&mut self) {
+        if !self.replies.is_empty() {
+            self.shared.send(Input::Replies(std::mem::take(&mut self.replies)));
+        }
+    }
+
     fn execute(&mut self, job: Job<S>, is_observed: bool) -> Result<(), StateError> {
         match (job, &mut self.open) {
             (Job::Open(directory), _) => {
                 (self.open, self.deadline, self.last_reply) = (None, None, None);
+                directory.as_deref().map_or(Ok(()), set_aside_others)?;
                 self.open = directory.as_deref().map(OpenState::open).transpose()?;
                 if std::mem::replace(&mut self.directory, directory).is_some() {
                     self.shared.changes.send(Change::Skipped);
@@ -228,8 +251,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             }
             (Job::Reply(index, sender), _) => {
                 let reply = self.last_reply.take_if(|(of, _)| *of == index).map(|(_, reply)| reply);
-                // The caller may have given up.
-                let _ = sender.send(reply.ok_or_else(Error::reply_lost));
+                self.replies.push((sender, reply.ok_or_else(Error::reply_lost)));
             }
             (Job::Read(mut read), Some(open)) => {
                 if !read(Ok(&open.state)) {
@@ -245,7 +267,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             (Job::Snapshot { last, version, reply }, Some(open)) => {
                 // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
                 open.sync()?;
-                // Rule replica.snapshot.ahead: After a restart the state may be ahead of the head, and is not copied then.
+                // After a restart the state may be ahead of the head, and is not copied then.
                 if version.is_none() || open.applied == last {
                     let _ = Self::report(self.shared, open.body(version)).map(|body| reply.send(body));
                 }
@@ -272,7 +294,8 @@ impl<'s, S: StateMachine> Applier<'s, S> {
                 self.open = Some(open);
                 self.shared.changes.send(Change::Skipped);
             }
-            // Rule replica.state.lost: A node whose state lacks entries that its log has dropped has lost data.
+            // Rule replica.state.lost: A node whose state lacks entries that its log has dropped has lost
+            // data.
             Ok(None) => {
                 warn!(
                     code = "Q401",

@@ -39,9 +39,9 @@ struct Header {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// Writes the state to a file on this machine, with all commands that any node has answered before. Commands go on
-    /// meanwhile. The file is compressed, encrypted if there is a key, and replaced only when the new one is durable. Returns
-    /// its size in bytes. [`Builder::restore`] uses it.
+    /// Writes the state to a file on this machine, with all commands that any node has answered before.
+    /// Commands go on meanwhile. The file is compressed, encrypted if there is a key, and replaced only when
+    /// the new one is durable. Returns its size in bytes. [`Builder::restore`] uses it.
     ///
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
@@ -76,11 +76,13 @@ impl<S: StateMachine> Handle<S> {
 }
 
 impl<S: StateMachine, R: Runtime> Builder<S, R> {
-    /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The directory has to be
-    /// empty. Its indexes, and so its fencing tokens, are greater than all of the old cluster.
+    /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The
+    /// directory has to be empty. Its indexes, and so its fencing tokens, are greater than all of the old
+    /// cluster.
     ///
     /// # Errors
-    /// The directory is not empty, or the file is damaged, has another key, or belongs to another application.
+    /// The directory is not empty, or the file is damaged, has another key, or belongs to another
+    /// application.
     pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
         let file = file.as_ref();
         let explain = |error| backup::explain(file, &error);
@@ -105,14 +107,16 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         })
     }
 
-    /// Begins a new cluster from the directories of nodes whose majority is lost for good, as [`init`](Self::init) does from
-    /// nothing. Stop these nodes first, and never start them or the lost ones again. The own directory has to be empty.
+    /// Begins a new cluster from the directories of nodes whose majority is lost for good, as
+    /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
+    /// again. The own directory has to be empty.
     ///
-    /// The longest log counts, with all its commands. **Commands that only the lost nodes had are lost**, although they were
-    /// answered.
+    /// The longest log counts, with all its commands. **Commands that only the lost nodes had are lost**,
+    /// although they were answered.
     ///
     /// # Errors
-    /// The own directory is not empty, or one of the others is in use, is damaged, or belongs to another cluster.
+    /// The own directory is not empty, or one of the others is in use, is damaged, or belongs to another
+    /// cluster.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
         self.begin_cluster(|builder| {
             let survivors =
@@ -142,6 +146,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
 
     /// Fills the empty directory, or leaves it empty.
     fn begin_cluster(self, fill: impl FnOnce(&Self) -> Result<(), StateError>) -> Result<Self, Error> {
+        if self.storage.is_some() {
+            return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
+        }
         let entries = || {
             fs::read_dir(&self.directory)
                 .into_iter()

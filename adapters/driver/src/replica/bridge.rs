@@ -124,7 +124,7 @@ impl<S: StateMachine> Bridge<S> {
                 self.shared.commits.record(self.now.since(arrived_at));
                 self.jobs.push(Job::Reply(entry.index, reply));
             }
-            // Rule replica.read.order: A read follows the entries before its read index.
+            // A read follows the entries before its read index.
             (Request::Read(read), Outcome::Queried(())) => self.jobs.push(Job::Read(read)),
             (request @ Request::Read(_), _) | (request, Outcome::Failed(Failure::TooLarge)) => {
                 request.fail(self.shared.unavailable());
@@ -194,6 +194,8 @@ impl<S: StateMachine> Companion<Log> for Bridge<S> {
                 Input::Timer(at, timer) => self.timers.entry(at).or_default().push(timer),
                 Input::Task(task) => self.tasks.push(task),
                 Input::Deadline(deadline) => self.deadline = deadline,
+                // A caller may have given up.
+                Input::Replies(replies) => replies.into_iter().for_each(|(to, reply)| _ = to.send(reply)),
                 Input::Failure(reason) => return Err(reason),
             }
         }

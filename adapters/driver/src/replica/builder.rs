@@ -32,8 +32,9 @@ const NAME_FILE: &str = "application";
 /// | lacks its own address | joins the cluster of these nodes |
 /// | is not given | has to be [`alone`](Self::alone), or needs [`init`](Self::init) once |
 ///
-/// In any case, it takes the place of the member that a running cluster has at its address. So the same settings start a node
-/// for the first time, after a restart, and after the loss of its disk, and never make a second cluster.
+/// In any case, it takes the place of the member that a running cluster has at its address. So the same
+/// settings start a node for the first time, after a restart, and after the loss of its disk, and never make
+/// a second cluster.
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder<S, R> {
     pub(super) address: String,
@@ -44,7 +45,7 @@ pub struct Builder<S, R> {
     is_alone: bool,
     listen: Option<String>,
     listener: Option<TcpListener>,
-    storage: Option<Box<dyn Storage>>,
+    pub(super) storage: Option<Box<dyn Storage>>,
     timeout: Duration,
     election_timeout: Duration,
     snapshot_entries: Option<usize>,
@@ -118,7 +119,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         }
     }
 
-    /// Lists the first nodes of the cluster, or any of its running ones, in any order. A cluster has up to 15.
+    /// Lists the first nodes of the cluster, or any of its running ones, in any order. A cluster has up to
+    /// 15.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes = addresses.into_iter().map(Into::into).collect();
         self.nodes.sort();
@@ -126,7 +128,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Makes this node a cluster of its own, which no other can join while it has this setting. For development and tests.
+    /// Makes this node a cluster of its own, which no other can join while it has this setting. For
+    /// development and tests.
     pub const fn alone(mut self) -> Self {
         self.is_alone = true;
         self
@@ -150,9 +153,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without it, anyone who can
-    /// connect can take part.** [`tls`](crate::tls) describes the files in the directory, and makes them. New ones are used
-    /// without a restart.
+    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without it,
+    /// anyone who can connect can take part.** [`tls`](crate::tls) describes the files in the directory, and
+    /// makes them. New ones are used without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self
     where
@@ -162,8 +165,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Names the application. A node refuses directories, backups and peers with another name. The default is the name of the
-    /// type without its module, so set the old name when you rename the type.
+    /// Names the application. A node refuses directories, backups and peers with another name. The default is
+    /// the name of the type without its module, so set the old name when you rename the type.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
@@ -175,15 +178,15 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// The shortest time without a leader before an election. It grows by itself on slow networks and disks. The default is
-    /// 300 ms.
+    /// The shortest time without a leader before an election. It grows by itself on slow networks and disks.
+    /// The default is 300 ms.
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = timeout;
         self
     }
 
-    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or 32 MiB if that comes first. A
-    /// quarter as many stay for nodes that are a little behind.
+    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or 32 MiB if that
+    /// comes first. A quarter as many stay for nodes that are a little behind.
     pub const fn snapshot_entries(mut self, entries: usize) -> Self {
         self.snapshot_entries = Some(entries);
         self
@@ -195,8 +198,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Begins a new cluster in the directory, with this node as its only member. Others can then join it. Call this when a
-    /// person asks for it, and not at each start: a node that has lost its disk would begin a second cluster.
+    /// Begins a new cluster in the directory, with this node as its only member. Others can then join it.
+    /// Call this when a person asks for it, and not at each start: a node that has lost its disk would begin
+    /// a second cluster.
     ///
     /// # Errors
     /// The directory has data, or cannot be written.
@@ -213,8 +217,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// Starts the node. It does not wait for the other nodes: [`Handle::ready`] does.
     ///
     /// # Errors
-    /// The port or the directory is in use, the directory belongs to another application or a later release, or a certificate
-    /// or a setting is not valid.
+    /// The port or the directory is in use, the directory belongs to another application or a later release,
+    /// or a certificate or a setting is not valid.
     pub fn start(self) -> R::Start<S> {
         R::start(self.prepare())
     }

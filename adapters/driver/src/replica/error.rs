@@ -36,7 +36,8 @@ pub enum ErrorKind {
     Refused,
     /// The command needs a version that some node does not run yet.
     Outdated,
-    /// The command took effect, but this node has skipped it by loading a snapshot, and does not know its reply.
+    /// The command took effect, but this node has skipped it by loading a snapshot, and does not know its
+    /// reply.
     ReplyLost,
     /// A transaction was aborted.
     Aborted,
@@ -81,7 +82,8 @@ impl Error {
         self.kind
     }
 
-    /// Returns true if the request has taken effect, or still may. It does so at most once. Otherwise it is safe to repeat.
+    /// Returns true if the request has taken effect, or still may. It does so at most once. Otherwise it is
+    /// safe to repeat.
     #[must_use]
     pub const fn may_have_taken_effect(&self) -> bool {
         self.may_have_taken_effect

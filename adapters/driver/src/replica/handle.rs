@@ -18,20 +18,24 @@ use crate::Control;
 use crate::reason::panic_message;
 use crate::sync::lock;
 
-/// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to the same node.
+/// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
+/// the same node.
 ///
-/// A request waits up to the [timeout](super::Builder::timeout) for a leader, and as long again for a majority. It then waits
-/// for the application without a limit. Its future may be dropped at any time, and a command may still take effect then.
+/// A request waits up to the [timeout](super::Builder::timeout) for a leader, and as long again for a
+/// majority. It then waits for the application without a limit. Its future may be dropped at any time, and a
+/// command may still take effect then.
 pub struct Handle<S: StateMachine>(pub(super) Arc<Shared<S>>);
 
 impl<S: StateMachine> Handle<S> {
-    /// Executes a command on all nodes, exactly once, and returns its reply. It is durable on a majority by then.
+    /// Executes a command on all nodes, exactly once, and returns its reply. It is durable on a majority by
+    /// then.
     ///
     /// The first command of a new [version](quorate::State::version_of) finishes the upgrade of the cluster.
     ///
     /// # Errors
-    /// No majority has answered in time, some node does not run the version of the command, or this node has stopped. Or the
-    /// command has more than [`MAX_COMMAND_BYTES`], or [cannot be decoded again](codec::round_trip).
+    /// No majority has answered in time, some node does not run the version of the command, or this node has
+    /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`], or [cannot be decoded
+    /// again](codec::round_trip).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         let command = encode::<S>(&command)?;
         match self.submit(command.clone()).await {
@@ -41,7 +45,8 @@ impl<S: StateMachine> Handle<S> {
         self.submit(command).await
     }
 
-    /// Calls a function with the state, after all commands that any node has answered before. This is linearizable.
+    /// Calls a function with the state, after all commands that any node has answered before. This is
+    /// linearizable.
     ///
     /// The function runs on the thread of the application, so commands wait for it.
     ///
@@ -56,8 +61,8 @@ impl<S: StateMachine> Handle<S> {
             .await
     }
 
-    /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands, after a restart
-    /// also some that it has shown before.
+    /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
+    /// after a restart also some that it has shown before.
     ///
     /// # Errors
     /// This node has no ID yet or has stopped, or the function has panicked.
@@ -69,8 +74,8 @@ impl<S: StateMachine> Handle<S> {
         self.wait_for(move |state| Some(read.take()?(state))).await
     }
 
-    /// Calls a function with the state of this node now and after further commands, until it returns a value. It may miss a
-    /// state that does not last.
+    /// Calls a function with the state of this node now and after further commands, until it returns a value.
+    /// It may miss a state that does not last.
     ///
     /// # Errors
     /// As [`read_stale`](Self::read_stale).
@@ -120,7 +125,8 @@ impl<S: StateMachine> Handle<S> {
         }
     }
 
-    /// Checks that this node can serve a read, and that nothing needs the attention of a person. For a readiness probe.
+    /// Checks that this node can serve a read, and that nothing needs the attention of a person. For a
+    /// readiness probe.
     ///
     /// # Errors
     /// What is wrong.
@@ -129,8 +135,8 @@ impl<S: StateMachine> Handle<S> {
         self.0.problem().map_or(Ok(()), |problem| Err(Error::new(ErrorKind::Unavailable, problem)))
     }
 
-    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The member then
-    /// leaves, and stops.
+    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The
+    /// member then leaves, and stops.
     ///
     /// # Errors
     /// It is no member or the last voter, or no majority has answered in time.

@@ -29,15 +29,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 type Table = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_NAME_BYTES>;
 
-/// The state of a replica that grants [locks](Handle::lock): up to 4,096 that are held or waited for, with names of up to 128
-/// bytes. [`quorate::lock_service`] has the guarantees.
+/// The state of a replica that grants [locks](Handle::lock): up to 4,096 that are held or waited for, with
+/// names of up to 128 bytes. [`quorate::lock_service`] has the guarantees.
 #[derive(Debug, Default)]
 pub struct Locks(Table);
 
 /// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
 ///
-/// **The process may be paused until it has lost the lock.** Pass the [`token`](Self::token) with each write, and let the
-/// storage reject a token that is lower than the highest that it has seen.
+/// **The process may be paused until it has lost the lock.** Pass the [`token`](Self::token) with each write,
+/// and let the storage reject a token that is lower than the highest that it has seen.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     session: Session,
@@ -55,18 +55,20 @@ struct Session {
 }
 
 impl Handle<Locks> {
-    /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10 s.
+    /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
+    /// s.
     ///
     /// Dropping the future ends the wait, so any timeout can wrap it.
     ///
     /// # Errors
-    /// This node has been without a majority for too long or has stopped, the name is too long, or there are too many locks.
+    /// This node has been without a majority for too long or has stopped, the name is too long, or there are
+    /// too many locks.
     pub async fn lock(&self, name: &str) -> Result<LockGuard, Error> {
         self.lock_with_ttl(name, DEFAULT_TTL).await
     }
 
-    /// As [`lock`](Self::lock), with another time for which the lock outlasts a process that has failed. It should be
-    /// longer than a few elections.
+    /// As [`lock`](Self::lock), with another time for which the lock outlasts a process that has failed. It
+    /// should be longer than a few elections.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), or `ttl` is not between a millisecond and a day.
@@ -91,7 +93,7 @@ impl Handle<Locks> {
             Either::Left((token, _)) => token?,
             Either::Right((error, _)) => return Err(error),
         };
-        // Rule replica.lock.late: A grant is refused if this process was paused beyond its lease before it saw it.
+        // A grant is refused if this process was paused beyond its lease before it saw it.
         if session.remaining().is_zero() {
             return Err(lost("its lease has ended before the grant arrived"));
         }
@@ -102,8 +104,8 @@ impl Handle<Locks> {
         Duration::from_micros(self.0.now().as_micros())
     }
 
-    /// Repeats a command, which a lock table executes at most once, until it has a reply. Returns it with the time at which
-    /// the last attempt was sent.
+    /// Repeats a command, which a lock table executes at most once, until it has a reply. Returns it with the
+    /// time at which the last attempt was sent.
     async fn insist(&self, command: Command<MAX_NAME_BYTES>) -> Result<(Reply, Duration), Error> {
         // Bounded by the lease of the session, with which the callers drop it.
         loop {
@@ -196,14 +198,15 @@ impl LockGuard {
         self.token
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is lost.
+    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
+    /// lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.session.remaining()
     }
 
-    /// Waits until the lock may be lost, and returns why. That is before any other guard gets it, unless this process is
-    /// paused.
+    /// Waits until the lock may be lost, and returns why. That is before any other guard gets it, unless this
+    /// process is paused.
     pub async fn lost(&self) -> Error {
         self.session.lost().await
     }

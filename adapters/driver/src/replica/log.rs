@@ -132,3 +132,23 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
 pub(super) fn disk_options() -> quorate_disk::Options {
     crate::DiskStorage::options_for(LOG_BYTES)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_and_head_have_their_golden_bytes() {
+        let (mut feed, mut bytes) = (Feed::default(), Vec::new());
+        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc") };
+        encode(&command, &mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, b"\x02\x03abc");
+
+        let entry = EntryMeta { index: Index::new(300), ..EntryMeta::default() };
+        feed.tick(entry);
+        feed.apply(entry, &command);
+        bytes.clear();
+        feed.write_snapshot(&mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, [0xac, 0x02, 2]);
+    }
+}

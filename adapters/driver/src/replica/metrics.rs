@@ -33,7 +33,8 @@ impl AsRef<NodeFigures> for Observation {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/metrics.md` lists them.
+    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/metrics.md`
+    /// lists them.
     #[must_use]
     pub fn metrics(&self) -> Box<dyn Collector> {
         Box::new(self.clone())

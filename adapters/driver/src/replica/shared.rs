@@ -63,6 +63,7 @@ pub(super) enum Input<S: StateMachine> {
     /// The application has a new deadline.
     Deadline(Option<Timestamp>),
     /// The application has failed.
+    Replies(Vec<super::applier::Reply<S>>),
     Failure(StopReason),
 }
 

@@ -19,6 +19,24 @@ pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -
     data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
 }
 
+/// Keeps the state of the node's last identity as `state-previous`, and deletes an earlier one.
+pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {
+    let Some(data) = current.parent() else { return Ok(()) };
+    let previous = data.join("state-previous");
+    for entry in fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()? {
+        let (name, path) = (entry.file_name(), entry.path());
+        let cluster = name.to_str().and_then(|name| name.strip_prefix("state-")?.get(..16));
+        let is_state = cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok());
+        if is_state && path.is_dir() && path != current {
+            if previous.exists() {
+                fs::remove_dir_all(&previous)?;
+            }
+            fs::rename(path, &previous)?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) struct OpenState<S> {
     pub(super) state: S,
     pub(super) applied: Index,
@@ -36,7 +54,8 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Self { applied: state.applied(), committed: state.applied(), state })
     }
 
-    /// Replaces what the directory has by the state after the entry `last`. Returns `None` if the body has no state.
+    /// Replaces what the directory has by the state after the entry `last`. Returns `None` if the body has no
+    /// state.
     pub(super) fn restore(
         directory: &Path,
         last: Index,

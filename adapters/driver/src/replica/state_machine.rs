@@ -8,19 +8,20 @@ use quorate::{EntryMeta, Index, State, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next start applies
-/// the log again. A command that is invalid on all nodes is no such failure: say so in its reply.
+/// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next
+/// start applies the log again. A command that is invalid on all nodes is no such failure: say so in its
+/// reply.
 pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Writes a state as it was at an earlier moment. It runs on another thread while commands are applied.
 pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
 
-/// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each [`State`] is
-/// one. All methods run on one thread, and may block.
+/// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each
+/// [`State`] is one. All methods run on one thread, and may block.
 ///
-/// The node applies commands in batches, each followed by [`commit`](Self::commit). After a restart it resumes at
-/// [`applied`](Self::applied). It streams the whole state only to a node that is new or far behind, and to backups.
-/// `examples/sqlite.rs` of `quorate-tokio` replicates a database.
+/// The node applies commands in batches, each followed by [`commit`](Self::commit). After a restart it
+/// resumes at [`applied`](Self::applied). It streams the whole state only to a node that is new or far
+/// behind, and to backups. `examples/sqlite.rs` of `quorate-tokio` replicates a database.
 ///
 /// It has to be deterministic, and is upgraded, as [`State`] describes.
 ///
@@ -88,8 +89,8 @@ pub trait StateMachine: Sized + 'static {
     /// The result of a command.
     type Reply: Clone + Send + Sync + 'static;
 
-    /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets a new ID gets
-    /// a new directory. It exists only for a durable state.
+    /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets
+    /// a new ID gets a new directory. It exists only for a durable state.
     fn open(directory: &Path) -> Result<Self, StateError>;
 
     /// The index of the last [`commit`](Self::commit) that the opened state includes, or zero.
@@ -98,19 +99,19 @@ pub trait StateMachine: Sized + 'static {
     /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError>;
 
-    /// Stores all changes since the last call together with `applied`, in one transaction. A crash may undo the latest
-    /// commits, but only as a whole: the log has their commands.
+    /// Stores all changes since the last call together with `applied`, in one transaction. A crash may undo
+    /// the latest commits, but only as a whole: the log has their commands.
     fn commit(&mut self, applied: Index) -> Result<(), StateError>;
 
     /// Makes all commits durable. The log is shortened after that.
     fn sync(&mut self) -> Result<(), StateError>;
 
-    /// Returns a function that writes the state as it is now, after a commit. The release of `version` has to be able to read
-    /// it. Commands wait for this method, and not for that function.
+    /// Returns a function that writes the state as it is now, after a commit. The release of `version` has to
+    /// be able to read it. Commands wait for this method, and not for that function.
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
-    /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is empty. A commit
-    /// and a sync follow, and the node begins anew after a crash before their end.
+    /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
+    /// empty. A commit and a sync follow, and the node begins anew after a crash before their end.
     fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
 
     /// The first version that knows a command.

@@ -15,8 +15,8 @@ use quorate::{EntryMeta, NodeId};
 pub struct Status {
     /// The ID of this node. `None` while it waits for one.
     pub id: Option<NodeId>,
-    /// The address of the leader, if this node knows one. Another node may have taken over already, so rely on a lock
-    /// for what only one node may do.
+    /// The address of the leader, if this node knows one. Another node may have taken over already, so rely
+    /// on a lock for what only one node may do.
     pub leader: Option<String>,
     /// True if that leader is this node.
     pub is_leader: bool,
@@ -106,7 +106,8 @@ pub enum Change<C, R> {
         /// Its reply.
         reply: R,
     },
-    /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes behind. Read the state.
+    /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes behind.
+    /// Read the state.
     Skipped,
 }
 

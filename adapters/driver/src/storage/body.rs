@@ -1,7 +1,7 @@
 //! Snapshots of a state that lives outside its machine, and may be larger than memory.
 //!
-//! Such a snapshot is [`MAGIC`], the length of its *head* (u32, little-endian), the head, and the *body* as an LZ4 frame. The
-//! machine writes and loads the head. The body is streamed from the application and to it.
+//! Such a snapshot is [`MAGIC`], the length of its *head* (u32, little-endian), the head, and the *body* as
+//! an LZ4 frame. The machine writes and loads the head. The body is streamed from the application and to it.
 
 use std::io::{self, BufRead, Cursor, ErrorKind, Read, Write};
 
@@ -20,8 +20,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Writes a body. It may take long.
 pub(crate) type Body = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// Writes a snapshot, whose ID begins as `empty`. Returns `None` if the body has failed, which has reported that itself,
-/// or if `is_cancelled` has returned true.
+/// Writes a snapshot, whose ID begins as `empty`. Returns `None` if the body has failed, which has reported
+/// that itself, or if `is_cancelled` has returned true.
 pub(crate) fn write(
     writer: Box<dyn SnapshotWriter>,
     empty: SnapshotId,
@@ -68,8 +68,8 @@ impl Write for Stored<'_> {
     }
 }
 
-/// Returns what the machine has encoded: the head, or the whole of a snapshot without a body. `read` returns stored bytes by
-/// offset and length. The result is `None` if some are missing.
+/// Returns what the machine has encoded: the head, or the whole of a snapshot without a body. `read` returns
+/// stored bytes by offset and length. The result is `None` if some are missing.
 pub(crate) fn read_head(
     of: SnapshotId,
     mut read: impl FnMut(u64, usize) -> Result<Option<Vec<u8>>, StorageError>,
@@ -88,7 +88,8 @@ fn head_bytes(prefix: &[u8]) -> Option<usize> {
     Some(u32::from_le_bytes(prefix.strip_prefix(MAGIC)?.try_into().ok()?) as usize)
 }
 
-/// Returns a reader of the body. `read` is as in [`read_head`]. The reader fails before its end if the snapshot is damaged.
+/// Returns a reader of the body. `read` is as in [`read_head`]. The reader fails before its end if the
+/// snapshot is damaged.
 pub(crate) fn open(
     of: SnapshotId,
     read: impl FnMut(u64, usize) -> io::Result<Vec<u8>>,
@@ -115,7 +116,8 @@ impl<R: FnMut(u64, usize) -> io::Result<Vec<u8>>> Read for Chunks<R> {
         if left > 0 && self.chunk.fill_buf()?.is_empty() {
             let chunk = (self.read)(self.passed.size_bytes, left.min(CHUNK_BYTES as u64) as usize)?;
             let passed = self.passed.followed_by(&chunk);
-            // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its ID.
+            // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its
+            // ID.
             if chunk.is_empty() || passed.size_bytes >= self.of.size_bytes && passed != self.of {
                 return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot does not match its digest"));
             }
@@ -145,6 +147,13 @@ mod tests {
         let mut body = Vec::new();
         open(of, |offset, len| Ok(stored[offset as usize..][..len].to_vec()))?.read_to_end(&mut body)?;
         Ok(body)
+    }
+
+    #[test]
+    fn snapshot_has_its_golden_bytes() {
+        let (of, stored) = store(b"body", false).expect("it is not cancelled");
+        assert_eq!(stored[..16], *b"qbdy\x04\0\0\0head\x04\x22\x4d\x18");
+        assert_eq!(read_body(of, &stored).expect("it is intact"), b"body");
     }
 
     #[test]

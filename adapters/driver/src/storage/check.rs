@@ -14,9 +14,10 @@ type Check<S> = fn(&mut Subject<'_, S>) -> Result<(), StorageError>;
 
 /// Checks a storage against requirements 9 to 14, 17 and 18 of `docs/driver.md`.
 ///
-/// `open(place)` opens the storage in one of a few numbered places, such as directories, which are empty at first. The
-/// checks drop the storage without a sync and open it again. To test a power failure too, let `open` first discard what
-/// is not durable in that place. While a storage is open, a second `open` has to fail or to shut the first one out.
+/// `open(place)` opens the storage in one of a few numbered places, such as directories, which are empty at
+/// first. The checks drop the storage without a sync and open it again. To test a power failure too, let
+/// `open` first discard what is not durable in that place. While a storage is open, a second `open` has to
+/// fail or to shut the first one out.
 ///
 /// # Errors
 /// The first requirement that is not met, and how.

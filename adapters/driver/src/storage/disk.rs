@@ -76,8 +76,8 @@ impl DiskStorage {
         Ok(Self { directory: directory.into(), options, state })
     }
 
-    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint writes all of it in one record.
-    /// Segments grow up to that size, so a new directory takes 44 MiB.
+    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint writes all of it
+    /// in one record. Segments grow up to that size, so a new directory takes 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
         const FRAMING_BYTES: u64 = 16 << 20;

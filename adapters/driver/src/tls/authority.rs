@@ -24,7 +24,8 @@ const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Signs the certificates of one cluster. Its directory has a subdirectory for each node, which is copied to that node.
+/// Signs the certificates of one cluster. Its directory has a subdirectory for each node, which is copied to
+/// that node.
 ///
 /// ```
 /// use quorate_driver::tls::{Authority, Tls};
@@ -44,8 +45,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Opens the authority in a directory. If there is none, makes one for ten years. Nodes reject those of a `cluster` with
-    /// another name.
+    /// Opens the authority in a directory. If there is none, makes one for ten years. Nodes reject those of a
+    /// `cluster` with another name.
     ///
     /// # Errors
     /// The files cannot be read or written, or the directory has a certificate without its key.
@@ -73,7 +74,8 @@ impl Authority {
         Ok(Self { directory: directory.into(), cluster, trusted: trusted.into(), issuer })
     }
 
-    /// Writes the key of a new authority into a directory. Returns its certificate, which belongs at the start of `ca.crt`.
+    /// Writes the key of a new authority into a directory. Returns its certificate, which belongs at the
+    /// start of `ca.crt`.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -90,8 +92,8 @@ impl Authority {
         Ok(certificate.pem().into_bytes())
     }
 
-    /// Makes or renews the certificate for the nodes on a host, for a year. `host` is a name or an IP address, without a port.
-    /// Returns the subdirectory with the files.
+    /// Makes or renews the certificate for the nodes on a host, for a year. `host` is a name or an IP
+    /// address, without a port. Returns the subdirectory with the files.
     ///
     /// # Errors
     /// `host` is neither, or the files cannot be written.
@@ -145,7 +147,8 @@ fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: 
     Ok(())
 }
 
-/// Replaces a file as a whole, so that a running node reads no part of it. Only the owner can read a private one.
+/// Replaces a file as a whole, so that a running node reads no part of it. Only the owner can read a private
+/// one.
 ///
 /// # Errors
 /// The file cannot be written.

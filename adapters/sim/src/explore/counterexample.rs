@@ -3,8 +3,8 @@
 use super::ExploredWorkload;
 use super::node::{Action, Message, Step};
 use super::search::Search;
-use crate::script::Script;
-use crate::workload::{BrokenInvariant, TraceItem};
+use crate::world::script::Script;
+use crate::world::workload::{BrokenInvariant, TraceItem};
 use quorate::{DurableMachine, NodeId};
 use std::fmt;
 
@@ -88,14 +88,14 @@ impl Counterexample {
         Self { broken, schedule: Schedule::Script(script) }
     }
 
-    pub(super) const fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
+    pub(crate) const fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
         Self { broken, schedule: Schedule::Text(steps) }
     }
 
     /// Repeats the schedule in the simulator.
     ///
     /// # Panics
-    /// With the violated invariant, or if the schedule is one of [`search_bootstrap`](super::search_bootstrap).
+    /// With the violated invariant, or if no script repeats the schedule.
     pub fn replay<M, S>(&self)
     where
         M: DurableMachine + 'static,

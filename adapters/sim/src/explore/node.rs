@@ -3,10 +3,10 @@
 use super::fingerprint::fingerprint;
 use super::visited::Numbered;
 use super::{RequestKind, hash_of};
-use crate::disk_store::{SimDisk, SnapshotJob};
-use crate::driver::MAX_OUTPUTS;
-use crate::rng::SimRng;
-use crate::workload::{
+use crate::world::disk_store::{SimDisk, SnapshotJob};
+use crate::world::driver::MAX_OUTPUTS;
+use crate::world::rng::SimRng;
+use crate::world::workload::{
     At, BrokenInvariant, Call, Check, SubmitResult, SubmittedRequest, Workload, WorkloadContext, ensure,
 };
 use quorate::{DurableMachine, GroupId, Input, Instant, NodeId, Output, Position, RestoreError, StoredState};

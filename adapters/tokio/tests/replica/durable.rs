@@ -169,5 +169,6 @@ async fn node_whose_state_is_lost_or_restored_in_part_heals() {
         damage(state_directory(&machines.directory(2)));
         let healed = ready(machines.builder::<Sum>(2)).await;
         assert_eq!(look(&healed, |state| state.sum).await, sum);
+        assert!(machines.directory(2).join("state-previous").is_dir());
     }
 }

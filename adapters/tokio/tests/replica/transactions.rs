@@ -1,4 +1,4 @@
-//! Two-phase commit between resources that fail. `e2e/transfers.py` kills processes with real databases.
+//! Two-phase commit between resources that fail. `e2e/run.py` kills processes with real databases.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,0 +1,210 @@
+//! Runs the seeds of one command, and prints the progress and the summary.
+
+use crate::options::{Options, OutputFormat};
+use indicatif::{ProgressBar, ProgressStyle};
+use quorate_sim::workloads::SimulatedMachine;
+use quorate_sim::{Coverage, Fault, Outcome, Simulation, Violation};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// From this number of seeds on, every declared fault, rare path and known violation must occur.
+const MIN_SEEDS_FOR_COVERAGE: u64 = 300;
+
+/// Violations of one invariant that are printed; the summary counts all.
+const MAX_PRINTED_VIOLATIONS: usize = 2;
+
+/// The seeds to run, and the options of the command.
+pub(crate) struct Campaign<'o> {
+    options: &'o Options,
+    seeds: Range<u64>,
+}
+
+/// The sum of the reports.
+struct Summary {
+    worlds: u64,
+    events: u64,
+    simulated: Duration,
+    faults: Coverage,
+    paths: Option<Coverage>,
+    violations: Vec<Violation>,
+    known_violations: Vec<Violation>,
+}
+
+impl Summary {
+    fn add(&mut self, Outcome { report, violation, known_violation, .. }: Outcome) {
+        self.worlds += 1;
+        self.events += report.events;
+        self.simulated += report.simulated;
+        self.faults.merge(&report.faults);
+        match &mut self.paths {
+            Some(paths) => paths.merge(&report.paths),
+            None => self.paths = Some(report.paths),
+        }
+        self.violations.extend(violation);
+        self.known_violations.extend(known_violation);
+    }
+
+    /// Declared faults, rare paths and known violations that never occurred, except for the exempt faults.
+    fn unreached(&self, machine: &SimulatedMachine) -> Vec<&'static str> {
+        let is_exempt = |name| machine.exempt.iter().any(|fault| Fault::NAMES[*fault as usize] == name);
+        let faults = self.faults.unreached().filter(|name| !is_exempt(*name));
+        let violation = machine.known_violation.filter(|_| self.known_violations.is_empty());
+        faults.chain(self.paths.iter().flat_map(Coverage::unreached)).chain(violation).collect()
+    }
+}
+
+impl<'o> Campaign<'o> {
+    pub(crate) fn new(options: &'o Options) -> Self {
+        let seeds = match options.seed {
+            Some(seed) => seed..seed + 1,
+            None => options.seeds.0.clone(),
+        };
+        Self { options, seeds }
+    }
+
+    /// Runs all seeds and prints the summary. Returns `false` after a violation or if coverage is incomplete.
+    pub(crate) fn run(&self) -> io::Result<bool> {
+        let begin = Instant::now();
+        let summary = Summary {
+            worlds: 0,
+            events: 0,
+            simulated: Duration::ZERO,
+            faults: Coverage::of(Fault::NAMES),
+            paths: None,
+            violations: Vec::new(),
+            known_violations: Vec::new(),
+        };
+        let (sum, next) = (Mutex::new(summary), AtomicU64::new(self.seeds.start));
+        let bar = self.progress();
+        let work = || -> io::Result<()> {
+            loop {
+                let seed = next.fetch_add(1, Ordering::Relaxed);
+                if seed >= self.seeds.end {
+                    return Ok(());
+                }
+                let mut simulation = Simulation::random(seed, self.options.nodes.into());
+                if let Some(path) = &self.options.trace {
+                    simulation = simulation.trace_to(BufWriter::new(File::create(path)?));
+                }
+                let mut outcome = self.options.machine.run(simulation);
+                if let Some(path) = &self.options.history {
+                    let none =
+                        || io::Error::other("--history: only the clients of --machine lock record one");
+                    let lines = outcome.history.take().ok_or_else(none)?;
+                    let mut file = BufWriter::new(File::create(path)?);
+                    lines.iter().try_for_each(|line| writeln!(file, "{line}"))?;
+                }
+                sum.lock().expect("no job panics while it holds the lock").add(outcome);
+                bar.inc(1);
+            }
+        };
+        std::thread::scope(|scope| {
+            let jobs: Vec<_> = (0..self.options.jobs).map(|_| scope.spawn(work)).collect();
+            jobs.into_iter().try_for_each(|job| job.join().expect("a world catches panics"))
+        })?;
+        bar.finish_and_clear();
+        let mut sum = sum.into_inner().expect("a world catches panics");
+        sum.violations.sort_by_key(|violation| violation.seed);
+        sum.known_violations.sort_by_key(|violation| violation.seed);
+        Ok(self.print_summary(&sum, begin.elapsed()))
+    }
+
+    fn progress(&self) -> ProgressBar {
+        let style = ProgressStyle::with_template("{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left");
+        ProgressBar::new(self.seeds.end - self.seeds.start)
+            .with_style(style.expect("the template is well-formed"))
+    }
+
+    /// Prints the summary. Returns `false` after a violation or if coverage is incomplete.
+    fn print_summary(&self, summary: &Summary, elapsed: Duration) -> bool {
+        let mut printed = BTreeMap::<&str, usize>::new();
+        for violation in &summary.violations {
+            let count = printed.entry(violation.invariant).or_default();
+            *count += 1;
+            if *count <= MAX_PRINTED_VIOLATIONS {
+                println!("{violation}\n  repeat: {}", self.repeat_command(violation.seed));
+            }
+        }
+        if let Some(violation) = summary.known_violations.first() {
+            let command = self.repeat_command(violation.seed);
+            println!("known to happen here:\n{violation}\n  repeat: {command}");
+        }
+        let unreached = match summary.worlds {
+            MIN_SEEDS_FOR_COVERAGE.. => summary.unreached(self.options.machine),
+            _ => Vec::new(),
+        };
+        for name in &unreached {
+            println!("never reached in {} runs: {name}", summary.worlds);
+        }
+        match self.options.output {
+            OutputFormat::Text => self.print_text(summary, elapsed),
+            OutputFormat::Json => println!("{}", self.json(summary, elapsed)),
+        }
+        summary.violations.is_empty() && unreached.is_empty()
+    }
+
+    /// The command that repeats the run of a seed.
+    fn repeat_command(&self, seed: u64) -> String {
+        let Options { machine, nodes, .. } = self.options;
+        format!(
+            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} --trace trace.txt"
+        )
+    }
+
+    fn print_text(&self, summary: &Summary, elapsed: Duration) {
+        let list = |coverage: &Coverage| {
+            let reached = coverage.iter().map(|(name, count)| format!("  {count:>12} {name}\n"));
+            reached.collect::<String>()
+        };
+        print!("faults\n{}", list(&summary.faults));
+        if let Some(paths) = &summary.paths {
+            print!("rare paths\n{}", list(paths));
+        }
+        let load = summary.simulated.as_secs_f64() / elapsed.as_secs_f64();
+        let rate = summary.events as f64 / elapsed.as_secs_f64();
+        println!(
+            "{} of {} nodes: {} seeds, {} events ({rate:.0} a second), {} faults, \
+             {:.0} s simulated ({load:.0} times real time), {} violations{}",
+            self.options.machine,
+            self.options.nodes,
+            summary.worlds,
+            summary.events,
+            summary.faults.iter().map(|(_, count)| count).sum::<u64>(),
+            summary.simulated.as_secs_f64(),
+            summary.violations.len(),
+            match summary.known_violations.len() {
+                0 => String::new(),
+                known => format!(", and {known} that are known"),
+            },
+        );
+    }
+
+    fn json(&self, summary: &Summary, elapsed: Duration) -> serde_json::Value {
+        let counts = |coverage: &Coverage| -> serde_json::Map<String, serde_json::Value> {
+            coverage.iter().map(|(name, count)| (name.to_owned(), count.into())).collect()
+        };
+        serde_json::json!({
+            "machine": self.options.machine.to_string(),
+            "nodes": self.options.nodes,
+            "seeds": summary.worlds,
+            "events": summary.events,
+            "events_per_second": summary.events as f64 / elapsed.as_secs_f64(),
+            "simulated_seconds": summary.simulated.as_secs_f64(),
+            "faults": counts(&summary.faults),
+            "paths": summary.paths.as_ref().map(counts),
+            "known_violations": summary.known_violations.len(),
+            "violations": summary.violations.iter().map(|violation| serde_json::json!({
+                "invariant": violation.invariant,
+                "seen": violation.detail,
+                "seed": violation.seed,
+                "step": violation.step,
+                "again": self.repeat_command(violation.seed),
+            })).collect::<Vec<_>>(),
+        })
+    }
+}

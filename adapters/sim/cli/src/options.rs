@@ -1,0 +1,102 @@
+//! The command line.
+
+use crate::exploration::Exploration;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{Parser, Subcommand, ValueEnum};
+use quorate_sim::workloads::{MACHINES, SimulatedMachine};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// Simulates a cluster with many seeds, and checks its invariants at every step.
+///
+/// Each seed draws faults of the network, disks, processes and clocks. The exit status is 1 if an invariant
+/// is violated, or if 300 seeds or more never reach a declared fault, rare path or known violation.
+#[derive(Debug, Parser)]
+#[command(name = "quorate-sim", version, args_conflicts_with_subcommands = true)]
+pub(crate) struct Options {
+    #[command(subcommand)]
+    pub(crate) command: Option<Command>,
+    /// Protocol to simulate.
+    #[arg(long, default_value = "raft", value_parser = machine_parser(|_| true))]
+    pub(crate) machine: &'static SimulatedMachine,
+    /// Prints the names of the machines, one a line, and exits.
+    #[arg(long, exclusive = true)]
+    pub(crate) list: bool,
+    /// Number of nodes.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
+    pub(crate) nodes: u8,
+    /// Number of seeds, or a range such as 7000..8000.
+    #[arg(long, default_value = "300")]
+    pub(crate) seeds: Seeds,
+    /// Runs one seed only.
+    #[arg(long, conflicts_with = "seeds")]
+    pub(crate) seed: Option<u64>,
+    /// Writes a line for every step of the run to this file. Needs --seed.
+    #[arg(long, requires = "seed", value_name = "FILE")]
+    pub(crate) trace: Option<PathBuf>,
+    /// Writes the operations of the clients to this file, one JSON object a line. Needs --seed and --machine
+    /// lock.
+    #[arg(long, requires = "seed", value_name = "FILE")]
+    pub(crate) history: Option<PathBuf>,
+    /// Number of seeds that run at the same time.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub(crate) jobs: u16,
+    /// Format of the summary.
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    pub(crate) output: OutputFormat,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    Explore(Exploration),
+}
+
+/// Accepts names in [`MACHINES`], and describes them in `--help`.
+pub(crate) fn machine_parser(
+    is_accepted: fn(&SimulatedMachine) -> bool,
+) -> impl TypedValueParser<Value = &'static SimulatedMachine> {
+    let machines = MACHINES.iter().filter(|machine| is_accepted(machine));
+    let names = machines.map(|machine| PossibleValue::new(machine.name).help(machine.about));
+    PossibleValuesParser::new(names)
+        .map(|name| SimulatedMachine::by_name(&name).expect("the parser accepts names of machines only"))
+}
+
+/// Format of the summary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum OutputFormat {
+    /// Tables of faults and rare paths, and a summary line.
+    Text,
+    /// One JSON object.
+    Json,
+}
+
+/// A range of seeds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Seeds(pub(crate) Range<u64>);
+
+impl FromStr for Seeds {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
+        let range = match text.split_once("..") {
+            Some((first, end)) => number(first)?..number(end)?,
+            None => 0..number(text)?,
+        };
+        if range.is_empty() { Err("the range is empty".into()) } else { Ok(Self(range)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeds_are_a_number_or_a_range() {
+        assert_eq!("10".parse(), Ok(Seeds(0..10)));
+        assert_eq!("7..9".parse(), Ok(Seeds(7..9)));
+        assert!("9..7".parse::<Seeds>().is_err());
+        assert!("x".parse::<Seeds>().is_err());
+    }
+}

@@ -1,0 +1,55 @@
+//! The command `quorate-sim`.
+
+use quorate_sim::workloads::MACHINES;
+use serde_json::Value;
+use std::process::{Command, Output};
+
+fn quorate_sim(arguments: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
+    command.args(arguments.split(' ')).output().expect("the command starts")
+}
+
+/// The JSON summary of two seeds, without the speed.
+fn json_summary(arguments: &str) -> Value {
+    let output = quorate_sim(&format!("{arguments} --nodes 3 --seeds 2 --output json"));
+    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stdout));
+    let mut summary: Value = serde_json::from_slice(&output.stdout).expect("a JSON object");
+    summary["events_per_second"].take();
+    summary
+}
+
+#[test]
+fn list_names_each_machine() {
+    let output = quorate_sim("--list");
+    let names = String::from_utf8(output.stdout).expect("text");
+    assert!(output.status.success() && names.lines().eq(MACHINES.iter().map(|machine| machine.name)));
+}
+
+#[test]
+fn history_is_written_or_rejected() {
+    let file = std::env::temp_dir().join(format!("quorate-sim-history-{}", std::process::id()));
+    for machine in MACHINES {
+        let output =
+            quorate_sim(&format!("--machine {machine} --nodes 3 --seed 5 --history {}", file.display()));
+        let errors = String::from_utf8(output.stderr).expect("text");
+        if machine.name == "lock" {
+            assert!(output.status.success(), "{errors}");
+            let history = std::fs::read_to_string(&file).expect("the history was written");
+            std::fs::remove_file(&file).expect("the history was written");
+            assert!(history.lines().count() > 3, "{history}");
+        } else {
+            assert_eq!(output.status.code(), Some(2), "{errors}");
+            assert!(errors.contains("only the clients of --machine lock record one"), "{errors}");
+            assert!(!file.exists(), "{machine} wrote a history");
+        }
+    }
+}
+
+#[test]
+fn search_fails_without_the_known_violation() {
+    let search = |timeouts| quorate_sim(&format!("explore --machine three-phase --timeouts {timeouts}"));
+    assert!(search(3).status.success());
+    let output = search(0);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && text.contains("without the known violation"), "{text}");
+}

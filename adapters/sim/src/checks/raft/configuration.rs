@@ -1,0 +1,316 @@
+//! The members of a group, as the entries of its log define them (Raft 6), and the invariants of their changes.
+
+use super::history::{History, node_index};
+use super::replayed_log::ReplayedDisk;
+use crate::world::workload::{At, Check, ensure};
+use quorate::raft::{Content, Member, MemberRole, MembershipChange, Role, Status};
+use quorate::{Index, NodeId, Position};
+
+/// The members after an entry, with one bit for each node. The simulator derives them with rules of its own, and
+/// compares them with what the machines believe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Configuration {
+    voters: u64,
+    /// The voters before the change that is in progress, or 0.
+    old_voters: u64,
+    /// The learners once that change is complete.
+    learners: u64,
+}
+
+/// A change in the log.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(super) struct ConfigurationEntry {
+    index: Index,
+    leaves_joint: bool,
+    /// The members from this entry on.
+    members: Configuration,
+}
+
+fn bits(nodes: impl IntoIterator<Item = NodeId>) -> u64 {
+    nodes.into_iter().fold(0, |bits, node| bits | 1 << node_index(node))
+}
+
+const fn has_majority(voters: u64, nodes: u64) -> bool {
+    (voters & nodes).count_ones() * 2 > voters.count_ones()
+}
+
+impl Configuration {
+    pub(crate) fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
+        Self { voters: bits(voters), ..Self::default() }
+    }
+
+    /// The members that a machine knows.
+    pub(crate) fn of_members(members: &[Member]) -> Self {
+        let in_roles = |roles: &[MemberRole]| {
+            bits(members.iter().filter(|member| roles.contains(&member.role)).map(|member| member.id))
+        };
+        let is_joint = in_roles(&[MemberRole::Incoming, MemberRole::Outgoing, MemberRole::Demoting]) != 0;
+        Self {
+            voters: in_roles(&[MemberRole::Voter, MemberRole::Incoming]),
+            old_voters: if is_joint {
+                in_roles(&[MemberRole::Voter, MemberRole::Outgoing, MemberRole::Demoting])
+            } else {
+                0
+            },
+            learners: in_roles(&[MemberRole::Learner, MemberRole::Demoting]),
+        }
+    }
+
+    pub(crate) fn has_voter(self, node: NodeId) -> bool {
+        (self.voters | self.old_voters) & bits([node]) != 0
+    }
+
+    pub(crate) fn has_member(self, node: NodeId) -> bool {
+        self.has_voter(node) || self.learners & bits([node]) != 0
+    }
+
+    pub(crate) const fn is_joint(self) -> bool {
+        self.old_voters != 0
+    }
+
+    const fn is_quorum(self, nodes: u64) -> bool {
+        has_majority(self.voters, nodes) && (self.old_voters == 0 || has_majority(self.old_voters, nodes))
+    }
+
+    /// Returns true if each quorum of one configuration shares a node with each quorum of the other.
+    const fn meets(self, other: Self) -> bool {
+        let all = self.voters | self.old_voters | other.voters | other.old_voters;
+        let mut nodes = all;
+        // All subsets of at most nine nodes.
+        loop {
+            if self.is_quorum(nodes) && other.is_quorum(all & !nodes) {
+                return false;
+            }
+            if nodes == 0 {
+                return true;
+            }
+            nodes = (nodes - 1) & all;
+        }
+    }
+
+    /// The members after an entry, if it changes them.
+    fn after<C>(self, content: &Content<C>) -> Option<Self> {
+        let Self { mut voters, old_voters, mut learners } = self;
+        let change = match content {
+            Content::Noop | Content::Placeholder | Content::Command(_) => return None,
+            Content::LeaveJoint => return Some(Self { old_voters: 0, ..self }),
+            Content::Membership(change) => change.get(),
+        };
+        let node = bits([change.node()]);
+        let before = if old_voters == 0 { voters } else { old_voters };
+        match change {
+            MembershipChange::AddLearner(_) => return Some(Self { learners: learners | node, ..self }),
+            MembershipChange::RemoveLearner(_) => return Some(Self { learners: learners & !node, ..self }),
+            MembershipChange::AddVoter(_) => (voters, learners) = (voters | node, learners & !node),
+            MembershipChange::RemoveVoter(_) => {
+                // A node that has not become a voter yet is a learner again.
+                (voters, learners) = (voters & !node, learners & !node | (node & !before));
+            }
+            MembershipChange::DemoteVoter(_) => (voters, learners) = (voters & !node, learners | node),
+        }
+        Some(Self { voters, old_voters: if before == voters { 0 } else { before }, learners })
+    }
+}
+
+impl History {
+    /// Lets the members change. These voters start the group.
+    #[must_use]
+    pub(crate) fn with_first_voters(mut self, voters: &[NodeId]) -> Self {
+        self.first_members = Some(Configuration::of_voters(voters.iter().copied()));
+        self
+    }
+
+    /// The changes in the log that ends at `end`, newest first. The last item is the first configuration.
+    fn changes_before(&self, end: Position) -> impl Iterator<Item = ConfigurationEntry> {
+        let mut rest = self.first_members.map(|first| (end, first));
+        std::iter::from_fn(move || {
+            let (mut end, first) = rest?;
+            while end.index > Index::default() {
+                let term = self.term_history(end.term)?;
+                if let Some(entry) = term.changes.iter().rfind(|entry| entry.index <= end.index) {
+                    let index = Index::new(entry.index.get() - 1);
+                    rest = Some((Position { index, ..end }, first));
+                    return Some(*entry);
+                }
+                end = term.previous;
+            }
+            rest = None;
+            Some(ConfigurationEntry { index: Index::default(), leaves_joint: false, members: first })
+        })
+    }
+
+    /// The members at the end of a node's log. No members if the members never change.
+    pub(crate) fn members_of(&self, node: NodeId) -> Configuration {
+        let newest = self.changes_before(self.last_log(node)).next();
+        newest.map(|newest| newest.members).unwrap_or_default()
+    }
+
+    /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log, all with logs
+    /// that are not newer. Voters are candidates, and so is each node whose newer log is in the way of a candidate.
+    pub(crate) fn can_elect(&self, up: &[NodeId]) -> bool {
+        let mut by_log = up.to_vec();
+        by_log.sort_by_key(|node| self.last_log(*node));
+        let mut in_the_way = 0;
+        by_log.into_iter().any(|node| {
+            let members = self.members_of(node);
+            if !members.has_voter(node) && in_the_way & bits([node]) == 0 {
+                return false;
+            }
+            let votes = bits(up.iter().copied().filter(|other| self.last_log(*other) <= self.last_log(node)));
+            in_the_way |= (members.voters | members.old_voters) & !votes;
+            members.is_quorum(votes)
+        })
+    }
+
+    /// Returns true if a node is a member of any configuration in the log that ends at `end`.
+    fn has_joined(&self, node: NodeId, end: Position) -> bool {
+        self.changes_before(end).any(|entry| entry.members.has_member(node))
+    }
+
+    /// An entry is in a log for the first time.
+    pub(super) fn on_new_entry<C>(
+        &mut self,
+        at: At,
+        previous: Position,
+        entry: Position,
+        content: &Content<C>,
+    ) -> Check {
+        let newest = self.changes_before(previous).next();
+        let Some((before, members)) =
+            newest.and_then(|newest| Some((newest.members, newest.members.after(content)?)))
+        else {
+            return Ok(());
+        };
+        if let Content::Membership(change) = content
+            && let MembershipChange::AddLearner(node) = change.get()
+        {
+            ensure(!self.has_joined(node, previous), "no ID is used twice", || {
+                format!("{} adds {node} again at {entry}", at.node)
+            })?;
+        }
+        let leaves_joint = matches!(content, Content::LeaveJoint);
+        self.term(entry.term).changes.push(ConfigurationEntry { index: entry.index, leaves_joint, members });
+        ensure(before.meets(members), "quorums of consecutive configurations meet", || {
+            format!("{} changes {before:?} to {members:?} at {entry}", at.node)
+        })
+    }
+
+    /// A node leads for the first time in a term.
+    pub(super) fn check_leader_votes(&self, at: At) -> Check {
+        let may_lead = self.first_members.is_none() || self.has_joined(at.node, self.last_log(at.node));
+        ensure(may_lead, "no node leads under a configuration from before it joined", || {
+            format!("{} leads, and its log ends at {}", at.node, self.last_log(at.node))
+        })
+    }
+
+    /// Compares the members that a machine knows with those in its log.
+    ///
+    /// # Errors
+    /// A candidate or leader has other members.
+    pub(crate) fn check_members(
+        &self,
+        at: At,
+        status: &Status,
+        members: &[Member],
+        outdated: Option<NodeId>,
+    ) -> Check {
+        ensure(outdated.is_none(), "no follower loses acknowledged entries", || {
+            format!("{} takes {outdated:?} for a node that has lost its data", at.node)
+        })?;
+        // A follower may still have to load them from its snapshot.
+        if self.first_members.is_none() || status.role == Role::Follower {
+            return Ok(());
+        }
+        let (known, logged) = (Configuration::of_members(members), self.members_of(at.node));
+        ensure(known == logged, "a node uses the newest configuration in its log", || {
+            format!("{} uses {known:?}, its log has {logged:?}", at.node)
+        })?;
+        if status.role == Role::Leader { self.check_uncommitted_changes(at, status) } else { Ok(()) }
+    }
+
+    /// Checks the two premises of the safety argument in `docs/protocols/raft.md`. Two histories follow from a broken one only
+    /// in rare schedules.
+    fn check_uncommitted_changes(&self, at: At, status: &Status) -> Check {
+        let log = &self.disks[node_index(at.node)].written;
+        let mut uncommitted =
+            self.changes_before(log.last()).take_while(|change| change.index > status.commit);
+        let Some(newest) = uncommitted.next() else { return Ok(()) };
+        let is_own = |index| log.term_at(index) == Some(status.term);
+        if !is_own(newest.index) {
+            return Ok(());
+        }
+        let describe = || {
+            format!("{} has committed {} in {}, and appends {newest:?}", at.node, status.commit, status.term)
+        };
+        ensure(
+            is_own(status.commit),
+            "a leader changes the members only after a commit in its term",
+            describe,
+        )?;
+        let is_early = newest.leaves_joint && uncommitted.next().is_some();
+        ensure(!is_early, "a joint configuration is left only after it is committed", describe)
+    }
+
+    /// A leader has committed the entries after `before`, up to `commit`: each change, and the last entry, needed a quorum
+    /// of the configuration that was the newest in the leader's log.
+    pub(super) fn check_commit_quorum(&self, at: At, before: Index, commit: Index) -> Check {
+        let log = &self.disks[node_index(at.node)].written;
+        let mut changes = Vec::new();
+        for change in self.changes_before(log.last()) {
+            changes.push(change);
+            if change.index <= before {
+                break;
+            }
+        }
+        changes.reverse();
+        let committed_changes = changes
+            .iter()
+            .map(|change| change.index)
+            .filter(|index| (before.next()..=commit).contains(index));
+        for index in committed_changes.chain([commit]) {
+            let Some(first) = changes.iter().rposition(|change| change.index <= index) else { continue };
+            let Some(term) = log.term_at(index) else { continue };
+            let in_force = match &changes[first..] {
+                // A joint configuration is left once it is committed, so a later one does not count for its own entry.
+                [change, later @ ..] if change.index == index => {
+                    let end = later.iter().position(|change| change.leaves_joint).unwrap_or(later.len());
+                    &changes[first..=first + end]
+                }
+                all => all,
+            };
+            let entry = Position { term, index };
+            let holds = |(_, disk): &(usize, &ReplayedDisk)| disk.durable.covers(entry);
+            let holders =
+                self.disks.iter().enumerate().filter(holds).fold(0, |bits, (node, _)| bits | 1 << node);
+            ensure(
+                in_force.iter().any(|change| change.members.is_quorum(holders)),
+                "committed entries are on the disks of a quorum",
+                || {
+                    format!(
+                        "{} commits {entry}, which is on the disks {holders:#b}, under {in_force:?}",
+                        at.node
+                    )
+                },
+            )?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn configuration(voters: u64, old_voters: u64) -> Configuration {
+        Configuration { voters, old_voters, learners: 0 }
+    }
+
+    #[test]
+    fn quorums_meet_only_if_one_node_changes_or_the_change_is_joint() {
+        let (three, four, other) =
+            (configuration(0b0111, 0), configuration(0b1111, 0), configuration(0b111_000, 0));
+        assert!(three.meets(four) && !three.meets(other));
+        let joint = configuration(0b111_000, 0b0111);
+        assert!(three.meets(joint) && joint.meets(other));
+    }
+}

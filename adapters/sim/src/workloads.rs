@@ -1,0 +1,116 @@
+//! A workload for each engine of `quorate`, under the name of the engine. [`MACHINES`] lists them.
+
+pub mod cluster;
+pub mod counters;
+pub mod election;
+pub mod lock_service;
+pub mod multi_raft;
+pub mod mutex;
+pub mod paxos;
+pub mod raft;
+pub mod saga;
+pub mod swim;
+pub mod three_phase;
+pub mod transaction;
+pub mod two_phase;
+
+mod machine;
+
+pub use machine::SimulatedMachine;
+
+use crate::{Fault, explore};
+use machine::machine;
+use quorate::election::{Bully, Ring};
+
+/// The protocols of this repository. `quorate-sim`, the fuzz targets `<name>_world`, the tests and the checks
+/// run each of them. A new protocol needs its module above and one line here.
+pub const MACHINES: &[SimulatedMachine] = &[
+    machine("raft", "Raft alone: proposals, reads, snapshots", |run| {
+        run.with_slowness().workload(raft::Proposals::new)
+    })
+    .explored(explore::search::<raft::Machine, raft::Proposals>),
+    machine("members", "Raft with members that join and leave", |run| {
+        run.with_more_nodes(raft::members::SPARE_NODES)
+            .with_slowness()
+            .workload(raft::members::Operators::new)
+    })
+    .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
+    machine("lock", "Lock service: clients with sessions", |run| {
+        run.with_slowness().workload(lock_service::Clients::new)
+    }),
+    machine("sessions", "Lock sessions that span groups", |run| {
+        run.workload(lock_service::sessions::Clients::new)
+    }),
+    machine("saga", "Sagas: customers, workers and services", |run| run.workload(saga::Clients::new)),
+    machine("bank", "Transactions between Raft groups", |run| run.workload(transaction::Clients::new)),
+    machine("groups", "Many Raft groups on each node", |run| {
+        run.with_slowness().workload(multi_raft::BurstClients::new)
+    }),
+    machine("cluster", "A cluster of one group, whose operator is a fault", |run| {
+        run.for_operator().workload(cluster::Site::<cluster::OneGroup>::new)
+    })
+    .explored(cluster::search),
+    machine("cluster-groups", "The same with several groups", |run| {
+        run.for_operator().workload(cluster::Site::<cluster::ManyGroups>::new)
+    }),
+    machine("commit", "Two-phase commit between nodes", |run| run.workload(two_phase::Transfers::new))
+        .explored(explore::search::<two_phase::Machine, two_phase::Transactions>),
+    machine("register", "Registers without a leader", |run| run.workload(paxos::register::Clients::new))
+        .explored(explore::search::<paxos::register::ExploredMachine, paxos::register::Changes>),
+    machine("multi-paxos", "Multi-Paxos: a replicated log", |run| {
+        run.workload::<quorate::paxos::MultiPaxos<u64, paxos::log::Space>, _>(paxos::log::Clients::new)
+    }),
+    machine("swim", "Members of a fleet that watch each other", |run| run.workload(swim::Observer::new))
+        .without(ONE_WRITE_PER_START),
+    machine("counters", "Counters, a quota and a set without agreement", |run| {
+        run.workload(counters::Clients::new)
+    })
+    .without(ONE_WRITE_AT_A_TIME),
+    machine("register-commit", "Atomic commit in registers", |run| {
+        run.workload(paxos::commit::Applications::new)
+    })
+    // The workload of "register" checks what acceptors keep.
+    .without(&[Fault::RecordsLost]),
+    machine("mutex", "Mutual exclusion without a server", |run| run.workload(mutex::Clients::new))
+        .without(ONE_WRITE_PER_START),
+    machine("three-phase", "Three-phase commit, which partitions split", |run| {
+        run.workload(three_phase::Transactions::new)
+    })
+    .explored(explore::search::<three_phase::Machine, three_phase::Transactions>)
+    .known_to_violate(three_phase::SAME_DECISION),
+    machine("bully", "Elections by the bully algorithm, which partitions split", |run| {
+        run.workload::<election::Machine<Bully>, _>(election::Observers::new)
+    })
+    .without(NO_WRITES)
+    .known_to_violate(election::ONE_LEADER),
+    machine("ring", "Elections on a ring, which partitions split", |run| {
+        run.workload::<election::Machine<Ring>, _>(election::Observers::new)
+    })
+    .without(NO_WRITES)
+    .known_to_violate(election::ONE_LEADER),
+];
+
+/// Faults that need several writes in progress.
+const ONE_WRITE_AT_A_TIME: &[Fault] = &[Fault::SyncBatched, Fault::SyncsOverlapped, Fault::TornTail];
+/// Faults that need several writes in progress, or many writes.
+const ONE_WRITE_PER_START: &[Fault] = &[
+    Fault::SyncBatched,
+    Fault::SyncsOverlapped,
+    Fault::TornTail,
+    Fault::SyncFailed,
+    Fault::CrashBeforeWrite,
+    Fault::CrashBeforeDurable,
+    Fault::CrashBeforeReceipt,
+];
+/// Faults that need a write.
+const NO_WRITES: &[Fault] = &[
+    Fault::SyncBatched,
+    Fault::SyncsOverlapped,
+    Fault::TornTail,
+    Fault::SyncFailed,
+    Fault::CrashBeforeWrite,
+    Fault::CrashBeforeDurable,
+    Fault::CrashBeforeReceipt,
+    Fault::RecordsLost,
+    Fault::ReceiptDelayed,
+];

@@ -1,0 +1,142 @@
+//! The end of a run: each change of the members is complete, and each host has its role and serves commands.
+
+use super::application::Shape;
+use super::host::Host;
+use super::operator::Mishap;
+use super::workload::{Context, Path, Site};
+use crate::world::driver::node_id;
+use quorate::cluster::{Cluster, IdentityFile, NodeState, Operation, Problem, Request, Role, Start};
+use quorate::raft::MemberRole;
+use quorate::{GroupId, NodeId};
+use std::time::Duration;
+
+/// The time after which a problem ends a run that is beyond the limit.
+const REPORT_AFTER: Duration = Duration::from_secs(8);
+
+impl<M: Shape> Site<M> {
+    /// What the cluster has not achieved, `waited` after the end of the faults.
+    pub(super) fn missing(&mut self, waited: Duration, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
+        let missing = if self.is_fixed { self.unserved() } else { self.unsettled(machines) }?;
+        let is_reported = machines.iter().any(|(_, machine)| !machine.status().problems.is_empty());
+        // An old copy that nobody notices can undo a removal. Its group then waits for a node that is gone.
+        let addresses = self.addresses();
+        let mut rows = machines.iter().flat_map(|(_, machine)| &machine.status().nodes);
+        let awaits_removed = self.limit.has_unnoticed_copy
+            && rows
+                .any(|node| node.state == NodeState::Leaving && !addresses.contains(&node.row.node.address));
+        if self.limit.is_exceeded && (is_reported || awaits_removed) && waited >= REPORT_AFTER {
+            self.hit(Path::LossReported);
+            return None;
+        }
+        let states = machines.iter().map(|(node, machine)| {
+            let status = machine.status();
+            let rows: Vec<_> =
+                status.nodes.iter().map(|node| (node.row.id, &node.row.node.address, node.state)).collect();
+            let replicas = machine.machine().into_iter().flat_map(M::replicas);
+            let replicas: Vec<_> = replicas.map(|replica| (replica.status(), replica.members())).collect();
+            format!("\n    host {node}: {:?}, {:?}, {rows:?}, {replicas:?}", status.member, status.problems)
+        });
+        Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
+    }
+
+    /// With fixed members, each host serves all groups or has stopped after a loss.
+    fn unserved(&self) -> Option<String> {
+        let is_waiting = |host: &Host| host.should_run() && host.served.len() < self.chains.len();
+        let index = self.hosts.iter().position(is_waiting)?;
+        Some(format!("host {} does not serve all groups", node_id(index)))
+    }
+
+    fn unsettled(&self, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
+        let mut members = Vec::new();
+        for (index, host) in self.hosts.iter().enumerate().filter(|(_, host)| host.is_in_use) {
+            let node = node_id(index);
+            let machine = machines.iter().find(|(other, _)| *other == node).map(|(_, machine)| machine);
+            let Some(((_, id), machine)) =
+                machine.and_then(|machine| Some((machine.status().member?, machine)))
+            else {
+                return Some(format!("host {node} is no member"));
+            };
+            members.push((id, node, host, machine));
+        }
+        members.sort_by_key(|(id, ..)| *id);
+        for (id, node, host, machine) in &members {
+            let status = machine.status();
+            let rows: Vec<_> = status.nodes.iter().filter(|node| node.state != NodeState::Removed).collect();
+            let expected = members.iter().map(|(id, _, host, _)| (*id, NodeState::Active, &host.config.node));
+            if !rows.iter().map(|node| (node.row.id, node.state, &node.row.node)).eq(expected) {
+                return Some(format!("the table of host {node} does not have all hosts as active members"));
+            }
+            let role = rows.iter().find(|node| node.row.id == *id)?.row.role;
+            // A spare may have taken the vote of a silent host.
+            if !self.has_spares && !host.has_moved && host.role.is_some_and(|wanted| wanted != role) {
+                return Some(format!("host {node} is a {role:?} instead of a {:?}", host.role));
+            }
+            let role = if role == Role::Voter { MemberRole::Voter } else { MemberRole::Learner };
+            let mut replicas = machine.machine().into_iter().flat_map(M::replicas);
+            if !replicas
+                .all(|replica| replica.members().iter().any(|member| (member.id, member.role) == (*id, role)))
+            {
+                return Some(format!("host {node} is not a {role:?} in all groups"));
+            }
+            // A wrong digest that no majority has outvoted stays in the status.
+            if status.problems.iter().any(|problem| !matches!(problem, Problem::Differs { .. })) {
+                return Some(format!("host {node} has a problem"));
+            }
+            if host.served.len() < self.chains.len() || status.version > host.config.node.version {
+                return Some(format!("host {node} does not serve all groups"));
+            }
+        }
+        None
+    }
+
+    /// Does what only an operator can do: tells an empty host at a new address to join, and removes the members at
+    /// addresses that no host has any more. Also sends a command through each host to each group.
+    pub(super) fn tidy(&mut self, machines: &[(NodeId, &Cluster<M>)], context: &mut Context<M>) {
+        self.attend(context);
+        let addresses = self.addresses();
+        for &(node, machine) in machines {
+            let has_begun = self.cluster.is_some();
+            let has_members = self.hosts.iter().any(|host| host.directory.record.is_some());
+            let cluster = self.cluster;
+            let host = self.host(node);
+            // A node has lost its log, and cannot know that its cluster never had a majority.
+            let is_in_failed_cluster = match (&host.directory.file, cluster) {
+                (Some(IdentityFile::Member(own)), Some(cluster)) => own.cluster != cluster,
+                (_, _) => !has_begun && !has_members,
+            };
+            if is_in_failed_cluster && host.directory.lacks_log {
+                host.mishap = Some(Mishap::Emptied);
+                context.restart(node, Duration::ZERO);
+            }
+            let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
+            let is_joining = matches!(host.config.start, Start::Join { .. }) && knows_all;
+            // The addresses in its command line may all be out of use, and the table may lack its own.
+            let is_astray =
+                host.has_moved || host.is_dismissed || matches!(host.config.start, Start::Join { .. });
+            if has_begun && machine.status().member.is_none() && is_astray && !is_joining {
+                if host.has_moved || host.is_dismissed {
+                    self.rejoin(node);
+                } else {
+                    host.config.seeds.clone_from(&addresses);
+                }
+                context.restart(node, Duration::ZERO);
+            }
+            for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())
+            {
+                let has_host = self.hosts.iter().any(|host| host.directory.id() == Some(row.id));
+                // A node that has moved to the address of another one says nothing about the fate of that one.
+                let is_healed_here = |host: &Host| {
+                    let has_moved_in = host.has_moved && host.directory.id().is_some();
+                    host.is_in_use && host.config.node.address == row.node.address && !has_moved_in
+                };
+                if !has_host && !self.hosts.iter().any(is_healed_here) && context.rng.below(10) == 0 {
+                    context.submit(node, 0, Request::Operation(Operation::Remove(row.id)));
+                }
+            }
+            let group = GroupId::new(context.rng.below(self.chains.len() as u64));
+            if !self.host(node).served.contains(&group) {
+                self.submit_command(node, group, context);
+            }
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! What the operator does to hosts and asks of the cluster, by mistake or on purpose.
+
+use super::application::Shape;
+use super::host::{Directory, Host};
+use super::workload::{Context, Path, Site};
+use crate::Disk;
+use crate::world::driver::{node_id, node_index};
+use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, route};
+use quorate::{Instant, NodeId};
+use std::collections::BTreeSet;
+use std::mem::{replace, take};
+use std::time::Duration;
+
+/// Happens to a data directory while its host is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mishap {
+    Emptied,
+    /// The volume is not mounted, or is mounted again.
+    MountToggled,
+    OldCopy,
+    FileLost,
+    LogLost,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Act {
+    Mishap(Mishap),
+    PowerCut,
+    /// A host stays down for long. A spare joins first, if there is none.
+    SwitchOff,
+    Backup,
+    Grow,
+    Remove,
+    SetRole,
+    PromoteSpare,
+    SetLeadership,
+    Move,
+    Upgrade,
+    Downgrade,
+    FillDisk,
+    Miscompute,
+    HandOver,
+}
+
+impl Act {
+    /// Each run draws some of these. Frequent ones are repeated.
+    pub(super) const ALL: [Self; 23] = [
+        Self::Mishap(Mishap::Emptied),
+        Self::Mishap(Mishap::Emptied),
+        Self::Mishap(Mishap::MountToggled),
+        Self::Mishap(Mishap::MountToggled),
+        Self::Mishap(Mishap::OldCopy),
+        Self::Mishap(Mishap::OldCopy),
+        Self::Mishap(Mishap::FileLost),
+        Self::Mishap(Mishap::LogLost),
+        Self::PowerCut,
+        Self::SwitchOff,
+        Self::Backup,
+        Self::Grow,
+        Self::Grow,
+        Self::Remove,
+        Self::SetRole,
+        Self::PromoteSpare,
+        Self::SetLeadership,
+        Self::Move,
+        Self::Upgrade,
+        Self::Downgrade,
+        Self::FillDisk,
+        Self::Miscompute,
+        Self::HandOver,
+    ];
+
+    /// Returns true if the act is possible with fixed members, which have no table and no file of identity.
+    pub(super) const fn suits_fixed_members(self) -> bool {
+        use Mishap::{Emptied, MountToggled, OldCopy};
+        matches!(self, Self::Mishap(Emptied | MountToggled | OldCopy) | Self::PowerCut | Self::Backup)
+            || matches!(self, Self::FillDisk | Self::Miscompute | Self::HandOver)
+    }
+}
+
+/// The latest version of the application. Clusters may begin with the one before.
+pub(super) const LATEST_VERSION: u8 = 2;
+
+impl<M: Shape> Site<M> {
+    pub(super) fn act(&mut self, now: Instant, context: &mut Context<M>) {
+        let act = context.rng.choose(&self.acts);
+        let (mut node, asked) = (self.any_host(context), self.any_host(context));
+        // The operator often returns to the same host.
+        node = self.last_victim.filter(|_| context.rng.below(3) == 0).unwrap_or(node);
+        self.last_victim = Some(node);
+        let down = Duration::from_micros(context.rng.choose(&[1_000, 100_000, 1_500_000]));
+        let has_begun = self.cluster.is_some();
+        let host = &mut self.hosts[node_index(node)];
+        match act {
+            Act::Mishap(Mishap::OldCopy) if host.backup.is_none() => context.copy_disk(node),
+            Act::Mishap(mishap) => {
+                host.mishap = Some(mishap);
+                context.restart(node, down);
+            }
+            Act::PowerCut => {
+                (0..self.hosts.len()).for_each(|index| context.restart(node_id(index), down));
+                self.hit(Path::PowerCut);
+            }
+            Act::Backup => context.copy_disk(node),
+            Act::SwitchOff if self.has_spares => context.restart(node, Duration::from_secs(6)),
+            Act::SwitchOff if has_begun => self.grow(Role::Spare, None, context),
+            Act::Grow if has_begun => match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
+                Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),
+                role => self.grow(role, None, context),
+            },
+            Act::Move if has_begun && host.directory.record.is_some() => self.relocate(node, down, context),
+            Act::SwitchOff | Act::Grow | Act::Move => {}
+            Act::Upgrade => {
+                match self.hosts.iter().position(|host| host.config.node.version < LATEST_VERSION) {
+                    Some(index) => {
+                        self.hosts[index].config.node.version = LATEST_VERSION;
+                        context.restart(node_id(index), down);
+                    }
+                    None => context.submit(asked, 0, Request::Operation(Operation::Upgrade(LATEST_VERSION))),
+                }
+            }
+            Act::Downgrade => {
+                host.config.node.version = LATEST_VERSION - 1;
+                context.restart(node, down);
+            }
+            Act::FillDisk if context.rng.below(2) == 0 => {
+                context.submit(node, 0, Request::Fact(Fact::DiskSpace(DiskSpace::default())));
+            }
+            Act::FillDisk => {
+                let duration = Duration::from_millis(context.rng.choose(&[100, 1_000, 4_000]));
+                host.full_until = host.full_until.max(Some(now.after(duration)));
+                context.fill_disk(node, duration);
+            }
+            Act::Miscompute => host.process.miscomputes = true,
+            Act::HandOver => context.submit(node, 0, Request::HandOver),
+            Act::Remove | Act::SetRole | Act::PromoteSpare | Act::SetLeadership => {
+                if let Some(operation) = self.operation(act, node, context) {
+                    context.submit(asked, 0, Request::Operation(operation));
+                }
+            }
+        }
+    }
+
+    pub(super) fn any_host(&self, context: &mut Context<M>) -> NodeId {
+        let used: Vec<_> = (0..self.hosts.len()).filter(|index| self.hosts[*index].is_in_use).collect();
+        node_id(if used.is_empty() { 0 } else { context.rng.choose(&used) })
+    }
+
+    /// A change of the table that concerns a host.
+    fn operation(&mut self, act: Act, node: NodeId, context: &mut Context<M>) -> Option<Operation> {
+        let id = self.host(node).directory.id()?;
+        if act == Act::SetLeadership {
+            let leadership =
+                context.rng.choose(&[Leadership::Avoided, Leadership::Normal, Leadership::Preferred]);
+            return Some(Operation::SetLeadership(id, leadership));
+        }
+        if act == Act::SetRole {
+            let role = context.rng.choose(&[Role::Voter, Role::Spare, Role::Learner]);
+            if role != Role::Voter && !self.limit.try_dismiss(id) {
+                return None;
+            }
+            self.host(node).role = None;
+            self.has_spares |= role == Role::Spare;
+            return Some(Operation::SetRole(id, role));
+        }
+        if act == Act::Remove {
+            return self.dismiss(node).map(Operation::Remove);
+        }
+        let spare =
+            self.hosts.iter().position(|host| matches!(host.role, Some(Role::Spare | Role::Learner)))?;
+        let spare_id = self.hosts[spare].directory.id().filter(|spare| *spare != id)?;
+        self.hosts[spare].role = None;
+        Some(Operation::Replace { spare: spare_id, replaced: self.dismiss(node)? })
+    }
+
+    /// Returns the ID of a host, if the limit allows its removal.
+    fn dismiss(&mut self, node: NodeId) -> Option<NodeId> {
+        let id = self.host(node).directory.id().filter(|id| self.limit.try_dismiss(*id))?;
+        let host = self.host(node);
+        // The first command line of a host may bring it back in another role.
+        (host.is_dismissed, host.role) = (true, None);
+        Some(id)
+    }
+
+    /// Lets an unused host join.
+    fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context<M>) {
+        let Some(index) = self.hosts.iter().position(|host| !host.is_in_use) else { return };
+        let replaces = replaced.and_then(|node| self.dismiss(node));
+        self.has_spares |= role == Role::Spare;
+        let seeds = self.addresses();
+        let host = &mut self.hosts[index];
+        host.config.start = Start::Join { cluster: self.cluster, role, replaces };
+        (host.config.seeds, host.is_in_use) = (seeds, true);
+        host.role = (!host.is_dismissed).then_some(role);
+        context.restart(node_id(index), Duration::ZERO);
+    }
+
+    /// Gives a host a new address.
+    fn relocate(&mut self, node: NodeId, down: Duration, context: &mut Context<M>) {
+        // A node finds the others by its stored contacts, unless these have moved too.
+        let seeds = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
+        let host = self.host(node);
+        host.config.node.address.push('+');
+        host.config.seeds.extend(seeds.into_iter().flatten());
+        (host.route, host.has_moved) = (route(&host.config.node.address), true);
+        context.restart(node, down);
+        self.hit(Path::Moved);
+    }
+
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.hosts.iter().filter(|host| host.is_in_use).map(|host| host.config.node.address.clone()).collect()
+    }
+
+    /// Reports each disk that is full, or has been until now, as a driver does.
+    pub(super) fn measure_disks(&mut self, now: Instant, context: &mut Context<M>) {
+        for (index, host) in self.hosts.iter_mut().enumerate().filter(|(_, host)| host.full_until.is_some()) {
+            let has_rejected_write = host.full_until.take_if(|until| *until <= now).is_none();
+            let free_bytes = if has_rejected_write { 0 } else { u64::MAX };
+            let space = DiskSpace { free_bytes, has_rejected_write, ..DiskSpace::default() };
+            context.submit(node_id(index), 0, Request::Fact(Fact::DiskSpace(space)));
+        }
+    }
+
+    /// Follows the advice of each rejection.
+    pub(super) fn attend(&mut self, context: &mut Context<M>) {
+        for node in (0..self.hosts.len()).map(node_id) {
+            let host = self.host(node);
+            match host.rejection.take() {
+                None => continue,
+                Some(Rejection::TooOld(version)) => host.config.node.version = version,
+                Some(Rejection::Removed) => {
+                    (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
+                }
+                Some(Rejection::UnknownAddress) => self.rejoin(node),
+                Some(_) => {}
+            }
+            context.restart(node, Duration::ZERO);
+        }
+    }
+
+    /// Tells a host to join as a further member, with the addresses of today.
+    pub(super) fn rejoin(&mut self, node: NodeId) {
+        let (seeds, cluster) = (self.addresses(), self.cluster);
+        let host = self.host(node);
+        host.config.start = Start::Join { cluster, role: Role::Voter, replaces: None };
+        (host.config.seeds, host.role) = (seeds, None);
+    }
+
+    /// Changes the directory of a host that is down, as far as the limit allows.
+    pub(super) fn inflict(&mut self, node: NodeId, mishap: Mishap, disk: &mut Disk) {
+        let host = self.host(node);
+        let has_record = host.directory.record.is_some();
+        let path = match mishap {
+            Mishap::FileLost if has_record => {
+                host.directory.file = None;
+                Path::FileLost
+            }
+            Mishap::LogLost if has_record && host.directory.file.is_some() => {
+                if !self.try_lose(node) {
+                    return;
+                }
+                let directory = &mut self.host(node).directory;
+                (directory.record, directory.lacks_log, *disk) = (None, true, Disk::default());
+                Path::LogLost
+            }
+            Mishap::FileLost | Mishap::LogLost => return,
+            Mishap::Emptied | Mishap::MountToggled => {
+                if !self.try_lose(node) {
+                    return;
+                }
+                // With fixed members, an emptied directory is an old copy that all peers notice.
+                let witnesses =
+                    self.is_fixed.then(|| self.hosts.iter().filter_map(Host::claimed_id).collect());
+                let host = self.host(node);
+                let removed = (
+                    replace(&mut host.directory, Directory { witnesses, ..Directory::default() }),
+                    take(disk),
+                );
+                match (mishap, host.unmounted.take()) {
+                    (Mishap::MountToggled, None) => return host.unmounted = Some(removed),
+                    (Mishap::MountToggled, Some(real)) => {
+                        (host.directory, *disk) = real;
+                        let Directory { lacks_log, witnesses, differs, .. } = &host.directory;
+                        let is_intact = !lacks_log && !differs && witnesses.is_none();
+                        let found = host.directory.id().filter(|_| is_intact);
+                        // It may have the same ID in a cluster that never had a majority.
+                        let own = host.directory.record.as_ref().map(|record| record.identity.cluster);
+                        let is_foreign = own.zip(self.cluster).is_some_and(|(own, cluster)| own != cluster);
+                        if let Some(id) = found.filter(|_| !is_foreign) {
+                            self.limit.on_found(id, removed.0.id().is_some());
+                        }
+                        Path::MountedLate
+                    }
+                    (_, _) => Path::Emptied,
+                }
+            }
+            Mishap::OldCopy => return self.put_back_copy(node, disk),
+        };
+        self.hit(path);
+    }
+
+    fn put_back_copy(&mut self, node: NodeId, disk: &mut Disk) {
+        let Some(record) = self.host(node).backup.as_ref().and_then(|(copy, _)| copy.record.clone()) else {
+            return;
+        };
+        let (id, copied) = (record.identity.id, record.lineage.incarnation().get());
+        let others =
+            (0..self.hosts.len()).filter(|index| *index != node_index(node)).map(|index| &self.hosts[index]);
+        let directories = others
+            .flat_map(|host: &Host| host.unmounted.iter().map(|(real, _)| real).chain([&host.directory]));
+        let (mut witnesses, mut is_noticed) = (BTreeSet::new(), true);
+        for directory in directories {
+            let remembered = directory.record.as_ref().and_then(|record| record.lineage.remembered(id));
+            match directory.id() {
+                Some(other) if remembered.is_some_and(|later| later.get() > copied) => {
+                    _ = witnesses.insert(other)
+                }
+                Some(other) => is_noticed &= self.limit.is_removed(other),
+                None => {}
+            }
+        }
+        // A first voter that has not got its ID yet remembers nothing.
+        let are_all_members = self.hosts.iter().all(|host| !host.is_in_use || host.directory.id().is_some());
+        let is_harmless = is_noticed && are_all_members || self.limit.is_removed(id);
+        if !(is_harmless || self.exceed_limit(node)) || !self.try_lose(node) {
+            return;
+        }
+        let host = self.host(node);
+        let Some((directory, copy)) = host.backup.take() else { return };
+        (host.directory, *disk) = (Directory { witnesses: Some(witnesses), ..directory }, copy);
+        host.unmounted = None;
+        self.limit.has_unnoticed_copy |= !is_harmless;
+        self.hit(if is_harmless { Path::OldCopy } else { Path::UnnoticedCopy });
+    }
+
+    /// Returns true if the directory of a host may be lost, and notes that it is.
+    pub(super) fn try_lose(&mut self, node: NodeId) -> bool {
+        if self.is_fixed && !self.have_all_met {
+            return false;
+        }
+        let is_kept = self.limit.is_exceeded && self.keeper == Some(node);
+        !is_kept && self.host(node).claimed_id().is_none_or(|id| self.limit.try_lose(id))
+            || self.exceed_limit(node)
+    }
+
+    /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then, because
+    /// listed nodes that are all empty cannot know of their cluster.
+    fn exceed_limit(&mut self, node: NodeId) -> bool {
+        let is_possible =
+            |keeper| keeper != node && self.hosts[node_index(keeper)].directory.record.is_some();
+        let exceeds = self.cluster.is_some() && self.keeper.is_some_and(is_possible);
+        self.limit.is_exceeded |= exceeds;
+        exceeds
+    }
+}

@@ -1,0 +1,16 @@
+//! Simulation of the lock service: clients with sessions, and the guarantees that they have.
+
+pub mod sessions;
+
+mod checks;
+mod client;
+mod comparison;
+mod erratic;
+mod grants;
+mod leases;
+mod model;
+mod workload;
+
+pub(crate) use grants::{GrantChecker, Held};
+pub(crate) use leases::LeaseChecker;
+pub use workload::{Clients, Machine, Path, Table};

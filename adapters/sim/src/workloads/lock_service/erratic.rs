@@ -1,0 +1,94 @@
+//! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, cancels and repeats
+//! its requests, and skips sequence numbers. The reference checks each reply.
+
+use super::client::random_terms;
+use super::model::Model;
+use super::workload::{LockReference, Table};
+use crate::world::rng::SimRng;
+use quorate::lock_service::{Name, Query, SessionId, Token, Ttl, Wait};
+use quorate::replicated::{self, Request, Sequence};
+use quorate_kv::service::LockCommand as Command;
+use std::time::Duration;
+
+/// The client opens its sessions with numbers from this one on.
+const FIRST_NUMBER: u64 = 1 << 32;
+/// Number of lock sessions that it has at a time.
+const SESSIONS: u64 = 4;
+
+/// The client. It looks at the reference, so that most of its requests are almost right.
+#[derive(Debug, Default)]
+pub(super) struct ErraticClient {
+    /// Its last lock session and its last client session, which may have ended.
+    session: Option<SessionId>,
+    client_session: replicated::SessionId,
+}
+
+impl ErraticClient {
+    pub(super) fn next_request(
+        &mut self,
+        reference: &LockReference,
+        names: &[Name],
+        rng: &mut SimRng,
+    ) -> Request<Table> {
+        let command = self.next_command(&reference.model.model, names, rng);
+        let open = reference.sessions.open.iter().find(|(_, session)| session.client_id == FIRST_NUMBER);
+        let last = open.map_or(0, |(_, session)| session.last);
+        self.client_session = open.map_or(self.client_session, |(id, _)| *id);
+        let session = self.client_session;
+        match rng.below(64) {
+            0 => Request::CloseSession { session },
+            1..4 => Request::OpenSession { client_id: FIRST_NUMBER },
+            4..6 => Request::Query(Query::Totals),
+            6..8 => Request::Query(Query::Locks { after: command.name().cloned() }),
+            8..20 => {
+                let sequence = last.saturating_add_signed(rng.choose(&[-7, -1, 0, 1, 1, 1, 1, 1, 1, 2]));
+                let acknowledged = sequence.saturating_sub(rng.choose(&[0, 1, 2, 8, 8, 8, 8, 9]));
+                let (sequence, acknowledged) = (Sequence::new(sequence), Sequence::new(acknowledged));
+                Request::Submit { session, sequence, acknowledged, command }
+            }
+            _ => Request::Command(command),
+        }
+    }
+
+    fn next_command(&mut self, model: &Model, names: &[Name], rng: &mut SimRng) -> Command {
+        let client = FIRST_NUMBER + rng.below(SESSIONS);
+        let open = model.sessions.iter().find(|(_, session)| session.client == client).map(|(id, _)| *id);
+        let kind = if open.is_none() && rng.below(4) > 0 { 0 } else { rng.below(32) };
+        self.session = open.or(self.session);
+        let session = self.session.filter(|_| rng.below(32) > 0).unwrap_or(SessionId::NONE);
+
+        // Commands about a request mostly name a lock that the session holds or waits for.
+        let requests = model
+            .locks
+            .iter()
+            .flat_map(|(name, requests)| requests.iter().map(move |request| (name, request)));
+        let own: Vec<_> = requests.filter(|(_, request)| request.session == session).collect();
+        let (name, token) = if kind >= 16 && !own.is_empty() && rng.below(8) > 0 {
+            let (name, request) = rng.choose(&own);
+            (name, request.token)
+        } else {
+            (&names[rng.below(names.len() as u64) as usize], None)
+        };
+        // A wrong token is that of another holder, an older one, or one that is yet to be granted.
+        let token = token.or_else(|| model.holders(name).next()?.token).map_or(0, Token::get);
+        let token = Token::new(token.saturating_add_signed(rng.choose(&[0, 0, 0, 0, 0, -1, 1, 5])));
+        let timeout = Duration::from_millis(rng.choose(&[0, 10, 100, 300, 1_000]));
+        let (name, wait) = (
+            name.clone(),
+            rng.choose(&[Wait::No, Wait::AtMost(timeout), Wait::AtMost(timeout), Wait::Unlimited]),
+        );
+        match kind {
+            0 => {
+                let ttl = Ttl::new(Duration::from_millis(rng.choose(&[1, 200, 500, 1_000, 2_000])));
+                Command::Open { client, ttl: ttl.expect("it is within the limits") }
+            }
+            1 => Command::Close { session },
+            2..5 => Command::Renew { session },
+            5..8 | 16 => Command::Acquire { session, name, wait },
+            8..16 | 17..20 => Command::AcquireWith { terms: random_terms(rng), session, name, wait },
+            20..23 => Command::Cancel { session, name },
+            23..26 => Command::Update { terms: random_terms(rng), session, name, token },
+            _ => Command::Release { session, name, token },
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! An entry of the list of machines: it runs a machine in a world without naming the types of the machine.
+
+use crate::explore::{Bounds, RequestKind, SearchReport};
+use crate::{Fault, Outcome, Simulation};
+use std::fmt;
+
+/// A machine with its workload, by name.
+///
+/// ```
+/// use quorate_sim::Simulation;
+/// use quorate_sim::workloads::MACHINES;
+///
+/// for machine in MACHINES {
+///     let outcome = machine.run(Simulation::random(7, 3));
+///     assert_eq!(outcome.violation, None, "{machine}");
+/// }
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct SimulatedMachine {
+    /// Value of `quorate-sim --machine`. The fuzz target is called `<name>_world`.
+    pub name: &'static str,
+    /// One line for `quorate-sim --help`.
+    pub about: &'static str,
+    /// Faults that it cannot meet, or hardly ever.
+    pub exempt: &'static [Fault],
+    /// The invariant that the protocol is known to violate. A run that violates it is no failure, but it is one
+    /// if no run of many does.
+    pub known_violation: Option<&'static str>,
+    run: fn(Simulation) -> Outcome,
+    /// Searches the schedules of the machine: [`explore::search`](crate::explore::search) with its types. `None` if its
+    /// workload is not an [`ExploredWorkload`](crate::explore::ExploredWorkload).
+    pub search: Option<Search>,
+}
+
+type Search = fn(Bounds<'_>, &mut dyn FnMut(u32, usize)) -> Result<SearchReport, RequestKind>;
+
+/// An entry whose `run` calls [`Simulation::workload`] with the constructor of the workload.
+pub(crate) const fn machine(
+    name: &'static str,
+    about: &'static str,
+    run: fn(Simulation) -> Outcome,
+) -> SimulatedMachine {
+    SimulatedMachine { name, about, exempt: &[], known_violation: None, run, search: None }
+}
+
+impl SimulatedMachine {
+    pub(crate) const fn known_to_violate(self, invariant: &'static str) -> Self {
+        Self { known_violation: Some(invariant), ..self }
+    }
+
+    /// The entry of [`MACHINES`](crate::workloads::MACHINES) with this name.
+    #[must_use]
+    pub fn by_name(name: &str) -> Option<&'static Self> {
+        crate::workloads::MACHINES.iter().find(|machine| machine.name == name)
+    }
+
+    /// The same machine, of which these faults are not expected.
+    pub(crate) const fn without(self, exempt: &'static [Fault]) -> Self {
+        Self { exempt, ..self }
+    }
+
+    /// Lets `quorate-sim explore` search the schedules of this machine.
+    pub(crate) const fn explored(self, search: Search) -> Self {
+        Self { search: Some(search), ..self }
+    }
+
+    /// Runs the machine in one world.
+    #[must_use]
+    pub fn run(&self, simulation: Simulation) -> Outcome {
+        let mut outcome = (self.run)(simulation);
+        outcome.known_violation =
+            outcome.violation.take_if(|violation| self.known_violation == Some(violation.invariant));
+        outcome
+    }
+}
+
+impl fmt::Display for SimulatedMachine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}

@@ -1,0 +1,624 @@
+//! Clients that send requests in bursts, so that groups become quiescent and wake up, and the checks for
+//! both.
+
+use super::checker::CounterChecker;
+use super::counter::{CounterApplication, CounterCommand};
+use crate::checks::raft::History;
+use crate::checks::replicated::{GroupHistories, random_settings};
+use crate::checks::timeouts::{Timeouts, check_deadline};
+use crate::world::coverage::Coverage;
+use crate::world::rng::SimRng;
+use crate::world::workload::{
+    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
+};
+use quorate::codec::ByteCounter;
+use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
+use quorate::raft::{Config, Role, Status};
+use quorate::replicated::{self, Event, Outcome, Reason, StampedOperation};
+use quorate::space::Heap;
+use quorate::{DurableMachine, GroupId, Instant, NodeId, Replicated, Rng, raft};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+type Space = Heap<16, 64, 64>;
+type ReplicatedCounter = Replicated<CounterApplication, Space, 10, 8>;
+/// Some groups on each node.
+pub type Machine = MultiRaft<ReplicatedCounter>;
+type GroupTicket = (GroupId, replicated::Ticket);
+type GroupRecord<'r> = WithGroup<raft::Record<'r, StampedOperation<CounterCommand>>>;
+
+/// The timer of the clients of a group is its number.
+const MAX_GROUPS: u64 = 4;
+/// A group that no node hosts.
+const UNHOSTED_GROUP: GroupId = GroupId::new(77);
+/// The `append_bytes` of most nodes. Every third node has half of it.
+const APPEND_BYTES: usize = 1_200;
+/// The longest message that a driver would send for these nodes.
+const MESSAGE_BYTES: usize = APPEND_BYTES + 100;
+/// The time without messages that ends the liveness phase.
+const QUIET_MICROS: u64 = 1_500_000;
+
+crate::paths! {
+    /// Rare paths that many seeds together must reach.
+    pub enum Path {
+        /// The leader of a group changed.
+        LeaderChanged = "groups: leader changed",
+        /// A leader became quiescent.
+        LeaderQuiesced = "groups: leader quiescent",
+        /// A follower became quiescent.
+        FollowerQuiesced = "groups: follower quiescent",
+        /// All nodes of a group were quiescent.
+        AllQuiesced = "groups: all nodes of a group quiescent",
+        /// A leader became quiescent while a node was down.
+        QuiescedWithout = "groups: leader quiescent while a node is down",
+        /// A quiescent group received a request.
+        Woken = "groups: woken by a request",
+        /// A quiescent node woke up in a later term.
+        NewTerm = "groups: later term after quiescence",
+        /// A message reached a quiescent node.
+        MessageToQuiescent = "groups: message to a quiescent node",
+        /// A node received a quiesce message and stayed active.
+        QuiesceIgnored = "groups: quiesce message ignored",
+        /// A leader asked another node to take over.
+        TransferRequested = "groups: leadership transfer requested",
+        /// A node became leader by a leadership transfer.
+        TransferCompleted = "groups: leadership transfer completed",
+        /// A node that resigns refused to take over.
+        TransferRefused = "groups: leadership transfer refused",
+        /// A node received a request for a group that it does not host.
+        NotHosted = "groups: request to a node that does not host the group",
+        /// A node refused a command that is too large.
+        TooLarge = "groups: command too large",
+        /// A leader skipped a forwarded command that is too large for it.
+        TooLargeForLeader = "groups: forwarded command too large",
+        /// A node refused a command that does not decode.
+        Undecodable = "groups: command does not decode",
+        /// A node loaded a snapshot.
+        Loaded = "groups: snapshot loaded",
+        /// The outcome of a request is unknown.
+        Unconfirmed = "groups: outcome unknown",
+    }
+}
+
+/// One group as the clients and the network see it.
+#[derive(Debug)]
+struct GroupState {
+    id: GroupId,
+    nodes: Vec<NodeId>,
+    preferred_leader: Option<NodeId>,
+    /// The target of the last leadership transfer, until another node leads.
+    transfer_target: Option<NodeId>,
+    checker: CounterChecker,
+    /// The status of each node that was quiescent after its last step.
+    quiescent: BTreeMap<NodeId, raft::Status>,
+    /// The nodes that received a quiesce message since their last step.
+    quiesce_received: Vec<NodeId>,
+    /// The time of the last message.
+    last_sent_micros: u64,
+    /// The number of answered requests in the liveness phase.
+    probes_answered: u64,
+    /// The pending request of the liveness phase.
+    probe: Option<u64>,
+}
+
+/// The clients of some groups: each increments and reads a counter for a while, and then pauses.
+#[derive(Debug)]
+pub struct BurstClients {
+    seed: u64,
+    nodes: Vec<NodeId>,
+    groups: Vec<GroupState>,
+    histories: GroupHistories,
+    up: Vec<NodeId>,
+    tickets: BTreeMap<(NodeId, GroupTicket), u64>,
+    timeouts: Timeouts<GroupTicket>,
+    request_timeout: Duration,
+    liveness_timeout: Duration,
+    last_id: u64,
+    liveness: Option<LivenessPhase>,
+    coverage: Coverage,
+}
+
+/// The liveness phase: each group answers two requests, and becomes quiescent after each of them.
+#[derive(Debug)]
+struct LivenessPhase {
+    healthy: Vec<NodeId>,
+    round: u64,
+}
+
+impl BurstClients {
+    /// The workload of a seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            nodes: Vec::new(),
+            groups: Vec::new(),
+            histories: GroupHistories::default(),
+            up: Vec::new(),
+            tickets: BTreeMap::new(),
+            timeouts: Timeouts::default(),
+            request_timeout: Duration::from_millis(500 + SimRng::seeded(seed ^ 0x71E0).below(5_000)),
+            liveness_timeout: Duration::ZERO,
+            last_id: 0,
+            liveness: None,
+            coverage: Coverage::of(Path::NAMES),
+        }
+    }
+
+    fn hit(&mut self, path: Path) {
+        self.coverage.hit(path as usize);
+    }
+
+    /// The groups of a seed, each with its nodes and its preferred leader. The first group is on all nodes.
+    fn layout(&self, nodes: &[NodeId]) -> Vec<(GroupId, Vec<NodeId>, Option<NodeId>)> {
+        let mut rng = SimRng::seeded(self.seed ^ 0x6C0B);
+        let count = 1 + rng.below(MAX_GROUPS);
+        let group = |number| {
+            let mut nodes = nodes.to_vec();
+            if number > 0 && nodes.len() > 3 && rng.below(2) == 0 {
+                while nodes.len() > 3 {
+                    nodes.remove(rng.below(nodes.len() as u64) as usize);
+                }
+            }
+            let preferred_leader = (rng.below(2) == 0).then(|| nodes[rng.below(nodes.len() as u64) as usize]);
+            (GroupId::new(number), nodes, preferred_leader)
+        };
+        (0..count).map(group).collect()
+    }
+
+    fn group(&mut self, group: GroupId) -> &mut GroupState {
+        &mut self.groups[group.get() as usize]
+    }
+
+    /// Sends a request to a node of a group, and sometimes to one that does not host it.
+    fn submit(&mut self, at: usize, context: &mut WorkloadContext<Machine>) -> u64 {
+        let anyone = self.liveness.is_none() && context.rng.below(20) == 0;
+        let of = if anyone && context.rng.below(2) == 0 { UNHOSTED_GROUP } else { self.groups[at].id };
+        let among = if anyone { &self.nodes } else { &self.groups[at].nodes };
+        let healthy =
+            |node: &&NodeId| self.liveness.as_ref().is_none_or(|liveness| liveness.healthy.contains(node));
+        let among: Vec<NodeId> = among.iter().filter(healthy).copied().collect();
+        let node = among[context.rng.below(among.len() as u64) as usize];
+        self.last_id += 1;
+        let id = self.last_id;
+        let (adds, request) = match context.rng.below(20) {
+            0..4 if self.liveness.is_none() => {
+                let author = (context.rng.below(16) > 0).then_some(1);
+                let note = "n".repeat(context.rng.below(APPEND_BYTES as u64 * 5 / 4) as usize);
+                (true, replicated::Request::Command(CounterCommand::AddWithNote { author, note }))
+            }
+            0..12 => (true, replicated::Request::Command(CounterCommand::Add)),
+            12 if self.liveness.is_none() => {
+                let delay = Duration::from_millis(context.rng.below(1_000));
+                (true, replicated::Request::Command(CounterCommand::SetAlarm(delay)))
+            }
+            _ => (false, replicated::Request::Query(())),
+        };
+        let group = &mut self.groups[at];
+        group.checker.on_request(id, adds);
+        context.submit(node, id, Request { group: of, request });
+        id
+    }
+
+    /// Some nodes transfer their leaderships at the same time, as nodes do that stop together.
+    fn resign(&self, context: &mut WorkloadContext<Machine>) {
+        for &node in &self.nodes {
+            if context.rng.below(2) == 0 {
+                context.call(node, |groups, now| groups.transfer_leaderships(now, None));
+            }
+        }
+    }
+
+    /// A request gets no reply.
+    fn on_lost(&mut self, id: u64) {
+        for group in &mut self.groups {
+            group.checker.on_lost(id);
+            group.probe.take_if(|probe| *probe == id);
+        }
+    }
+
+    fn on_outcome(&mut self, group: GroupId, id: u64, outcome: &Outcome<CounterApplication>) -> Check {
+        let total = match outcome {
+            Outcome::Applied { reply, .. } => *reply,
+            Outcome::Queried(total) => *total,
+            Outcome::Failed(replicated::Failure::TooLarge) => {
+                self.hit(Path::TooLargeForLeader);
+                self.group(group).checker.on_refused(id);
+                return Ok(());
+            }
+            Outcome::Failed(_) => {
+                self.hit(Path::Unconfirmed);
+                self.on_lost(id);
+                return Ok(());
+            }
+            Outcome::Opened(_) | Outcome::Closed | Outcome::MembersChanged => {
+                return Err(BrokenInvariant::new(
+                    "an outcome answers its request",
+                    format!("{group}: {outcome:?}"),
+                ));
+            }
+        };
+        let seen = self.group(group);
+        seen.probes_answered += u64::from(seen.probe.take_if(|probe| *probe == id).is_some());
+        seen.checker.on_reply(group, id, total)
+    }
+
+    /// Follows the quiescence of a group on a node that has just been polled.
+    fn check_quiescence(&mut self, at: At, group: usize, machine: &Machine, status: Status) -> Check {
+        let up = self.up.len();
+        let seen = &mut self.groups[group];
+        let before = seen.quiescent.get(&at.node).copied();
+        let quiesce_received = seen.quiesce_received.iter().position(|node| *node == at.node);
+        let was_received = quiesce_received.map(|at| seen.quiesce_received.swap_remove(at)).is_some();
+        if !machine.is_quiescent(seen.id) {
+            seen.quiescent.remove(&at.node);
+            if before.is_some_and(|before| before.term < status.term) {
+                self.hit(Path::NewTerm);
+            }
+            if was_received {
+                self.hit(Path::QuiesceIgnored);
+            }
+            return Ok(());
+        }
+        seen.quiescent.insert(at.node, status);
+        if before.is_some() {
+            return Ok(());
+        }
+        let all = seen.quiescent.len() == seen.nodes.len();
+        let down = up < self.nodes.len();
+        self.hit(if status.role == Role::Leader { Path::LeaderQuiesced } else { Path::FollowerQuiesced });
+        if all {
+            self.hit(Path::AllQuiesced);
+        }
+        if status.role == Role::Leader && down {
+            self.hit(Path::QuiescedWithout);
+        }
+        Ok(())
+    }
+
+    /// Returns what a group has left to do after the faults have stopped.
+    fn unfinished(&self, now: Instant, seen: &GroupState, machines: &[(NodeId, &Machine)]) -> Option<String> {
+        let LivenessPhase { round, .. } = self.liveness.as_ref()?;
+        let here: Vec<_> = machines
+            .iter()
+            .filter(|(node, _)| seen.nodes.contains(node))
+            .filter_map(|(node, groups)| Some((*node, groups.is_quiescent(seen.id), groups.get(seen.id)?)))
+            .collect();
+        // A group without a quorum cannot answer.
+        if here.len() * 2 <= seen.nodes.len() {
+            return None;
+        }
+        let leads =
+            |(_, _, member): &&(NodeId, bool, &ReplicatedCounter)| member.status().role == Role::Leader;
+        let leaders = here.iter().filter(leads).count();
+        let not_at_preferred_leader = seen.preferred_leader.is_some_and(|preferred_leader| {
+            here.iter().filter(|(node, _, _)| *node == preferred_leader).any(|member| !leads(&member))
+        });
+        let quiescent = here.iter().filter(|(_, resting, _)| *resting).count();
+        let total = here.first().map_or(0, |(_, _, member)| member.application().total);
+        let alike = here.iter().all(|(_, _, member)| member.application().total == total);
+        let sound = (seen.checker.min_total()..=seen.checker.additions).contains(&total);
+        let quiet = now.as_micros().saturating_sub(seen.last_sent_micros);
+        let answered = seen.probes_answered > *round;
+        let done = leaders == 1
+            && !not_at_preferred_leader
+            && quiescent == here.len()
+            && alike
+            && sound
+            && answered
+            && quiet >= QUIET_MICROS;
+        (!done).then(|| {
+            format!(
+                "{} in round {round}: {leaders} leaders, not at the preferred leader: \
+                 {not_at_preferred_leader}, {quiescent} of {} quiescent, no message for {quiet} us, \
+                 equal: {alike}, correct: {sound}, answered: {answered}",
+                seen.id,
+                here.len()
+            )
+        })
+    }
+
+    /// Sends one request in each round of the liveness phase.
+    fn probe(&mut self, at: usize, context: &mut WorkloadContext<Machine>) {
+        let Some(LivenessPhase { healthy, round }) = &self.liveness else { return };
+        let seen = &self.groups[at];
+        let can = seen.nodes.iter().filter(|node| healthy.contains(node)).count() * 2 > seen.nodes.len();
+        if can && seen.probe.is_none() && seen.probes_answered <= *round {
+            let id = self.submit(at, context);
+            self.groups[at].probe = Some(id);
+        }
+    }
+}
+
+impl Workload<Machine> for BurstClients {
+    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<replicated::Settings<Space>> {
+        let mut rng = Rng::new(self.seed ^ 0x5E77);
+        let (mut groups, mut preferred_leaders) = (Vec::new(), Vec::new());
+        for (group, nodes, preferred_leader) in self.layout(nodes) {
+            preferred_leaders.extend(preferred_leader.map(|node| (group, node)));
+            let mut config = Config::new(node, &nodes);
+            // One node has the shortest election timeout, so that it is usually elected.
+            if rng.below(2) == 0 && node != nodes[group.get() as usize % nodes.len()] {
+                config.election_timeout *= 2;
+            }
+            config.append_bytes = if node.get().is_multiple_of(3) { APPEND_BYTES / 2 } else { APPEND_BYTES };
+            let settings = replicated::Settings {
+                request_timeout: self.request_timeout,
+                ..random_settings(config, &mut rng)
+            };
+            if nodes.contains(&node) {
+                groups.push((group, settings));
+            }
+        }
+        let heartbeat_millis = 20 + rng.below(150);
+        Settings {
+            heartbeat_interval: Duration::from_millis(heartbeat_millis),
+            // A node is not silent because of the slowest messages and wake-ups, of 50 ms and 30 ms.
+            liveness_timeout: Duration::from_millis(80 + heartbeat_millis * (3 + rng.below(4))),
+            idle_timeout: Duration::from_millis(rng.below(300)),
+            preferred_leaders,
+            ..Settings::new(groups)
+        }
+    }
+
+    fn on_start(&mut self, nodes: &[NodeId]) {
+        self.nodes = nodes.to_vec();
+        self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
+        let layout = self.layout(nodes);
+        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| History::of(nodes).among(group.len());
+        self.histories = GroupHistories::of(layout.iter().map(history));
+        let seen = |(id, group, preferred_leader): (GroupId, Vec<NodeId>, _)| GroupState {
+            preferred_leader,
+            transfer_target: None,
+            id,
+            nodes: group,
+            checker: CounterChecker::default(),
+            quiescent: BTreeMap::new(),
+            quiesce_received: Vec::new(),
+            last_sent_micros: 0,
+            probes_answered: 0,
+            probe: None,
+        };
+        self.groups = layout.into_iter().map(seen).collect();
+    }
+
+    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
+        (0..self.groups.len() as u64).for_each(|group| context.set_timer(Duration::from_millis(100), group));
+    }
+
+    fn on_timer(&mut self, _: Instant, group: u64, context: &mut WorkloadContext<Machine>) -> Check {
+        // Pauses between the bursts are long enough for most groups to become quiescent.
+        let next = if context.rng.below(8) == 0 {
+            500_000 + context.rng.below(2_500_000)
+        } else {
+            context.rng.below(30_000)
+        };
+        context.set_timer(Duration::from_micros(1_000 + next), group);
+        if self.liveness.is_some() {
+            self.probe(group as usize, context);
+        } else {
+            if context.rng.below(200) == 0 {
+                self.resign(context);
+            }
+            self.submit(group as usize, context);
+        }
+        Ok(())
+    }
+
+    fn on_submitted(
+        &mut self,
+        at: At,
+        id: u64,
+        answer: SubmitResult<Machine>,
+        _: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        match answer {
+            SubmitResult::Accepted(ticket) => {
+                if self.group(ticket.0).quiescent.contains_key(&at.node) {
+                    self.hit(Path::Woken);
+                }
+                self.tickets.insert((at.node, ticket), id);
+                self.timeouts.on_accepted(at, ticket);
+            }
+            SubmitResult::Refused(Refusal::NotHosted(_)) => {
+                self.hit(Path::NotHosted);
+                self.on_lost(id);
+            }
+            SubmitResult::Refused(Refusal::RefusedByGroup { refusal, .. }) => {
+                match refusal.reason {
+                    Reason::TooLarge { .. } => self.hit(Path::TooLarge),
+                    Reason::Encoding(_) => self.hit(Path::Undecodable),
+                    Reason::Busy | Reason::Snapshot(_) | Reason::Membership(_) => {}
+                }
+                self.on_lost(id);
+            }
+            SubmitResult::Unreachable => self.on_lost(id),
+        }
+        Ok(())
+    }
+
+    fn on_sent(
+        &mut self,
+        at: At,
+        to: NodeId,
+        message: &Message<'_, replicated::Message<'_, CounterCommand>>,
+    ) -> Check {
+        let mut size = ByteCounter::default();
+        let fits = Machine::encode_message(message, &mut size).is_ok() && size.0 <= MESSAGE_BYTES;
+        ensure(fits, "a message fits into a frame", || {
+            format!("{} sends {} bytes to {to}", at.node, size.0)
+        })?;
+        let Message::Group { group, message } = message else { return Ok(()) };
+        self.group(*group).last_sent_micros = at.now.as_micros();
+        let replicated::Message::Raft(message) = message else { return Ok(()) };
+        match message {
+            raft::Message::TimeoutNow { .. } => {
+                self.group(*group).transfer_target = Some(to);
+                self.hit(Path::TransferRequested);
+            }
+            raft::Message::RequestVoteReply { granted: false, .. }
+                if self.group(*group).transfer_target == Some(at.node)
+                    && self.histories.group(*group).leader() == Some(to) =>
+            {
+                self.hit(Path::TransferRefused);
+            }
+            _ => {}
+        }
+        if self.histories.on_sent(at, to, *group, message)? {
+            self.hit(Path::LeaderChanged);
+            if self.group(*group).transfer_target.take() == Some(at.node) {
+                self.hit(Path::TransferCompleted);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_delivered(
+        &mut self,
+        at: At,
+        _: NodeId,
+        message: &Message<'_, replicated::Message<'_, CounterCommand>>,
+    ) -> Check {
+        match message {
+            Message::Group { group, .. } => {
+                let known =
+                    self.groups.iter().any(|seen| seen.id == *group && seen.quiescent.contains_key(&at.node));
+                if known {
+                    self.hit(Path::MessageToQuiescent);
+                }
+            }
+            Message::Heartbeat { .. } => {}
+            Message::Quiesce { groups, .. } => {
+                groups.for_each(|quiescent| self.group(quiescent.group).quiesce_received.push(at.node));
+            }
+        }
+        Ok(())
+    }
+
+    fn on_record(&mut self, at: At, record: &GroupRecord<'_>) -> Check {
+        self.histories.on_record(at, record)
+    }
+
+    fn on_durable(&mut self, at: At, count: usize) -> Check {
+        self.histories.on_durable(at, count)
+    }
+
+    fn on_event(
+        &mut self,
+        at: At,
+        event: WithGroup<Event<'_, CounterApplication, Space, 10, 8>>,
+        _: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        match event.inner {
+            Event::RequestCompleted { ticket, outcome } => {
+                let id = self.tickets.remove(&(at.node, (event.group, ticket)));
+                let id =
+                    id.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
+                let is_timeout = matches!(outcome, Outcome::Failed(replicated::Failure::TimedOut));
+                self.timeouts.on_ended(
+                    at,
+                    &(event.group, ticket),
+                    is_timeout.then_some(self.request_timeout),
+                )?;
+                self.on_outcome(event.group, id, &outcome)
+            }
+            Event::SnapshotLoaded { .. } => {
+                self.hit(Path::Loaded);
+                Ok(())
+            }
+            Event::SnapshotRefused(refused) => {
+                Err(BrokenInvariant::new("a valid state is not refused", refused))
+            }
+            Event::Notification(_)
+            | Event::WriteSnapshot { .. }
+            | Event::Status(_)
+            | Event::LoadSnapshot { .. }
+            | Event::ReadSnapshot { .. } => Ok(()),
+        }
+    }
+
+    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
+        self.up.retain(|node| *node != at.node);
+        self.histories.on_crash(at);
+        self.timeouts.on_crash(at.node);
+        for seen in &mut self.groups {
+            seen.quiescent.remove(&at.node);
+            seen.quiesce_received.retain(|node| *node != at.node);
+        }
+        let lost: Vec<_> = self.tickets.keys().filter(|(node, _)| *node == at.node).copied().collect();
+        for ticket in lost {
+            if let Some(id) = self.tickets.remove(&ticket) {
+                self.on_lost(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
+        self.up.push(at.node);
+        self.histories.on_restored(at, machine.iter().map(|(group, member)| (group, member.status())))
+    }
+
+    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+        let deadline = quorate::Machine::deadline(machine);
+        self.timeouts.after_step(at, deadline, self.request_timeout)?;
+        for (group, member) in machine.iter() {
+            let status = member.status();
+            let history = self.histories.group(group);
+            crate::checks::raft::History::check_one_history(at, member.has_diverged())?;
+            history.after_step(at, &status)?;
+            history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
+            self.check_quiescence(at, group.get() as usize, machine, status)?;
+            if status.role == Role::Follower && machine.is_quiescent(group) {
+                check_deadline(at, deadline, self.liveness_timeout, "check of a quiescent leader")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn preferred_victim(&self) -> Option<NodeId> {
+        self.histories.leader()
+    }
+
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.histories.take_critical_node()
+    }
+
+    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
+        self.liveness = Some(LivenessPhase { healthy: healthy.to_vec(), round: 0 });
+        for seen in &mut self.groups {
+            seen.probes_answered = 0;
+        }
+    }
+
+    fn check_liveness(
+        &mut self,
+        now: Instant,
+        machines: &[(NodeId, &Machine)],
+        context: &mut WorkloadContext<Machine>,
+    ) -> Result<Option<String>, BrokenInvariant> {
+        let missing = self.groups.iter().find_map(|seen| self.unfinished(now, seen, machines));
+        if missing.is_some() {
+            return Ok(missing);
+        }
+        // All groups are quiescent. A second request wakes them up, and they become quiescent again.
+        let Some(liveness) = self.liveness.as_mut().filter(|liveness| liveness.round == 0) else {
+            return Ok(None);
+        };
+        liveness.round = 1;
+        (0..self.groups.len()).for_each(|group| self.probe(group, context));
+        Ok(Some("the second round".into()))
+    }
+
+    fn liveness_timeout(&self) -> Duration {
+        Duration::from_secs(120)
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.coverage.clone()
+    }
+
+    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
+        item.to_debug_string()
+    }
+}

@@ -1,0 +1,14 @@
+//! Simulation of Raft alone: proposals and reads on any node, snapshots, and the invariants of the paper.
+
+pub mod members;
+
+mod applied_history;
+mod explored;
+mod liveness;
+mod outcomes;
+mod rounds;
+mod timers;
+mod workload;
+
+pub use crate::checks::raft::History;
+pub use workload::{Machine, Path, Proposals};

@@ -1,0 +1,309 @@
+//! Injects process faults, and ends them at the start of the liveness phase.
+
+use crate::world::coverage::Fault;
+use crate::world::driver::{node_id, node_index};
+use crate::world::event_queue::SimEvent;
+use crate::world::faults::ProcessFault;
+use crate::world::node::{CrashTrigger, Pace};
+use crate::world::workload::{Check, Workload};
+use crate::world::{Environment, World};
+use quorate::{DurableMachine, Instant};
+
+/// Shortest time between two aimed faults. Without it, frequent critical moments would stop all progress.
+const AIM_INTERVAL_MICROS: u64 = 200_000;
+
+impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
+    /// Schedules the first process fault and the outage. Returns the time at which the faults stop.
+    pub(crate) fn start_nemesis(&mut self) -> u64 {
+        let Environment { faults, queue, rng, .. } = &mut self.environment;
+        if !faults.processes.is_empty() {
+            queue.schedule_after(100_000, SimEvent::Nemesis);
+        }
+        if !faults.outage.is_zero() {
+            queue.schedule_after(rng.below(faults.duration.as_micros() as u64), SimEvent::Outage);
+        }
+        (faults.duration + faults.outage).as_micros() as u64
+    }
+
+    pub(crate) fn on_nemesis(&mut self) -> Check {
+        if self.environment.is_healed {
+            return Ok(());
+        }
+        let Environment { faults, queue, rng, .. } = &mut self.environment;
+        queue.schedule_after(faults.interval.draw(rng), SimEvent::Nemesis);
+        let (fault, victim) = (rng.choose(&faults.processes), self.victim());
+        self.inject(fault, victim, None)
+    }
+
+    /// Aims a fault at a node: at once, or while the node's next writes and messages are under way.
+    pub(crate) fn on_critical_moment(&mut self, node: usize) {
+        let environment = &mut self.environment;
+        let now = environment.queue.now_micros();
+        if environment.is_healed
+            || now < environment.next_aim_micros
+            || !environment.happens(environment.faults.aimed)
+        {
+            return;
+        }
+        environment.next_aim_micros = now + AIM_INTERVAL_MICROS;
+        let round_trip = 2 * environment.faults.network.latency.max + environment.faults.disk.sync_time.max;
+        let delay = environment.rng.below(2) * environment.rng.below(round_trip);
+        environment.queue.schedule_after(delay, SimEvent::AimedFault { node: node as u8 });
+    }
+
+    pub(crate) fn on_aimed_fault(&mut self, victim: usize) -> Check {
+        if self.environment.is_healed {
+            return Ok(());
+        }
+        self.environment.hit(Fault::Aimed);
+        let fault = self.environment.rng.choose(&ProcessFault::AIMED);
+        self.inject(fault, victim, None)
+    }
+
+    pub(crate) fn on_outage(&mut self) -> Check {
+        self.environment.hit(Fault::Outage);
+        let span = self.environment.faults.outage.as_micros() as u64;
+        let (fault, victim) = (self.environment.rng.choose(&ProcessFault::LASTING), self.victim());
+        self.inject(fault, victim, Some(span))?;
+        self.environment.outage_until_micros = self.environment.queue.now_micros() + span;
+        Ok(())
+    }
+
+    /// Selects a node for the next fault. Two times in five, it is the workload's preferred victim.
+    fn victim(&mut self) -> usize {
+        let preferred = self.workload.preferred_victim().filter(|_| self.environment.rng.below(5) < 2);
+        preferred.map_or_else(|| self.any_node(), node_index)
+    }
+
+    fn any_node(&mut self) -> usize {
+        self.environment.rng.below(self.nodes.len() as u64) as usize
+    }
+
+    /// Injects a fault. An outage lasts `outage_micros`, and other faults a random time.
+    fn inject(&mut self, fault: ProcessFault, victim: usize, outage_micros: Option<u64>) -> Check {
+        let now = self.environment.queue.now_micros();
+        // Half of the faults end within about an election timeout.
+        let longest = self.environment.rng.choose(&[600_000, 4_000_000]);
+        let span = outage_micros.unwrap_or(10_000 + self.environment.rng.below(longest));
+        let is_in_outage = now < self.environment.outage_until_micros;
+        self.environment.trace.log(now, || format!("fault: {fault:?}, {}, {span} us", node_id(victim)));
+        match fault {
+            ProcessFault::Crash if outage_micros.is_some() => {
+                self.crash(victim)?;
+                self.schedule_restart(victim, span);
+                Ok(())
+            }
+            ProcessFault::Crash => self.schedule_crash(victim),
+            ProcessFault::RestartStorm => {
+                self.environment.hit(Fault::RestartStorm);
+                let left = 3 + self.environment.rng.below(8) as u8;
+                self.on_storm(left)
+            }
+            ProcessFault::RestartAll => {
+                self.environment.hit(Fault::RestartAll);
+                for node in 0..self.nodes.len() {
+                    self.crash(node)?;
+                    let down = 1 + self.environment.rng.below(500_000);
+                    self.schedule_restart(node, down);
+                }
+                Ok(())
+            }
+            ProcessFault::Pause => {
+                self.environment.hit(Fault::Paused);
+                self.pause(victim, span);
+                Ok(())
+            }
+            ProcessFault::Slow => self.slow(victim),
+            ProcessFault::DiskStall => {
+                self.environment.hit(Fault::Stalled);
+                // A sync that has started still ends after the earlier stall.
+                let until = &mut self.nodes[victim].sync_state.stalled_until_micros;
+                *until = (now + span).max(*until);
+                Ok(())
+            }
+            ProcessFault::DiskCrawl => {
+                let crawl_micros = &mut self.nodes[victim].sync_state.crawl_micros;
+                *crawl_micros = if *crawl_micros == 0 { span.min(1_000_000) } else { 0 };
+                Ok(())
+            }
+            ProcessFault::ClockJump => {
+                self.environment.hit(Fault::ClockJumped);
+                let back = self.environment.rng.below(500_000);
+                self.environment.clocks[victim].jump_back(now, back);
+                self.nodes[victim].wake_at_micros = None;
+                self.schedule_wake(victim);
+                Ok(())
+            }
+            ProcessFault::LinkClog => {
+                self.environment.hit(Fault::Clogged);
+                let other = self.any_node();
+                let link = self.environment.network.clog(victim, other);
+                self.environment.queue.schedule_after(span, SimEvent::Unclog { link });
+                Ok(())
+            }
+            ProcessFault::SelectiveLoss => {
+                if !is_in_outage {
+                    let prefix_len = 1 + self.environment.rng.below(4) as usize;
+                    self.environment.network.lose_selectively(prefix_len, now + span);
+                }
+                Ok(())
+            }
+            ProcessFault::Partition
+            | ProcessFault::MinorityPartition
+            | ProcessFault::OneWayPartition
+            | ProcessFault::BridgePartition
+            | ProcessFault::FlappingPartition
+            | ProcessFault::QuorumLoss => {
+                if !is_in_outage {
+                    self.partition(fault, victim, span);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Crashes a node now, at one of its next persistence points, or between two outputs.
+    fn schedule_crash(&mut self, victim: usize) -> Check {
+        let rng = &mut self.environment.rng;
+        let crash_points = &mut self.nodes[victim].crash_points;
+        match rng.below(4) {
+            0 => return self.crash_and_restart(victim),
+            1 => crash_points.trigger = Some(CrashTrigger::Outputs(1 + rng.below(6) as u32)),
+            _ => {
+                crash_points.trigger =
+                    Some(CrashTrigger::PersistencePoint(crash_points.passed + 1 + rng.below(6)))
+            }
+        }
+        Ok(())
+    }
+
+    /// Crashes a random node, restarts it within 20 ms, and schedules the next crash of the storm.
+    pub(crate) fn on_storm(&mut self, left: u8) -> Check {
+        if self.environment.is_healed || left == 0 {
+            return Ok(());
+        }
+        let victim = self.any_node();
+        self.crash(victim)?;
+        let down = 1 + self.environment.rng.below(20_000);
+        self.schedule_restart(victim, down);
+        let next = 1 + self.environment.rng.below(60_000);
+        self.environment.queue.schedule_after(next, SimEvent::Storm { left: left - 1 });
+        Ok(())
+    }
+
+    fn slow(&mut self, victim: usize) -> Check {
+        match self.nodes[victim].pace {
+            // A second fault of this kind ends the first.
+            Pace::Slow { .. } => self.resume(victim),
+            Pace::Normal => {
+                self.environment.hit(Fault::Slowed);
+                let each_micros = 500 + self.environment.rng.below(20_000);
+                self.nodes[victim].pace = Pace::Slow { each_micros, busy: false };
+                Ok(())
+            }
+            Pace::Paused => Ok(()),
+        }
+    }
+
+    fn partition(&mut self, kind: ProcessFault, victim: usize, span_micros: u64) {
+        let sides = self.environment.rng.next_u64();
+        let side = |node: usize| sides >> node & 1;
+        let network = &mut self.environment.network;
+        let mut flaps_left = 0;
+        let fault = match kind {
+            ProcessFault::OneWayPartition => {
+                let mute = sides & 1 == 0;
+                network.partition(|from, to| if mute { from == victim } else { to == victim });
+                Fault::OneWay
+            }
+            ProcessFault::BridgePartition => {
+                network.partition(|from, to| from != victim && to != victim && side(from) != side(to));
+                Fault::Bridge
+            }
+            ProcessFault::MinorityPartition => {
+                // The victim keeps its next or its previous nodes: as many as a minority has room for, or none.
+                let count = self.nodes.len();
+                let size = if sides.is_multiple_of(4) { 1 } else { ((count - 1) / 2).max(1) };
+                let distance =
+                    |node| if side(2) == 0 { node + count - victim } else { victim + count - node };
+                let is_cut_off = |node| distance(node) % count < size;
+                network.partition(|from, to| is_cut_off(from) != is_cut_off(to));
+                Fault::Minority
+            }
+            ProcessFault::QuorumLoss => {
+                // Isolates all nodes, or leaves pairs connected if two nodes are no majority.
+                let together = usize::from(sides & 1 == 0 && self.nodes.len() > 4);
+                network.partition(|from, to| from >> together != to >> together);
+                Fault::QuorumLost
+            }
+            ProcessFault::FlappingPartition => {
+                network.partition(|from, to| from == victim || to == victim);
+                flaps_left = 2 * (2 + (sides % 8) as u8);
+                Fault::Flapping
+            }
+            _ => {
+                network.partition(|from, to| side(from) != side(to));
+                Fault::Split
+            }
+        };
+        self.environment.hit(fault);
+        self.environment.partition_generation += 1;
+        let lasts = if flaps_left > 0 { 20_000 + self.environment.rng.below(150_000) } else { span_micros };
+        self.environment.queue.schedule_after(
+            lasts,
+            SimEvent::Partition { generation: self.environment.partition_generation, flaps_left },
+        );
+    }
+
+    /// Ends a partition. A flapping partition then isolates the current preferred victim, a few times.
+    pub(crate) fn on_partition_change(&mut self, generation: u32, flaps: u8) {
+        if generation != self.environment.partition_generation || self.environment.is_healed {
+            return;
+        }
+        let cut = flaps > 0 && flaps % 2 == 1;
+        let victim = if cut { self.victim() } else { usize::MAX };
+        self.environment.network.partition(|from, to| from == victim || to == victim);
+        if let Some(flaps_left) = flaps.checked_sub(1) {
+            let lasts = 20_000 + self.environment.rng.below(150_000);
+            self.environment.queue.schedule_after(lasts, SimEvent::Partition { generation, flaps_left });
+        }
+    }
+
+    /// Starts the liveness phase: ends all faults and restarts all nodes, or all but a minority.
+    pub(crate) fn heal(&mut self) -> Check {
+        self.environment.is_healed = true;
+        self.environment.rng.end_tape();
+        self.context.rng.end_tape();
+        let faults = &mut self.environment.faults;
+        (faults.partial_polls, faults.checkpoints, faults.disk.snapshot_failure) = (0, 0, 0);
+        faults.end_slowness();
+        self.environment.network.heal(faults.network.latency, &mut self.environment.queue);
+        self.environment.trace.log(self.environment.queue.now_micros(), || "the faults stop".into());
+        let count = self.nodes.len();
+        let down = if self.environment.faults.minority_stays_down { (count - 1) / 2 } else { 0 };
+        let first = self.any_node();
+        let is_retired: Vec<_> = self.nodes.iter().map(|node| node.is_retired).collect();
+        let stays_down = |node: usize| (node + count - first) % count < down || is_retired[node];
+        for node in 0..count {
+            if stays_down(node) {
+                self.crash(node)?;
+                self.nodes[node].restart_is_scheduled = false;
+                continue;
+            }
+            self.nodes[node].crash_points.trigger = None;
+            self.nodes[node].sync_state.crawl_micros = 0;
+            if self.nodes[node].is_up() {
+                self.resume(node)?;
+            } else {
+                self.schedule_restart(node, 1);
+            }
+        }
+        let healthy: Vec<_> = (0..count).filter(|&node| !stays_down(node)).map(node_id).collect();
+        self.workload.on_heal(
+            Instant::from_micros(self.environment.queue.now_micros()),
+            &healthy,
+            &mut self.context,
+        );
+        self.apply_context()
+    }
+}

@@ -1,0 +1,187 @@
+//! Processes: start, crash, pause and resume.
+
+use crate::world::World;
+use crate::world::coverage::Fault;
+use crate::world::disk_store::{Disk, SimDisk};
+use crate::world::event_queue::SimEvent;
+use crate::world::node::{Deferred, Pace};
+use crate::world::workload::{BrokenInvariant, Check, SubmitResult, SubmittedRequest, Workload};
+use quorate::{DurableMachine, StoredState};
+
+impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
+    /// Starts a node from its disk.
+    pub(crate) fn restore(&mut self, index: usize) -> Check {
+        let Self { nodes, environment, workload, .. } = self;
+        let node = &mut nodes[index];
+        let (now, at) = (environment.queue.now_micros(), environment.at(node.id));
+        let mut disk = Disk(std::mem::take(&mut node.store));
+        let starts = workload.prepare_start(at, &mut node.settings, &mut disk);
+        (node.sync_state.last_covered_write, node.store) = (disk.0.last_write(), disk.0);
+        node.restart_is_scheduled = false;
+        if !starts {
+            return Ok(());
+        }
+        let (records, snapshots) = node.store.durable();
+        let stored = StoredState { records, snapshots: &snapshots };
+        let machine =
+            M::restore(&node.settings, environment.rng.next_u64(), environment.read_clock(index), stored)
+                .map_err(|fault| {
+                    BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
+                })?;
+        environment.trace.log(now, || format!("{} starts", at.node));
+        workload.on_restored(at, &machine)?;
+        node.machine = Some(machine);
+        self.drain(index)
+    }
+
+    pub(crate) fn on_restart(&mut self, node: usize) -> Check {
+        if self.nodes[node].is_up() || !self.nodes[node].restart_is_scheduled {
+            return Ok(());
+        }
+        if self.environment.rng.below(2) == 0 {
+            self.environment.clocks[node] = self.environment.new_clock();
+        }
+        self.on_critical_moment(node);
+        self.restore(node)
+    }
+
+    /// Crashes a node and schedules its restart.
+    pub(crate) fn crash_and_restart(&mut self, node: usize) -> Check {
+        self.crash(node)?;
+        let down = match self.environment.rng.below(4) {
+            0 => 1 + self.environment.rng.below(1_000),
+            1 | 2 => 1_000 + self.environment.rng.below(300_000),
+            _ => 100_000 + self.environment.rng.below(2_000_000),
+        };
+        self.schedule_restart(node, down);
+        Ok(())
+    }
+
+    /// Schedules the restart of a stopped node.
+    pub(crate) fn schedule_restart(&mut self, node: usize, delay_micros: u64) {
+        if self.nodes[node].is_retired {
+            return;
+        }
+        self.nodes[node].restart_is_scheduled = true;
+        self.environment.queue.schedule_after(delay_micros, SimEvent::Restart { node: node as u8 });
+    }
+
+    /// Crashes a node. It keeps synced records, and a random prefix of the unsynced ones if the faults
+    /// include that.
+    pub(crate) fn crash(&mut self, index: usize) -> Check {
+        let Self { nodes, environment, workload, context, .. } = self;
+        let node = &mut nodes[index];
+        if !node.is_up() {
+            return Ok(());
+        }
+        let unsynced = node.store.unsynced();
+        let torn =
+            environment.faults.disk.keeps_unsynced_prefix && !environment.faults.disk.loses_synced_writes;
+        let kept = if torn { environment.rng.below(unsynced as u64 + 1) as usize } else { 0 };
+        let at = environment.at(node.id);
+        if kept > 0 {
+            workload.on_durable(at, kept)?;
+        }
+        let lost = node.store.crash(kept);
+        environment.hit(Fault::Crash);
+        if lost > 0 {
+            environment.hit(Fault::RecordsLost);
+        }
+        if lost > 0 && kept > 0 {
+            environment.hit(Fault::TornTail);
+        }
+        environment
+            .trace
+            .log(environment.queue.now_micros(), || format!("{} crashes and loses {lost} records", at.node));
+        for item in node.crash() {
+            match item {
+                Deferred::Event(SimEvent::Arrival { frame: index }) => {
+                    let frame = environment.network.take_frame(index);
+                    environment.network.recycle_frame(index, frame);
+                }
+                Deferred::Event(_) => {}
+                Deferred::Request(SubmittedRequest { tag, .. }) => {
+                    workload.on_submitted(at, tag, SubmitResult::Unreachable, context)?
+                }
+            }
+        }
+        workload.on_crash(at, context)
+    }
+
+    /// Stops a node for good, with an empty disk.
+    pub(crate) fn retire(&mut self, index: usize) -> Check {
+        self.crash(index)?;
+        let node = &mut self.nodes[index];
+        (node.store, node.is_retired, node.restart_is_scheduled) = (SimDisk::default(), true, false);
+        let now = self.environment.queue.now_micros();
+        self.environment.trace.log(now, || format!("{} is retired", node.id));
+        Ok(())
+    }
+
+    /// Pauses a node for the given duration.
+    pub(crate) fn pause(&mut self, index: usize, duration_micros: u64) {
+        let node = &mut self.nodes[index];
+        if node.is_up() && node.pace == Pace::Normal {
+            node.pace = Pace::Paused;
+            self.environment
+                .trace
+                .log(self.environment.queue.now_micros(), || format!("{} is paused", node.id));
+            self.environment.queue.schedule_after(
+                duration_micros,
+                SimEvent::Resume { node: index as u8, incarnation: node.incarnation },
+            );
+        }
+    }
+
+    /// Ends a pause, or the processing time of an input on a slow node.
+    pub(crate) fn on_resume(&mut self, index: usize, incarnation: u32) -> Check {
+        let node = &mut self.nodes[index];
+        if node.incarnation != incarnation {
+            return Ok(());
+        }
+        match &mut node.pace {
+            Pace::Normal => Ok(()),
+            Pace::Paused => {
+                self.environment
+                    .trace
+                    .log(self.environment.queue.now_micros(), || format!("{} resumes", node.id));
+                self.resume(index)
+            }
+            Pace::Slow { busy, .. } => {
+                *busy = false;
+                self.drain_inbox(index)
+            }
+        }
+    }
+
+    /// Resumes a node at normal speed.
+    pub(crate) fn resume(&mut self, index: usize) -> Check {
+        self.nodes[index].pace = Pace::Normal;
+        self.drain_inbox(index)?;
+        self.schedule_wake(index);
+        Ok(())
+    }
+
+    /// Passes the waiting inputs to the machine in order, until the node is busy again.
+    fn drain_inbox(&mut self, index: usize) -> Check {
+        while !self.nodes[index].is_busy()
+            && let Some(item) = self.nodes[index].inbox.pop_front()
+        {
+            match item {
+                Deferred::Request(ask) => self.on_request(ask)?,
+                Deferred::Event(SimEvent::Arrival { frame }) => self.on_arrival(frame)?,
+                Deferred::Event(SimEvent::Receipt { node, incarnation }) => {
+                    self.on_receipt(node.into(), incarnation)?
+                }
+                Deferred::Event(SimEvent::SnapshotJob { node, incarnation }) => {
+                    self.on_snapshot_job_done(node.into(), incarnation)?
+                }
+                Deferred::Event(SimEvent::Poll { node, incarnation }) => {
+                    self.on_poll_due(node.into(), incarnation)?
+                }
+                Deferred::Event(other) => unreachable!("{other:?} does not wait for a node"),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,354 @@
+//! Scripts: tests that control each message, crash and sync of a simulated cluster.
+
+use crate::world::clock::SkewedClock;
+use crate::world::driver::node_index;
+use crate::world::event_queue::SimEvent;
+use crate::world::faults::Faults;
+use crate::world::network::Fate;
+use crate::world::node::{CrashTrigger, Pace, SimNode};
+use crate::world::workload::{Check, SubmittedRequest, Workload, WorkloadContext};
+use crate::world::{CLUSTER, World};
+use quorate::{DurableMachine, Instant, Machine, NodeId, Position, codec};
+use std::time::Duration;
+
+/// The time that a message takes without faults.
+const LATENCY: Duration = Duration::from_millis(1);
+
+/// Selects messages to hold, by sender, receiver and content.
+pub(crate) type HoldFilter<M> = Box<dyn for<'m> Fn(NodeId, NodeId, &<M as Machine>::Message<'m>) -> bool>;
+
+/// A simulated cluster without random faults. Messages take one millisecond, syncs 0.2 ms, and a crash
+/// loses all unsynced writes. Only the script injects faults.
+///
+/// Every method panics if an invariant of the workload is violated.
+///
+/// ```
+/// # #[path = "../examples/register.rs"]
+/// # mod register;
+/// # use register::{Register, RegisterWorkload};
+/// use quorate::NodeId;
+/// use quorate_sim::Script;
+/// use std::time::Duration;
+///
+/// # fn main() {
+/// let [a, b, c] = [1, 2, 3].map(NodeId::new);
+/// let mut script = Script::<Register, _>::new(3, RegisterWorkload::default());
+/// script.isolate(c);
+/// script.request(a, 1, 42);
+/// script.run_for(Duration::from_millis(10));
+/// assert_eq!(script.machine(b).value(), 42);
+/// assert_eq!(script.machine(c).value(), 0);
+/// script.heal();
+/// script.request(b, 2, 43);
+/// script.run_for(Duration::from_millis(10));
+/// assert_eq!(script.machine(c).value(), 43);
+/// # }
+/// ```
+pub struct Script<M: DurableMachine, S> {
+    world: World<M, S>,
+}
+
+impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
+    /// Starts `nodes` nodes with the IDs 1, 2 and so on.
+    pub fn new(nodes: usize, workload: S) -> Self {
+        Self::with(0, nodes, Faults::none(), workload)
+    }
+
+    /// Starts `nodes` nodes with a seed and faults.
+    pub fn with(seed: u64, nodes: usize, faults: Faults, workload: S) -> Self {
+        let mut script = Self { world: World::new(seed, nodes, faults, workload) };
+        let started = script.world.start();
+        script.assert_holds(started);
+        script
+    }
+
+    /// Starts `nodes` nodes that do nothing by themselves: their messages wait for [`deliver`](Self::deliver), their
+    /// writes for [`sync`](Self::sync), their snapshot requests for
+    /// [`complete_snapshot_job`](Self::complete_snapshot_job), and their timers for [`expire`](Self::expire). The
+    /// timeouts in the settings of the workload must be longer than the script.
+    pub fn by_step(nodes: usize, workload: S) -> Self {
+        let mut script = Self { world: World::new(0, nodes, Faults::none(), workload) };
+        script.hold(|_, _, _| true);
+        script.world.ids.clone().into_iter().for_each(|node| script.hold_syncs(node));
+        script.world.environment.holds_snapshot_jobs = true;
+        let started = script.world.start();
+        script.assert_holds(started);
+        script
+    }
+
+    /// Writes a line for each step to standard error, to debug a script that fails.
+    pub fn trace_to_stderr(&mut self) {
+        self.world.trace_to(std::io::stderr());
+    }
+
+    fn assert_holds(&self, check: Check) {
+        if let Err(broken) = check {
+            panic!("{}", self.world.violation(broken));
+        }
+    }
+
+    /// The simulated time.
+    pub fn now(&self) -> Instant {
+        Instant::from_micros(self.world.environment.queue.now_micros())
+    }
+
+    /// Advances the simulated time.
+    pub fn run_for(&mut self, duration: Duration) {
+        let end = self.world.environment.queue.now_micros() + duration.as_micros() as u64;
+        while self.step(end) {}
+    }
+
+    /// Advances the simulated time until the condition holds.
+    ///
+    /// # Panics
+    /// If the condition does not hold within `limit`.
+    pub fn run_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
+        let end = self.world.environment.queue.now_micros() + limit.as_micros() as u64;
+        while !condition(self) {
+            assert!(self.step(end), "the condition did not hold within {limit:?}");
+        }
+    }
+
+    fn step(&mut self, end: u64) -> bool {
+        match self.world.step(end) {
+            Ok(more) => more,
+            Err(broken) => panic!("{}", self.world.violation(broken)),
+        }
+    }
+
+    /// Submits a request to a node. The workload receives the result with `tag`.
+    pub fn request(&mut self, node: NodeId, tag: u64, request: M::Request) {
+        let result = self
+            .world
+            .on_request(SubmittedRequest { node, tag, request })
+            .and_then(|()| self.world.apply_context());
+        self.assert_holds(result);
+    }
+
+    /// Lets the workload act as its clients would, and carries out what it asks for.
+    pub fn act<T>(&mut self, action: impl FnOnce(&mut S, &mut WorkloadContext<M>) -> T) -> T {
+        let result = action(&mut self.world.workload, &mut self.world.context);
+        let applied = self.world.apply_context();
+        self.assert_holds(applied);
+        result
+    }
+
+    /// Writes a snapshot to the disk of a node, and notifies the machine once it is durable.
+    pub fn write_snapshot(&mut self, node: NodeId, at: Position, bytes: Vec<u8>) {
+        self.world.context.write_snapshot(node, at, bytes);
+        let written = self.world.apply_context();
+        self.assert_holds(written);
+    }
+
+    /// The machine of a running node.
+    ///
+    /// # Panics
+    /// If the node is stopped.
+    pub fn machine(&self, node: NodeId) -> &M {
+        self.world.nodes[node_index(node)].machine.as_ref().expect("the node is up")
+    }
+
+    /// Returns true if a node is running.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.world.nodes[node_index(node)].is_up()
+    }
+
+    /// The workload.
+    pub const fn workload(&self) -> &S {
+        &self.world.workload
+    }
+
+    /// Drops all messages from one node to another from now on. Messages in flight arrive.
+    pub fn cut(&mut self, from: NodeId, to: NodeId) {
+        self.world.environment.network.set_cut(node_index(from), node_index(to), true);
+    }
+
+    /// Ends [`cut`](Self::cut) for this direction.
+    pub fn uncut(&mut self, from: NodeId, to: NodeId) {
+        self.world.environment.network.set_cut(node_index(from), node_index(to), false);
+    }
+
+    /// Drops all messages from and to a node.
+    pub fn isolate(&mut self, node: NodeId) {
+        for other in self.world.ids.clone() {
+            self.cut(node, other);
+            self.cut(other, node);
+        }
+    }
+
+    /// Drops messages between nodes of different groups. A node without a group is isolated.
+    pub fn partition(&mut self, groups: &[&[NodeId]]) {
+        let ids = self.world.ids.clone();
+        let together =
+            |a: NodeId, b: NodeId| groups.iter().any(|group| group.contains(&a) && group.contains(&b));
+        self.world.environment.network.partition(|from, to| !together(ids[from], ids[to]));
+    }
+
+    /// Restores all links.
+    pub fn heal(&mut self) {
+        self.world.environment.network.partition(|_, _| false);
+    }
+
+    /// Holds messages that match `filter` from now on. Replaces an earlier filter.
+    pub fn hold(&mut self, filter: impl for<'m> Fn(NodeId, NodeId, &M::Message<'m>) -> bool + 'static) {
+        self.world.hold_filter = Some(Box::new(filter));
+    }
+
+    /// Holds no further messages. Held messages stay held.
+    pub fn stop_holding(&mut self) {
+        self.world.hold_filter = None;
+    }
+
+    /// Number of held messages.
+    pub const fn held(&self) -> usize {
+        self.world.held_frames.len()
+    }
+
+    /// Sends the held messages that match `filter`, in their original order and even on cut links. Returns
+    /// their number.
+    pub fn release(&mut self, filter: impl for<'m> Fn(NodeId, NodeId, &M::Message<'m>) -> bool) -> usize {
+        let held = std::mem::take(&mut self.world.held_frames);
+        let before = held.len();
+        for index in held {
+            if self.is_held_frame(index, &filter) {
+                let environment = &mut self.world.environment;
+                environment.network.dispatch(
+                    index,
+                    Fate::Delivered,
+                    &mut environment.queue,
+                    &mut environment.rng,
+                    &mut environment.coverage,
+                );
+            } else {
+                self.world.held_frames.push(index);
+            }
+        }
+        before - self.world.held_frames.len()
+    }
+
+    /// Drops the held messages that match `filter`.
+    pub fn drop_held(&mut self, filter: impl for<'m> Fn(NodeId, NodeId, &M::Message<'m>) -> bool) {
+        let held = std::mem::take(&mut self.world.held_frames);
+        self.world.held_frames =
+            held.into_iter().filter(|&index| !self.is_held_frame(index, &filter)).collect();
+    }
+
+    /// Delivers a copy of a held message: the one with this number on its link, from 0. The message stays held, so it
+    /// can arrive again.
+    ///
+    /// # Panics
+    /// If no such message is held.
+    pub fn deliver(&mut self, from: NodeId, to: NodeId, number: usize) {
+        let environment = &mut self.world.environment;
+        let is_on_link = |index: &&u32| {
+            let frame = environment.network.frame(**index);
+            (usize::from(frame.from), usize::from(frame.to)) == (node_index(from), node_index(to))
+        };
+        let held = self.world.held_frames.iter().filter(is_on_link).nth(number).copied();
+        let copy = environment.network.copy(held.expect("the message is held"));
+        environment.network.dispatch(
+            copy,
+            Fate::Delivered,
+            &mut environment.queue,
+            &mut environment.rng,
+            &mut environment.coverage,
+        );
+        self.run_for(LATENCY);
+    }
+
+    fn is_held_frame(
+        &mut self,
+        index: u32,
+        filter: &impl for<'m> Fn(NodeId, NodeId, &M::Message<'m>) -> bool,
+    ) -> bool {
+        let frame = self.world.environment.network.frame(index);
+        let to = self.world.ids[usize::from(frame.to)];
+        let (from, body) = codec::decode_frame(&frame.bytes, CLUSTER, to).expect("a held frame is intact");
+        filter(from, to, &M::decode_message(body).expect("a held message decodes"))
+    }
+
+    /// Crashes a node. It loses all unsynced writes.
+    pub fn crash(&mut self, node: NodeId) {
+        let crashed = self.world.crash(node_index(node)).and_then(|()| self.world.apply_context());
+        self.assert_holds(crashed);
+    }
+
+    /// Number of persistence points that a node has passed. Each record has one before its write and one
+    /// after it. Each sync has one before its receipt.
+    pub fn persistence_points(&self, node: NodeId) -> u64 {
+        self.world.nodes[node_index(node)].crash_points.passed
+    }
+
+    /// Crashes a node at the persistence point with this number, and restarts it.
+    pub fn crash_at(&mut self, node: NodeId, point: u64) {
+        self.world.nodes[node_index(node)].crash_points.trigger = Some(CrashTrigger::PersistencePoint(point));
+    }
+
+    /// Restarts a stopped node from its disk.
+    ///
+    /// # Panics
+    /// If the node is running.
+    pub fn restart(&mut self, node: NodeId) {
+        assert!(!self.is_up(node), "only a node that is down can be restarted");
+        let restored = self.world.restore(node_index(node)).and_then(|()| self.world.apply_context());
+        self.assert_holds(restored);
+    }
+
+    /// Pauses a node. Its disk continues to work, and its inputs wait.
+    pub fn pause(&mut self, node: NodeId) {
+        self.world.nodes[node_index(node)].pace = Pace::Paused;
+    }
+
+    /// Resumes a paused node with its old state.
+    pub fn resume(&mut self, node: NodeId) {
+        let resumed = self.world.resume(node_index(node)).and_then(|()| self.world.apply_context());
+        self.assert_holds(resumed);
+    }
+
+    /// Advances the clock of a node by a day, so that all its timers expire.
+    pub fn expire(&mut self, node: NodeId) {
+        let now = self.world.environment.queue.now_micros();
+        let clock = &mut self.world.environment.clocks[node_index(node)];
+        let tomorrow = clock.read(now).after(Duration::from_secs(24 * 60 * 60));
+        *clock = SkewedClock::new(now, tomorrow.as_micros(), 0);
+        self.world.schedule_wake(node_index(node));
+        self.run_for(Duration::from_micros(1));
+    }
+
+    /// Makes the oldest write of a node durable that is not, and returns its receipt to the machine. For nodes whose
+    /// syncs are held.
+    pub fn sync(&mut self, node: NodeId) {
+        let SimNode { store, sync_state, incarnation, .. } = &mut self.world.nodes[node_index(node)];
+        sync_state.running += 1;
+        let (node, incarnation, last_write) =
+            (node_index(node) as u8, *incarnation, store.first_unsynced_write());
+        let synced = SimEvent::Synced { node, incarnation, last_write };
+        self.world.environment.queue.schedule_after(0, synced);
+        self.run_for(Duration::ZERO);
+    }
+
+    /// Completes the oldest snapshot request of a node: to write, read or load one. A written snapshot is durable first,
+    /// and the next call notifies the machine. For nodes that started [step by step](Self::by_step).
+    pub fn complete_snapshot_job(&mut self, node: NodeId) {
+        let incarnation = self.world.nodes[node_index(node)].incarnation;
+        let job = SimEvent::SnapshotJob { node: node_index(node) as u8, incarnation };
+        self.world.environment.queue.schedule_after(0, job);
+        self.run_for(Duration::ZERO);
+    }
+
+    /// Starts no further sync on the disk of a node.
+    pub fn hold_syncs(&mut self, node: NodeId) {
+        self.world.nodes[node_index(node)].sync_state.is_paused = true;
+    }
+
+    /// Makes each further sync on the disk of a node take this much longer.
+    pub fn slow_down_syncs(&mut self, node: NodeId, by: Duration) {
+        self.world.nodes[node_index(node)].sync_state.crawl_micros = by.as_micros() as u64;
+    }
+
+    /// Ends [`hold_syncs`](Self::hold_syncs).
+    pub fn release_syncs(&mut self, node: NodeId) {
+        self.world.nodes[node_index(node)].sync_state.is_paused = false;
+        self.world.begin_sync(node_index(node));
+    }
+}
