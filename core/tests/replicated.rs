@@ -1065,6 +1065,18 @@ fn durable_state_is_copied_only_for_a_follower_that_needs_it() {
 }
 
 #[test]
+fn durable_state_reaches_a_follower_that_the_quorum_needs() {
+    // In one of these, the next leader has applied nothing after its snapshot.
+    for missed in 12..20 {
+        let mut cluster = Cluster::with(with_durable_state);
+        let follower = leave_behind(&mut cluster, missed);
+        cluster.partitioned = vec![NodeId::new(cluster.leader())];
+        cluster.advance(Duration::from_secs(3));
+        assert_eq!(cluster.add(follower, 0), missed);
+    }
+}
+
+#[test]
 fn transfer_of_a_durable_state_begins_again_after_its_follower_was_silent() {
     let mut cluster = Cluster::with(with_durable_state);
     let (leader, follower) = (cluster.leader(), leave_behind(&mut cluster, 12));

@@ -14,7 +14,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("lock_manager", &[]),
     ("saga", &["lock_service"]),
     ("two_phase", &[]),
-    ("paxos", &[]),
+    ("paxos", &["raft"]),
     ("crdt", &[]),
     ("mutex", &[]),
     ("swim", &[]),

@@ -10,6 +10,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -55,6 +57,10 @@ impl Process {
         let mut line = String::new();
         let output = child.stdout.as_mut().expect("piped");
         BufReader::new(output).read_line(&mut line).expect("a line");
+        if line.is_empty() {
+            child.stderr.take().map(|mut errors| errors.read_to_string(&mut line));
+            panic!("it has ended: {line}");
+        }
         assert!(line.starts_with("quorate: "), "{line}");
         Self(child)
     }
@@ -70,8 +76,10 @@ impl Process {
 /// An address that is free now.
 /// A free address. The system gives its port to no connection, so that a node can use it again later.
 fn free_address() -> String {
-    let random = || RandomState::new().hash_one(0) % 17_000 + 15_000;
-    let mut addresses = std::iter::repeat_with(|| format!("127.0.0.1:{}", random()));
+    // No port is given to two tests, though the first may not have bound it yet.
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(0)));
+    let next = || NEXT.fetch_add(1, Ordering::Relaxed) % 17_000 + 15_000;
+    let mut addresses = std::iter::repeat_with(|| format!("127.0.0.1:{}", next()));
     addresses.find(|address| TcpListener::bind(address).is_ok()).expect("endless")
 }
 

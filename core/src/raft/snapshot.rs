@@ -103,8 +103,10 @@ pub(super) struct PendingLoad {
 impl<C: Command, S: Space> Raft<C, S> {
     /// Removes the entries that a durable snapshot covers.
     pub(super) fn compact(&mut self, snapshot: SnapshotId) -> Result<(), Reason> {
+        let is_new = snapshot.last_included.index > self.log.base().index
+            || self.is_snapshot_withheld() && snapshot.last_included == self.log.base();
         // Rule raft.compact.applied: Only applied entries are compacted.
-        let is_compactable = snapshot.last_included.index > self.log.base().index
+        let is_compactable = is_new
             && snapshot.last_included.index <= self.last_applied
             && self.log.contains(snapshot.last_included);
         if !is_compactable || self.pending_load.is_some() {
@@ -147,7 +149,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    pub(super) const fn is_snapshot_withheld(&self) -> bool {
+    pub(crate) const fn is_snapshot_withheld(&self) -> bool {
         S::IS_ON_HEAP && self.withholds_snapshot
     }
 

@@ -327,10 +327,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn propose_tick(&mut self) {
-        // Rule replicated.state.idle: A new snapshot has to cover a new entry, so an idle leader appends one.
-        let lacks_entry =
-            self.is_state_durable() && self.raft.window_usage().0 == 0 && self.raft.awaits_snapshot();
-        if lacks_entry || self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
+        if self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
             self.propose(LogOperation::Tick);
         }
     }
@@ -445,8 +442,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // another snapshot while many commands are in flight.
         let (freed_entries, freed_bytes) = self.raft.window_usage_to(self.applied.index);
         let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
+        // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no later
+        // entry may commit without the follower that needs it.
+        let is_repeated = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
         // A node with a nearly full log rejects entries, and the leader may need it for a quorum.
-        self.applied.index > base
+        (self.applied.index > base || is_repeated && self.applied.index == base)
             && (is_awaited || !(keeps_log || frees_too_little) || self.is_log_nearly_full())
     }
 

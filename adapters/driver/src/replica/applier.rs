@@ -238,7 +238,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
                 }
             }
             (Job::Restore(_, last), Some(open)) if last <= open.applied => {}
-            (Job::Restore(snapshot, last), _) => self.restore(snapshot, last)?,
+            (Job::Restore(snapshot, _), _) => self.restore(snapshot)?,
             (Job::Apply(entry, command), Some(open)) => {
                 self.applying = Some(entry.index);
                 let applied = open.apply(entry, command.as_ref())?;
@@ -267,17 +267,17 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             (Job::Snapshot { last, version, reply }, Some(open)) => {
                 // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
                 open.sync()?;
-                // After a restart the state may be ahead of the head, and is not copied then.
-                if version.is_none() || open.applied == last {
-                    let _ = Self::report(self.shared, open.body(version)).map(|body| reply.send(body));
-                }
+                // After a restart the state may be ahead of the head, with commands of any version. Its
+                // receiver skips those entries too.
+                let version = version.map(|version| if open.applied > last { S::VERSION } else { version });
+                let _ = Self::report(self.shared, open.body(version)).map(|body| reply.send(body));
             }
             (Job::Apply(..) | Job::Snapshot { .. }, None) => {}
         }
         Ok(())
     }
 
-    fn restore(&mut self, snapshot: SnapshotId, last: Index) -> Result<(), StateError> {
+    fn restore(&mut self, snapshot: SnapshotId) -> Result<(), StateError> {
         let (Some(directory), has_vanished) = (&self.directory, Cell::new(false)) else { return Ok(()) };
         self.open = None;
         let read = |offset, len| {
@@ -287,7 +287,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
         };
         match body::open(snapshot, read)
             .map_err(StateError::from)
-            .and_then(|body| OpenState::restore(directory, last, body))
+            .and_then(|body| OpenState::restore(directory, body))
         {
             Ok(Some(open)) => {
                 info!(bytes = snapshot.size_bytes, "restored the state from a snapshot");

@@ -230,7 +230,7 @@ impl Survivor {
             return OpenState::open(directory);
         };
         let read = |offset, len| self.reader.read_chunk(snapshot, offset, len).map_err(io::Error::other);
-        if let Some(restored) = OpenState::restore(directory, last, body::open(snapshot, read)?)? {
+        if let Some(restored) = OpenState::restore(directory, body::open(snapshot, read)?)? {
             return Ok(restored);
         }
         let own = state_directory(&self.directory, (self.identity.cluster, self.identity.id));
@@ -239,7 +239,7 @@ impl Survivor {
         let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
         let (body, (from, mut to)) = (old.body(Some(S::VERSION))?, io::pipe()?);
         let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
-        let restored = OpenState::restore(directory, old.applied, from)?;
+        let restored = OpenState::restore(directory, from)?;
         writer.join().map_err(|_| "the application panicked")??;
         restored.ok_or_else(|| "the state was not copied".into())
     }

@@ -11,7 +11,7 @@ use super::log::Encoded;
 use super::{StateError, StateMachine};
 use crate::storage::body::Body;
 
-/// A body begins with the version of its state, or with this number if it has none.
+/// A body begins with the version of its state and its applied index, or is this number if it has no state.
 const NO_STATE: u8 = 0;
 
 /// The directory for the state of a node with this identity.
@@ -54,13 +54,8 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Self { applied: state.applied(), committed: state.applied(), state })
     }
 
-    /// Replaces what the directory has by the state after the entry `last`. Returns `None` if the body has no
-    /// state.
-    pub(super) fn restore(
-        directory: &Path,
-        last: Index,
-        mut body: impl Read,
-    ) -> Result<Option<Self>, StateError> {
+    /// Replaces what the directory has by the state in a body, if that has one.
+    pub(super) fn restore(directory: &Path, mut body: impl Read) -> Result<Option<Self>, StateError> {
         let mut version = [0];
         body.read_exact(&mut version)?;
         let [version] = version;
@@ -71,12 +66,15 @@ impl<S: StateMachine> OpenState<S> {
         } else if S::IS_DURABLE {
             clear(directory)?;
         }
+        let mut applied = [0; 8];
+        body.read_exact(&mut applied)?;
+        let applied = Index::new(u64::from_le_bytes(applied));
         let state = S::restore(directory, version, &mut body);
         let state =
             state.map_err(|error| format!("its state cannot be restored from a snapshot: {error}"))?;
         // The digest is checked at the end.
         io::copy(&mut body, &mut io::sink())?;
-        let mut restored = Self { state, applied: last, committed: Index::default() };
+        let mut restored = Self { state, applied, committed: Index::default() };
         restored.sync()?;
         if S::IS_DURABLE {
             unmark(directory)?;
@@ -124,9 +122,12 @@ impl<S: StateMachine> OpenState<S> {
     /// The body of a snapshot of the committed state, or one without the state if there is no `version`.
     pub(super) fn body(&mut self, version: Option<u8>) -> Result<Body, StateError> {
         let write = version.map(|version| self.state.snapshot(version)).transpose()?;
+        let applied = self.applied.get().to_le_bytes();
         Ok(Box::new(move |to| {
             to.write_all(&[version.unwrap_or(NO_STATE)])?;
-            write.map_or(Ok(()), |write| write(to).map_err(io::Error::other))
+            let Some(write) = write else { return Ok(()) };
+            to.write_all(&applied)?;
+            write(to).map_err(io::Error::other)
         }))
     }
 }

@@ -9,13 +9,11 @@ fn quorate_sim(arguments: &str) -> Output {
     command.args(arguments.split(' ')).output().expect("the command starts")
 }
 
-/// The JSON summary of two seeds, without the speed.
-fn json_summary(arguments: &str) -> Value {
-    let output = quorate_sim(&format!("{arguments} --nodes 3 --seeds 2 --output json"));
-    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stdout));
-    let mut summary: Value = serde_json::from_slice(&output.stdout).expect("a JSON object");
-    summary["events_per_second"].take();
-    summary
+#[test]
+fn summary_can_be_json() {
+    let output = quorate_sim("--machine commit --nodes 3 --seeds 2 --output json");
+    let summary: Value = serde_json::from_slice(&output.stdout).expect("a JSON object");
+    assert_eq!((&summary["seeds"], &summary["violations"]), (&2.into(), &Value::Array(Vec::new())));
 }
 
 #[test]

@@ -152,6 +152,22 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
 }
 
 #[tokio::test]
+async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
+    let machines = Machines::new();
+    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20)).await;
+    kill(nodes.remove(2)).await;
+    add(&nodes[0], 85).await;
+    // A backup syncs the state, which is then ahead of the last snapshot.
+    nodes[0].backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    for node in nodes {
+        kill(node).await;
+    }
+    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(20));
+    let (_ahead, behind) = tokio::join!(start(0), start(2));
+    assert_eq!(behind.command(1).await.expect("a majority runs"), 86);
+}
+
+#[tokio::test]
 async fn node_whose_state_is_lost_or_restored_in_part_heals() {
     let damages: [fn(PathBuf); 2] = [
         |state| fs::remove_dir_all(state).expect("it is closed"),
