@@ -177,6 +177,8 @@ impl Cluster {
                             snapshot.write(&mut bytes).expect("a vector is never full");
                             let (needs_state, snapshot) =
                                 (snapshot.needs_state(), SnapshotId::of(last_included, &bytes));
+                            // Here, a snapshot with the state has the same bytes as one without it.
+                            host.stateless.retain(|earlier| *earlier != snapshot);
                             host.stateless.extend((!needs_state).then_some(snapshot));
                             host.snapshots.push((snapshot, bytes));
                             host.snapshot_writes += 1;

@@ -94,7 +94,12 @@ impl Storage for ProbeStorage {
         Ok(Some(vec![0; len]))
     }
 
-    fn begin_snapshot(&mut self, _: GroupId, _: quorate::Position, _: u64) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+    fn begin_snapshot(
+        &mut self,
+        _: GroupId,
+        _: quorate::Position,
+        _: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         Ok(Box::new(self.disk.clone()))
     }
 }

@@ -20,6 +20,7 @@
 //! All synchronisation goes through [`sync`], which is loom's under `cfg(loom)`. So `loom-tests` explores the
 //! code that runs in production.
 #![forbid(unsafe_code)]
+#![cfg_attr(loom, allow(dead_code, reason = "loom explores no replica"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backoff;

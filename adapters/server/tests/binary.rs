@@ -73,12 +73,11 @@ impl Process {
     }
 }
 
-/// An address that is free now.
 /// A free address. The system gives its port to no connection, so that a node can use it again later.
 fn free_address() -> String {
-    // No port is given to two tests, though the first may not have bound it yet.
+    // No port is given to two tests, though the first may not have bound it yet. `dev` takes several.
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(0)));
-    let next = || NEXT.fetch_add(1, Ordering::Relaxed) % 17_000 + 15_000;
+    let next = || NEXT.fetch_add(7, Ordering::Relaxed) % 17_000 + 15_000;
     let mut addresses = std::iter::repeat_with(|| format!("127.0.0.1:{}", next()));
     addresses.find(|address| TcpListener::bind(address).is_ok()).expect("endless")
 }

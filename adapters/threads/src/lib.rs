@@ -23,7 +23,7 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
 //! // With `.cluster([..])` in the place of `.alone()`, the node begins or joins a cluster.
-//! let counter = Replica::<Counter>::at("127.0.0.1:0", &directory).alone().start()?;
+//! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start()?;
 //! assert_eq!(counter.command(5)?, 5);
 //! assert_eq!(counter.read(|counter| counter.0)?, 5);
 //! counter.shutdown()?;

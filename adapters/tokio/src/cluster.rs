@@ -25,10 +25,10 @@ use crate::node::Node;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut cluster = quorate_tokio::TestCluster::<Replicated<Keyspace, Heap>>::start(3, Settings::new).await?;
-/// cluster.kill(NodeId::new(1)).await;
 /// let add = Command::Write(WriteOperation::Add { key: "visits".into(), delta: 1 });
 /// let outcome = cluster.handle(NodeId::new(2)).request(Request::Command(add)).await?;
 /// assert!(matches!(outcome, Outcome::Applied { .. }));
+/// cluster.kill(NodeId::new(1)).await;
 /// # Ok(())
 /// # }
 /// ```

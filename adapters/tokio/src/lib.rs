@@ -24,7 +24,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
 //! // With `.cluster([..])` in the place of `.alone()`, the node begins or joins a cluster.
-//! let counter = Replica::<Counter>::at("127.0.0.1:0", &directory).alone().start().await?;
+//! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start().await?;
 //! assert_eq!(counter.command(5).await?, 5);
 //! assert_eq!(counter.read(|counter| counter.0).await?, 5);
 //! counter.shutdown().await?;

@@ -52,8 +52,12 @@ pub(crate) async fn run<M: Driven>(
                 }
                 inbox.fill(engine.deadline(), engine.budget()).await;
             }
-            // More outputs follow, but other tasks of the runtime come first.
-            Ok(Drained::Partially) => tokio::task::yield_now().await,
+            // More outputs follow, but other tasks of the runtime and new inputs come first.
+            Ok(Drained::Partially) => {
+                tokio::task::yield_now().await;
+                let budget = engine.budget();
+                _ = poll_fn(|context| Poll::Ready(inbox.poll_fill(context, budget))).await;
+            }
             Err(reason) => {
                 debug!("the machine stops: {reason}");
                 engine.stop(&reason, inbox.close(reason.clone()));
@@ -162,11 +166,6 @@ impl<M: Driven> Inbox<M> {
 }
 
 /// Moves up to `limit` inputs to `into`. Returns `true` if there were any.
-fn fill<T>(
-    context: &mut Context<'_>,
-    receiver: &mut mpsc::Receiver<T>,
-    into: &mut Vec<T>,
-    limit: usize,
-) -> bool {
-    matches!(receiver.poll_recv_many(context, into, limit), Poll::Ready(count) if count > 0)
+fn fill<T>(context: &mut Context<'_>, from: &mut mpsc::Receiver<T>, into: &mut Vec<T>, limit: usize) -> bool {
+    matches!(from.poll_recv_many(context, into, limit), Poll::Ready(count) if count > 0)
 }

@@ -328,7 +328,8 @@ impl Controller {
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
             Some(_) => NodeState::Leaving,
-            None if is_settled && row.joining.is_none() => NodeState::Active,
+            // A first voter cannot be operated on before the table has it.
+            None if is_settled && row.joining.is_none() && !self.table().rows.is_empty() => NodeState::Active,
             None => NodeState::Joining,
         }
     }

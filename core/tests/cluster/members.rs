@@ -106,6 +106,7 @@ fn avoided_node_leads_only_if_no_other_can() {
     hosts.operate(1, Operation::SetLeadership(id(3), Leadership::Preferred)).expect("it is a member");
     hosts.operate(1, Operation::SetLeadership(id(1), Leadership::Avoided)).expect("it is a member");
     hosts.until(|hosts| hosts.leader(1) == Some(3));
+    hosts.run(1);
     hosts.submit(3, Request::Transfer(id(1))).expect("it runs");
     hosts.until(|hosts| hosts.leader(2) == Some(1));
     hosts.kill(3);

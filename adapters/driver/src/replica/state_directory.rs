@@ -14,6 +14,8 @@ use crate::storage::body::Body;
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
 const NO_STATE: u8 = 0;
 
+type Applied<S> = (<S as StateMachine>::Command, <S as StateMachine>::Reply);
+
 /// The directory for the state of a node with this identity.
 pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
     data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
@@ -87,7 +89,7 @@ impl<S: StateMachine> OpenState<S> {
         &mut self,
         entry: EntryMeta,
         command: Option<&Encoded>,
-    ) -> Result<Option<(S::Command, S::Reply)>, StateError> {
+    ) -> Result<Option<Applied<S>>, StateError> {
         // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
         if entry.index <= self.applied {
             return Ok(None);

@@ -33,8 +33,16 @@ fn parse_key(digits: &str) -> Option<BackupKey> {
 /// Opens a backup and reads its header.
 pub(super) fn open(path: &Path, Key(key): &Key) -> Result<BackupReader<impl Read + use<>>, String> {
     File::open(path).and_then(|file| open_backup(file, key.as_ref())).map_err(|error| {
-        let option = if error.kind() == ErrorKind::InvalidInput { " (--key)" } else { "" };
-        format!("{}{option}", explain(path, &error))
+        let remedy = if key.is_some() {
+            "is not encrypted; omit --key"
+        } else {
+            "is encrypted; name the file with its key in --key"
+        };
+        if error.kind() == ErrorKind::InvalidInput {
+            format!("{} {remedy}", path.display())
+        } else {
+            explain(path, &error)
+        }
     })
 }
 

@@ -23,7 +23,7 @@ pub(crate) type HoldFilter<M> = Box<dyn for<'m> Fn(NodeId, NodeId, &<M as Machin
 /// Every method panics if an invariant of the workload is violated.
 ///
 /// ```
-/// # #[path = "../examples/register.rs"]
+/// # #[path = "../../examples/register.rs"]
 /// # mod register;
 /// # use register::{Register, RegisterWorkload};
 /// use quorate::NodeId;
