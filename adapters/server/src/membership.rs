@@ -69,9 +69,11 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
 
 /// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints the progress.
 async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &str) -> Result<(), BoxError> {
-    let nodes = fetch(connect).await?.into_iter();
-    let staying = nodes.filter(|node| node.id != changed.get() && !node.removed);
-    let mut others = staying.filter_map(|node| node.address).map(|address| connect.at(&address));
+    let staying = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
+        let staying = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
+        staying.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
+    };
+    let mut others = staying(&fetch(connect).await?);
     request_change(connect, request).await?;
     let (mut contact, started, mut printed) = (connect.clone(), Instant::now(), String::new());
     loop {
@@ -79,10 +81,14 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
             Ok(nodes) => nodes,
             // A node that was removed stops, and this may be the one.
             Err(error) => {
-                contact = others.next().ok_or(error)?;
+                let unseen =
+                    || format!("the change goes on, and `quorate members` shows how far it is: {error}");
+                contact = others.pop().ok_or_else(unseen)?;
                 continue;
             }
         };
+        // A node that has just started lists the members of its snapshot, until it has applied its log.
+        others = staying(&nodes);
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());
         let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
