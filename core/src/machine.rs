@@ -7,6 +7,7 @@ pub(crate) mod durable_machine;
 pub(crate) mod state;
 
 use crate::{Instant, NodeId, Receipt, Write};
+use core::fmt::Debug;
 
 /// A protocol as a state machine without I/O.
 ///
@@ -52,21 +53,21 @@ use crate::{Instant, NodeId, Receipt, Write};
 /// ```
 pub trait Machine {
     /// A request of the application.
-    type Request;
+    type Request: Debug;
     /// Identifies an accepted request. Its outcome follows as an event.
-    type Ticket;
+    type Ticket: Debug;
     /// A refused request, returned to the caller with the reason.
-    type Refusal;
+    type Refusal: Debug;
     /// A message between peers.
-    type Message<'a>
+    type Message<'a>: Debug
     where
         Self: 'a;
     /// A record that must survive a crash. A restart replays all records in order.
-    type Record<'a>
+    type Record<'a>: Debug
     where
         Self: 'a;
     /// An event for the application.
-    type Event<'a>
+    type Event<'a>: Debug
     where
         Self: 'a;
 

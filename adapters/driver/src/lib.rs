@@ -17,8 +17,8 @@
 //! - Drivers without a runtime use a bounded [`mailbox()`] that wakes its receiver through [`Notify`], a
 //!   [`oneshot()`] channel for each reply, and a [`StopSignal`].
 //!
-//! All synchronisation goes through [`sync`], which is loom's under `cfg(loom)`. So `loom-tests` explores the
-//! code that runs in production.
+//! All synchronisation goes through the module `sync`, which is loom's under `cfg(loom)`. So `loom-tests`
+//! explores the code that runs in production.
 #![forbid(unsafe_code)]
 #![cfg_attr(loom, allow(dead_code, reason = "loom explores no replica"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -58,6 +58,7 @@ mod setup;
 mod snapshots;
 mod stop;
 mod storage;
+#[doc(hidden)]
 pub mod sync;
 #[cfg(all(unix, feature = "tls"))]
 pub mod tls;
@@ -85,7 +86,7 @@ pub use reason::{StartError, StopReason};
 pub use request::{Driven, QueuedRequest, ReplySink, RequestError, RequestResult};
 pub use resource::{Resource, ResourceError};
 pub use setup::{Observer, OpenStorage, Setup};
-pub use snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, SnapshotTasks, TaskResult};
+pub use snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
 pub use stop::StopSignal;
 pub use storage::thread as storage_thread;
 pub use storage::{Contents, MemoryDisk, SnapshotWriter, Storage, StorageError, check_storage};

@@ -1,5 +1,12 @@
-//! Invariants that several workloads share.
+//! Invariants that several workloads share, and the check of any application that is built from them.
 
+pub(crate) mod cluster;
+#[cfg(feature = "workloads")]
 pub(crate) mod raft;
+#[cfg(feature = "workloads")]
 pub(crate) mod replicated;
+#[cfg(not(target_family = "wasm"))]
+pub(crate) mod state;
+#[cfg(feature = "workloads")]
 pub(crate) mod timeouts;
+pub(crate) mod views;

@@ -131,7 +131,7 @@ impl RequestKind {
 impl<M: DurableMachine + 'static, S: ExploredWorkload<M>> Script<M, S> {
     /// Submits a request of a search to a node.
     pub fn submit(&mut self, node: NodeId, kind: RequestKind, number: u64) {
-        self.act(|workload, context| workload.submit(kind, number, node, context));
+        self.act(|workload, context| _ = workload.submit(kind, number, node, context));
     }
 }
 

@@ -1,29 +1,59 @@
-//! Simulates a cluster of any [`DurableMachine`](quorate::DurableMachine) and checks its invariants at every
-//! step.
+//! A deterministic simulator for replicated applications and for protocols.
 //!
-//! A [`World`] contains the nodes of a cluster, their network, disks and clocks. A seed determines the faults
-//! and the whole run: the same seed gives the same run, byte for byte, in every build. The world uses a
-//! machine only through the traits that drivers use, and every message and record passes through its codec.
+//! **To test an application**, call [`check`] in a test, and [`fuzz`] in a target of cargo-fuzz:
 //!
-//! - A [`Workload`] describes one protocol: the requests of the clients, and the invariants.
-//! - [`World`] runs it under the random [`Faults`] of a seed.
+//! ```
+//! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+//! struct Greatest(u32);
+//!
+//! impl quorate::State for Greatest {
+//!     type Command = u32;
+//!     type Reply = u32;
+//!
+//!     fn apply(&mut self, _: quorate::EntryMeta, number: &u32) -> u32 {
+//!         self.0 = self.0.max(*number);
+//!         self.0
+//!     }
+//! }
+//!
+//! quorate_sim::check::<Greatest>().seeds(3);
+//! ```
+//!
+//! **To test a protocol**, write a [`Workload`] for its [`DurableMachine`](quorate::DurableMachine): the
+//! requests of the clients, and the invariants. A [`World`] has its nodes with their network, disks and
+//! clocks. It uses a machine only as drivers do, and passes each message and record through its codec. The
+//! same seed gives the same run in every build.
+//!
+//! - [`simulate`] runs it under the random [`Faults`] of many seeds. [`Coverage`] counts what they reach.
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
-//! - With the feature `workloads`, the module of that name has a workload for each engine of `quorate`.
+//! - [`explore`] visits all schedules of a small cluster.
 //!
-//! [`Coverage`] counts each [`Fault`] and each rare path of a workload, so that a test can require all of
-//! them. Disks that lose synced writes ([`DiskFaults::loses_synced_writes`]) show that the invariants detect
-//! a real error.
+//! **A failure explains itself.** It is shrunk, printed as a test, and drawn on a [page](report::Page) below
+//! `target/`.
+//!
+//! With the feature `workloads`, the module of that name has a workload for each engine of `quorate`, and
+//! `playground` has what the page of that name runs.
 #![forbid(unsafe_code)]
-#![cfg_attr(not(feature = "workloads"), allow(dead_code, reason = "the workloads use more of the world"))]
+#![cfg_attr(
+    any(not(feature = "workloads"), target_family = "wasm"),
+    allow(dead_code, unused_imports, reason = "the workloads and `check` each use more of the world")
+)]
 
 pub mod explore;
 #[cfg(feature = "workloads")]
+pub mod playground;
+pub mod report;
+#[cfg(feature = "workloads")]
 pub mod workloads;
 
-#[cfg(feature = "workloads")]
 mod checks;
+mod trace;
 mod world;
 
+#[cfg(not(target_family = "wasm"))]
+pub use checks::state::{Checker, Failure, check, fuzz};
+pub use report::simulate;
+pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::coverage::{Coverage, Fault};
 pub use world::disk_store::Disk;
 pub use world::faults::{DiskFaults, Faults, MicrosRange, NetworkFaults, PartsPerMillion, ProcessFault};
@@ -34,3 +64,7 @@ pub use world::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
 pub use world::{Report, Violation, World};
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/checking.md")]
+struct Guide;

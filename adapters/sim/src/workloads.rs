@@ -18,41 +18,40 @@ mod machine;
 
 pub use machine::SimulatedMachine;
 
-use crate::{Fault, explore};
+use crate::{Fault, Simulation, explore};
 use machine::machine;
 use quorate::election::{Bully, Ring};
 
-/// The protocols of this repository. `quorate-sim`, the fuzz targets `<name>_world`, the tests and the checks
+/// The protocols of this repository. `quorate-sim`, the fuzz targets, the tests and the checks
 /// run each of them. A new protocol needs its module above and one line here.
 pub const MACHINES: &[SimulatedMachine] = &[
-    machine("raft", "Raft alone: proposals, reads, snapshots", |run| {
-        run.with_slowness().workload(raft::Proposals::new)
-    })
-    .explored(explore::search::<raft::Machine, raft::Proposals>),
+    machine("raft", "Raft alone: proposals, reads, snapshots", |run| run.workload(raft::Proposals::new))
+        .prepared(Simulation::with_slowness)
+        .explored(explore::search::<raft::Machine, raft::Proposals>),
     machine("members", "Raft with members that join and leave", |run| {
         run.with_more_nodes(raft::members::SPARE_NODES)
             .with_slowness()
             .workload(raft::members::Operators::new)
     })
     .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
-    machine("lock", "Lock service: clients with sessions", |run| {
-        run.with_slowness().workload(lock_service::Clients::new)
-    }),
+    machine("lock", "Lock service: clients with sessions", |run| run.workload(lock_service::Clients::new))
+        .prepared(Simulation::with_slowness),
     machine("sessions", "Lock sessions that span groups", |run| {
         run.workload(lock_service::sessions::Clients::new)
     }),
     machine("saga", "Sagas: customers, workers and services", |run| run.workload(saga::Clients::new)),
     machine("bank", "Transactions between Raft groups", |run| run.workload(transaction::Clients::new)),
-    machine("groups", "Many Raft groups on each node", |run| {
-        run.with_slowness().workload(multi_raft::BurstClients::new)
-    }),
+    machine("groups", "Many Raft groups on each node", |run| run.workload(multi_raft::BurstClients::new))
+        .prepared(Simulation::with_slowness),
     machine("cluster", "A cluster of one group, whose operator is a fault", |run| {
-        run.for_operator().workload(cluster::Site::<cluster::OneGroup>::new)
+        run.workload(cluster::Site::<cluster::OneGroup>::new)
     })
+    .prepared(Simulation::for_operator)
     .explored(cluster::search),
     machine("cluster-groups", "The same with several groups", |run| {
-        run.for_operator().workload(cluster::Site::<cluster::ManyGroups>::new)
-    }),
+        run.workload(cluster::Site::<cluster::ManyGroups>::new)
+    })
+    .prepared(Simulation::for_operator),
     machine("commit", "Two-phase commit between nodes", |run| run.workload(two_phase::Transfers::new))
         .explored(explore::search::<two_phase::Machine, two_phase::Transactions>),
     machine("register", "Registers without a leader", |run| run.workload(paxos::register::Clients::new))

@@ -5,10 +5,10 @@ pub(crate) mod coverage;
 pub(crate) mod disk_store;
 pub(crate) mod driver;
 pub(crate) mod faults;
+pub(crate) mod panics;
 pub(crate) mod rng;
 pub(crate) mod script;
 pub(crate) mod simulation;
-pub(crate) mod trace;
 pub(crate) mod workload;
 
 mod disk;
@@ -18,6 +18,7 @@ mod network;
 mod node;
 mod process;
 
+use crate::trace::{Happening, Recorder, Trace, TraceEvent};
 use crate::world::clock::SkewedClock;
 use crate::world::coverage::{Coverage, Fault};
 use crate::world::disk_store::SnapshotJob;
@@ -27,18 +28,15 @@ use crate::world::faults::Faults;
 use crate::world::network::Network;
 use crate::world::node::SimNode;
 use crate::world::rng::SimRng;
-use crate::world::trace::Trace;
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::{ClusterId, DurableMachine, GroupId, Instant, NodeId, Position};
 use std::fmt;
-use std::io::Write;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The cluster ID in every simulation.
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0x5EED);
 
 /// Limit for the steps of a run. No correct run reaches it.
-const MAX_STEPS: u64 = 20_000_000;
+pub(crate) const MAX_STEPS: u64 = 20_000_000;
 
 /// Interval between two checks of the liveness phase.
 const CHECK_INTERVAL_MICROS: u64 = 100_000;
@@ -49,10 +47,10 @@ const CHECK_INTERVAL_MICROS: u64 = 100_000;
 /// A run has two phases. In the first, faults occur and the workload checks its invariants. In the liveness
 /// phase the faults stop, for all nodes or for a majority, and the cluster must make progress.
 ///
-/// `examples/register.rs` contains a machine and its workload. This test runs them with 20 seeds:
+/// `examples/simulated_register.rs` contains a machine and its workload. This test runs them with 20 seeds:
 ///
 /// ```
-/// # #[path = "../examples/register.rs"]
+/// # #[path = "../examples/simulated_register.rs"]
 /// # mod register;
 /// # use register::{Register, RegisterWorkload};
 /// use quorate_sim::{Faults, World};
@@ -95,6 +93,11 @@ pub(crate) struct Environment {
     pub(crate) outage_until_micros: u64,
     /// No fault is aimed at a critical moment before this time.
     pub(crate) next_aim_micros: u64,
+    /// The steps at which the generators get a new seed, with these seeds. The next one comes last.
+    pub(crate) forks: Vec<(u64, u64)>,
+    pub(crate) max_steps: u64,
+    /// No fork and no limit comes before this step.
+    next_stop: u64,
 }
 
 impl Environment {
@@ -181,7 +184,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// the faults, but not prevent progress after them. A violation reports `seed`.
     ///
     /// ```
-    /// # #[path = "../examples/register.rs"]
+    /// # #[path = "../examples/simulated_register.rs"]
     /// # mod register;
     /// # use register::{Register, RegisterWorkload};
     /// use quorate_sim::{SimRng, Faults, World};
@@ -216,6 +219,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             partition_generation: 0,
             outage_until_micros: 0,
             next_aim_micros: 0,
+            forks: Vec::new(),
+            max_steps: MAX_STEPS,
+            next_stop: 0,
         };
         environment.clocks = (0..nodes).map(|_| environment.new_clock()).collect();
         let nodes = ids.iter().map(|&id| SimNode::new(id, workload.settings(id, &ids)));
@@ -230,9 +236,22 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
     }
 
-    /// Writes a line for each step to `sink`.
-    pub fn trace_to(&mut self, sink: impl Write + Send + 'static) {
-        self.environment.trace.set_sink(Box::new(sink));
+    /// Records the [events](Self::events) from now on. This changes nothing else in the run.
+    pub fn record(&mut self) {
+        let Environment { trace, queue, .. } = &mut self.environment;
+        let mut recorder = Recorder::default();
+        recorder.at(trace.steps(), queue.now_micros());
+        for node in self.nodes.iter().filter(|node| node.is_up()).map(|node| node.id.get() as u8) {
+            recorder.push(node, Happening::Start);
+            recorder.touched.insert(node);
+        }
+        trace.recorder = Some(Box::new(recorder));
+        self.observe();
+    }
+
+    /// The events since [`record`](Self::record).
+    pub fn events(&self) -> &[TraceEvent] {
+        self.environment.trace.recorder.as_ref().map_or(&[], |recorder| &recorder.events)
     }
 
     /// Runs both phases. A panic of the machine counts as a violation.
@@ -240,9 +259,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// # Errors
     /// An invariant is violated, or the liveness phase exceeds its time limit.
     pub fn run(&mut self) -> Result<Report, Violation> {
-        let outcome = catch_unwind(AssertUnwindSafe(|| self.run_phases()));
-        let check = outcome.unwrap_or_else(|panic| Err(BrokenInvariant::of_panic(&*panic)));
-        check.map_err(|broken| self.violation(broken))?;
+        panics::catch(|| self.run_phases()).map_err(|broken| self.violation(broken))?;
         Ok(self.report())
     }
 
@@ -262,7 +279,14 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         &self.workload
     }
 
-    pub(crate) fn violation(&self, broken: BrokenInvariant) -> Violation {
+    pub(crate) fn violation(&mut self, broken: BrokenInvariant) -> Violation {
+        let trace = &mut self.environment.trace;
+        trace.record(|recorder| recorder.violation(broken.invariant, &broken.detail));
+        // A machine that has panicked may do so again.
+        let _ = panics::catch(|| {
+            self.observe();
+            Ok(())
+        });
         Violation {
             invariant: broken.invariant,
             detail: broken.detail,
@@ -274,9 +298,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     fn run_phases(&mut self) -> Check {
         self.start()?;
-        self.workload.on_clients_start(&mut self.context);
-        self.apply_context()?;
-        let end = self.start_nemesis();
+        let end = self.start_faults()?;
         while self.step(end)? {}
         self.heal()?;
         self.run_liveness_phase(
@@ -290,7 +312,32 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         for node in 0..self.nodes.len() {
             self.restore(node)?;
         }
-        self.apply_context()
+        self.apply_context()?;
+        self.observe();
+        Ok(())
+    }
+
+    /// Starts the clients and the faults. Returns the time at which the faults should stop.
+    pub(crate) fn start_faults(&mut self) -> Result<u64, BrokenInvariant> {
+        self.workload.on_clients_start(&mut self.context);
+        self.apply_context()?;
+        Ok(self.start_nemesis())
+    }
+
+    /// Records what the last step has changed.
+    #[inline]
+    pub(crate) fn observe(&mut self) {
+        let Self { nodes, workload, environment: Environment { trace, network, .. }, .. } = self;
+        trace.record(|recorder| {
+            recorder.links(network.cut_links());
+            for number in std::mem::take(&mut recorder.touched) {
+                let SimNode { id, machine, .. } = &nodes[usize::from(number) - 1];
+                if let Some(machine) = machine.as_ref().filter(|_| !recorder.is_full()) {
+                    recorder.state(number, workload.view(*id, machine));
+                }
+            }
+            recorder.actors(workload.actors());
+        });
     }
 
     /// Runs until the workload has nothing left to wait for.
@@ -323,15 +370,27 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(true);
         }
         self.environment.trace.step(self.environment.queue.now_micros());
-        ensure(self.environment.trace.steps() < MAX_STEPS, "a run ends within the limit of steps", || {
-            "too many steps".into()
-        })?;
+        if self.environment.trace.steps() >= self.environment.next_stop {
+            self.on_stop()?;
+        }
         self.handle_event(event)?;
         self.apply_context()?;
         if let Some(node) = self.workload.take_critical_node() {
             self.on_critical_moment(node_index(node));
         }
+        self.observe();
         Ok(true)
+    }
+
+    #[cold]
+    fn on_stop(&mut self) -> Check {
+        let Environment { trace, forks, max_steps, next_stop, rng, .. } = &mut self.environment;
+        while let Some((_, seed)) = forks.pop_if(|(step, _)| *step <= trace.steps()) {
+            *rng = SimRng::seeded(seed);
+            self.context.rng = rng.split();
+        }
+        *next_stop = forks.last().map_or(*max_steps, |(step, _)| *step.min(max_steps));
+        ensure(trace.steps() < *max_steps, "a run ends within the limit of steps", || "too many steps".into())
     }
 
     fn handle_event(&mut self, event: SimEvent) -> Check {

@@ -130,8 +130,7 @@ let [a, b, c] = [1, 2, 3].map(NodeId::new);
 let mut script = Script::by_step(3, NobodyCompacts::explored());
 script.expire(a);
 script.sync(a);
-script.deliver(a, b, 0); // message
-";
+script.deliver(a, b, 0); // RequestVote { term: Term(1), ";
     let end = "\
 script.submit(a, RequestKind::Snapshot, 1);
 script.complete_snapshot_job(a);

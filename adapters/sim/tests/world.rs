@@ -1,6 +1,6 @@
 //! Tests of the simulator: runs repeat, reach all declared faults, and detect defects.
 
-#[path = "../examples/register.rs"]
+#[path = "../examples/simulated_register.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the example contains the machine for these tests")]
 mod register;
 

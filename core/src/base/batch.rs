@@ -138,8 +138,10 @@ impl<T> Clone for BatchSource<'_, T> {
 
 impl<T> Copy for BatchSource<'_, T> {}
 
-impl<T> fmt::Debug for Batch<'_, T> {
+impl<T: fmt::Debug> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Batch({})", self.len())
+        let mut list = f.debug_list();
+        self.for_each(|item| _ = list.entry(item));
+        list.finish()
     }
 }

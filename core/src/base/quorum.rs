@@ -2,8 +2,14 @@
 
 /// A set of nodes, each represented by its index in the list of voters. A single machine word, since sets are
 /// read often.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeSet(usize);
+
+impl core::fmt::Debug for NodeSet {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
+    }
+}
 
 impl NodeSet {
     /// Maximum number of nodes: 64, or 32 on a 32-bit chip.

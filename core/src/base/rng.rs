@@ -16,6 +16,12 @@ impl Rng {
         Self(seed)
     }
 
+    /// The seed of a generator that returns the same numbers from here on.
+    #[must_use]
+    pub const fn seed(&self) -> u64 {
+        self.0
+    }
+
     /// The next 64 random bits.
     pub const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);

@@ -301,7 +301,7 @@ impl SnapshotResult<'_> {
 ///
 /// The functions with a default are for machines that write checkpoints or snapshots, or that host many groups.
 /// A protocol without them implements none of them.
-pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash + fmt::Debug> + Sized {
+pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::Debug + Sized {
     /// The configuration of a node, constant while it runs: its ID, its peers, limits and timeouts.
     type Settings: Clone;
     /// The outcome of an accepted request; [`Infallible`](core::convert::Infallible) if requests have none.

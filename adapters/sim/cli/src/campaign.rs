@@ -1,13 +1,15 @@
 //! Runs the seeds of one command, and prints the progress and the summary.
 
 use crate::options::{Options, OutputFormat};
+use crate::{pages, say};
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_sim::workloads::SimulatedMachine;
-use quorate_sim::{Coverage, Fault, Outcome, Simulation, Violation};
+use quorate_sim::{Coverage, Fault, Outcome, Simulation, Violation, write_trace};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -61,7 +63,7 @@ impl Summary {
 impl<'o> Campaign<'o> {
     pub(crate) fn new(options: &'o Options) -> Self {
         let seeds = match options.seed {
-            Some(seed) => seed..seed + 1,
+            Some(seed) => seed.min(u64::MAX - 1)..seed.saturating_add(1),
             None => options.seeds.0.clone(),
         };
         Self { options, seeds }
@@ -87,18 +89,8 @@ impl<'o> Campaign<'o> {
                 if seed >= self.seeds.end {
                     return Ok(());
                 }
-                let mut simulation = Simulation::random(seed, self.options.nodes.into());
-                if let Some(path) = &self.options.trace {
-                    simulation = simulation.trace_to(BufWriter::new(File::create(path)?));
-                }
-                let mut outcome = self.options.machine.run(simulation);
-                if let Some(path) = &self.options.history {
-                    let none =
-                        || io::Error::other("--history: only the clients of --machine lock record one");
-                    let lines = outcome.history.take().ok_or_else(none)?;
-                    let mut file = BufWriter::new(File::create(path)?);
-                    lines.iter().try_for_each(|line| writeln!(file, "{line}"))?;
-                }
+                let simulation = Simulation::random(seed, self.options.nodes.into());
+                let outcome = self.run_one(simulation)?;
                 sum.lock().expect("no job panics while it holds the lock").add(outcome);
                 bar.inc(1);
             }
@@ -114,6 +106,38 @@ impl<'o> Campaign<'o> {
         Ok(self.print_summary(&sum, begin.elapsed()))
     }
 
+    /// Runs a seed, and writes the files that were asked for.
+    fn run_one(&self, simulation: Simulation) -> io::Result<Outcome> {
+        let Options { machine, report, trace, history, .. } = self.options;
+        let outcome =
+            machine.run(if trace.is_some() { simulation.clone().recorded() } else { simulation.clone() });
+        if let Some(path) = trace {
+            let is_json = path.extension().is_some_and(|extension| extension == "jsonl");
+            save(path, |to| {
+                if is_json {
+                    write_trace(&outcome.events, to)
+                } else {
+                    outcome.events.iter().try_for_each(|event| writeln!(to, "{event}"))
+                }
+            })?;
+        }
+        if let Some(path) = history {
+            let none = || io::Error::other("--history: only the clients of --machine lock record one");
+            let lines = outcome.history.as_ref().ok_or_else(none)?;
+            save(path, |to| lines.iter().try_for_each(|line| writeln!(to, "{line}")))?;
+        }
+        if let Some(path) = report {
+            let spinner = ProgressBar::new_spinner().with_message("recording, and shrinking a violation");
+            spinner.enable_steady_tick(Duration::from_millis(100));
+            let mut page = machine.investigate(simulation);
+            spinner.finish_and_clear();
+            page.repeat = self.repeat_command(self.seeds.start);
+            page.runs.iter().for_each(|run| eprintln!("{}", run.about));
+            pages::write(path, page.html())?;
+        }
+        Ok(outcome)
+    }
+
     fn progress(&self) -> ProgressBar {
         let style = ProgressStyle::with_template("{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left");
         ProgressBar::new(self.seeds.end - self.seeds.start)
@@ -127,23 +151,23 @@ impl<'o> Campaign<'o> {
             let count = printed.entry(violation.invariant).or_default();
             *count += 1;
             if *count <= MAX_PRINTED_VIOLATIONS {
-                println!("{violation}\n  repeat: {}", self.repeat_command(violation.seed));
+                say(format_args!("{violation}\n  repeat: {}", self.repeat_command(violation.seed)));
             }
         }
         if let Some(violation) = summary.known_violations.first() {
             let command = self.repeat_command(violation.seed);
-            println!("known to happen here:\n{violation}\n  repeat: {command}");
+            say(format_args!("known to happen here:\n{violation}\n  repeat: {command}"));
         }
         let unreached = match summary.worlds {
             MIN_SEEDS_FOR_COVERAGE.. => summary.unreached(self.options.machine),
             _ => Vec::new(),
         };
         for name in &unreached {
-            println!("never reached in {} runs: {name}", summary.worlds);
+            say(format_args!("never reached in {} runs: {name}", summary.worlds));
         }
         match self.options.output {
             OutputFormat::Text => self.print_text(summary, elapsed),
-            OutputFormat::Json => println!("{}", self.json(summary, elapsed)),
+            OutputFormat::Json => say(self.json(summary, elapsed)),
         }
         summary.violations.is_empty() && unreached.is_empty()
     }
@@ -152,22 +176,22 @@ impl<'o> Campaign<'o> {
     fn repeat_command(&self, seed: u64) -> String {
         let Options { machine, nodes, .. } = self.options;
         format!(
-            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} --trace trace.txt"
+            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} --report run.html"
         )
     }
 
     fn print_text(&self, summary: &Summary, elapsed: Duration) {
         let list = |coverage: &Coverage| {
-            let reached = coverage.iter().map(|(name, count)| format!("  {count:>12} {name}\n"));
+            let reached = coverage.iter().map(|(name, count)| format!("\n  {count:>12} {name}"));
             reached.collect::<String>()
         };
-        print!("faults\n{}", list(&summary.faults));
+        say(format_args!("faults{}", list(&summary.faults)));
         if let Some(paths) = &summary.paths {
-            print!("rare paths\n{}", list(paths));
+            say(format_args!("rare paths{}", list(paths)));
         }
         let load = summary.simulated.as_secs_f64() / elapsed.as_secs_f64();
         let rate = summary.events as f64 / elapsed.as_secs_f64();
-        println!(
+        say(format_args!(
             "{} of {} nodes: {} seeds, {} events ({rate:.0} a second), {} faults, \
              {:.0} s simulated ({load:.0} times real time), {} violations{}",
             self.options.machine,
@@ -181,7 +205,7 @@ impl<'o> Campaign<'o> {
                 0 => String::new(),
                 known => format!(", and {known} that are known"),
             },
-        );
+        ));
     }
 
     fn json(&self, summary: &Summary, elapsed: Duration) -> serde_json::Value {
@@ -207,4 +231,11 @@ impl<'o> Campaign<'o> {
             })).collect::<Vec<_>>(),
         })
     }
+}
+
+/// Writes a file, which may be a pipe whose reader has gone.
+fn save(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let mut file = BufWriter::new(File::create(path).map_err(pages::about(path))?);
+    let written = write(&mut file).and_then(|()| file.flush()).map_err(pages::about(path));
+    written.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }

@@ -1,12 +1,15 @@
 //! The command `quorate-sim explore`.
 
 use crate::options::machine_parser;
+use crate::{pages, say};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use quorate_sim::explore::{Bounds, RequestKind};
+use quorate_sim::report::{Page, Run};
 use quorate_sim::workloads::SimulatedMachine;
-use std::process::ExitCode;
+use std::io;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Searches all schedules of a small cluster, and prints the shortest one that violates an invariant.
@@ -43,6 +46,9 @@ pub(crate) struct Exploration {
     /// Ends the search after this number of states. A million takes 200 to 400 MB.
     #[arg(long, default_value_t = 20_000_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
     max_states: u32,
+    /// Writes the schedule of a violation as one HTML page.
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
 }
 
 fn kind_parser() -> impl TypedValueParser<Value = RequestKind> {
@@ -53,8 +59,8 @@ fn kind_parser() -> impl TypedValueParser<Value = RequestKind> {
 }
 
 impl Exploration {
-    /// Searches, and prints the result.
-    pub(crate) fn run(&self) -> ExitCode {
+    /// Searches, and prints the result. Returns whether it is the expected one.
+    pub(crate) fn run(&self) -> io::Result<bool> {
         let Self {
             machine,
             nodes,
@@ -65,6 +71,7 @@ impl Exploration {
             duplicates,
             pre_vote,
             max_states,
+            ..
         } = *self;
         let bounds = Bounds {
             nodes: nodes.into(),
@@ -91,17 +98,25 @@ impl Exploration {
             Err(kind) => {
                 let named = RequestKind::NAMED.into_iter().find(|(_, named)| *named == kind);
                 let (name, _) = named.expect("each kind has a name");
-                eprintln!("the search of {machine} cannot submit `{name}`: change --requests or --setup");
-                return ExitCode::from(2);
+                let problem =
+                    format!("the search of {machine} cannot submit `{name}`: change --requests or --setup");
+                return Err(io::Error::other(problem));
             }
         };
         if let Some(counterexample) = &report.counterexample {
-            println!("{counterexample}");
+            say(counterexample);
+            let mut run = Run::of(counterexample.events.clone());
+            run.test = counterexample.to_string();
+            self.report
+                .iter()
+                .try_for_each(|path| pages::write(path, Page::of(machine.name, run.clone()).html()))?;
+        } else if self.report.is_some() {
+            eprintln!("no page is written, because no schedule violates an invariant");
         }
         let violated = report.counterexample.as_ref().map(|counterexample| counterexample.broken.invariant);
         let is_expected = violated == machine.known_violation;
         let seconds = begin.elapsed().as_secs_f64();
-        println!(
+        say(format_args!(
             "{machine}: {} states, up to {} steps, {seconds:.1} s ({:.1} million states a minute), {}",
             HumanCount(report.states as u64),
             report.depth,
@@ -113,7 +128,7 @@ impl Exploration {
                 (None, true) if is_expected => "searched to the end without a violation",
                 (None, true) => "searched to the end without the known violation: raise the bounds",
             }
-        );
-        if is_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        ));
+        Ok(is_expected)
     }
 }

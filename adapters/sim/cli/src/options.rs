@@ -1,6 +1,7 @@
 //! The command line.
 
 use crate::exploration::Exploration;
+use crate::pages::{Playground, View};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_sim::workloads::{MACHINES, SimulatedMachine};
@@ -32,7 +33,11 @@ pub(crate) struct Options {
     /// Runs one seed only.
     #[arg(long, conflicts_with = "seeds")]
     pub(crate) seed: Option<u64>,
-    /// Writes a line for every step of the run to this file. Needs --seed.
+    /// Writes the run as one HTML page. A run that violates an invariant is also shrunk. Needs --seed.
+    #[arg(long, requires = "seed", value_name = "FILE")]
+    pub(crate) report: Option<PathBuf>,
+    /// Writes a line for each event of the run: JSON if the name ends with .jsonl, or else text. Needs
+    /// --seed.
     #[arg(long, requires = "seed", value_name = "FILE")]
     pub(crate) trace: Option<PathBuf>,
     /// Writes the operations of the clients to this file, one JSON object a line. Needs --seed and --machine
@@ -50,6 +55,10 @@ pub(crate) struct Options {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Explore(Exploration),
+    View(View),
+    Playground(Playground),
+    /// Draws the pictures in docs/pictures again.
+    Pictures,
 }
 
 /// Accepts names in [`MACHINES`], and describes them in `--help`.

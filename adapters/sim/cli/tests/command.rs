@@ -51,3 +51,30 @@ fn search_fails_without_the_known_violation() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && text.contains("without the known violation"), "{text}");
 }
+
+#[test]
+fn closed_pipe_changes_nothing() {
+    for arguments in ["--list", "--seeds 1 --nodes 3", "--seed 1 --nodes 1 --trace /dev/stdout"] {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-sim"));
+        let output = command.args(arguments.split(' ')).stdout(writer).output().expect("it starts");
+        assert!(output.status.success() && output.stderr.is_empty(), "{arguments}: {output:?}");
+    }
+}
+
+#[test]
+fn trace_becomes_a_page_unless_it_has_another_version() {
+    let [trace, page] =
+        ["trace.jsonl", "trace.html"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
+    let view = || quorate_sim(&format!("view {trace} --report {page}"));
+    assert!(quorate_sim(&format!("--machine bully --nodes 3 --seed 1 --trace {trace}")).status.success());
+    assert!(
+        view().status.success()
+            && std::fs::read_to_string(&page).is_ok_and(|page| page.contains("page-data"))
+    );
+    std::fs::write(&trace, "{\"version\":9}\n").expect("it can be written");
+    let refused = view();
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("it has version 9"), "{refused:?}");
+}

@@ -1,11 +1,14 @@
 //! Helpers for the workloads of replicated applications.
 
+mod base;
 mod reference;
 mod sessions;
 mod time;
 
+pub(crate) use base::{Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
 pub(crate) use reference::{Model, Reference, agree};
 
+use crate::checks::cluster::vary_snapshots;
 use crate::checks::raft::History;
 use crate::world::workload::{At, BrokenInvariant, Check};
 use quorate::multi_raft::WithGroup;
@@ -23,14 +26,6 @@ pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Set
     settings.tick_interval = Duration::from_millis(50 + rng.below(1_000));
     settings.snapshot_entries = 4 + rng.below(40) as usize;
     vary_snapshots(settings, rng)
-}
-
-/// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs
-/// it.
-pub(crate) fn vary_snapshots<S: Space>(mut settings: Settings<S>, rng: &mut Rng) -> Settings<S> {
-    settings.raft.trailing_entries = [0, 0, 1, 2, 9, 60][rng.below(6) as usize];
-    settings.is_state_durable = rng.below(3) == 0;
-    settings
 }
 
 /// Random limits for the log and its messages. In half of the runs a few entries fill a message, a record and the

@@ -3,6 +3,7 @@
 use super::ExploredWorkload;
 use super::node::{Action, Message, Step};
 use super::search::Search;
+use crate::trace::{Happening, Recorder, TraceEvent};
 use crate::world::script::Script;
 use crate::world::workload::{BrokenInvariant, TraceItem};
 use quorate::{DurableMachine, NodeId};
@@ -13,6 +14,8 @@ use std::fmt;
 pub struct Counterexample {
     /// The violated invariant.
     pub broken: BrokenInvariant,
+    /// The events of the schedule, for a page.
+    pub events: Vec<TraceEvent>,
     schedule: Schedule,
 }
 
@@ -85,11 +88,20 @@ impl Counterexample {
         let workload = name.rsplit("::").next().unwrap_or(name);
         let script =
             ScriptSteps { nodes: search.ids.len(), workload, pre_vote: search.bounds.pre_vote, steps };
-        Self { broken, schedule: Schedule::Script(script) }
+        let replayed = script.replay(
+            Script::<M, S>::unstarted_by_step(script.nodes, super::workload(script.pre_vote)).tolerant(),
+        );
+        Self { broken, events: replayed.events().to_vec(), schedule: Schedule::Script(script) }
     }
 
-    pub(crate) const fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
-        Self { broken, schedule: Schedule::Text(steps) }
+    pub(crate) fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
+        let mut recorder = Recorder::default();
+        for (step, text) in (1..).zip(steps.clone()) {
+            recorder.at(step, 0);
+            recorder.push(0, Happening::Fault { text });
+        }
+        recorder.violation(broken.invariant, &broken.detail);
+        Self { broken, events: recorder.events, schedule: Schedule::Text(steps) }
     }
 
     /// Repeats the schedule in the simulator.
@@ -101,12 +113,24 @@ impl Counterexample {
         M: DurableMachine + 'static,
         S: ExploredWorkload<M>,
     {
-        let Schedule::Script(ScriptSteps { nodes, pre_vote, steps, .. }) = &self.schedule else {
-            panic!("no script repeats this schedule:\n{self}");
+        let Schedule::Script(steps) = &self.schedule else {
+            panic!("no script repeats this schedule:\n{self}")
         };
-        let ids: Vec<NodeId> = (1..=*nodes as u64).map(NodeId::new).collect();
-        let mut script = Script::<M, S>::by_step(*nodes, super::workload(*pre_vote));
-        for (Step { node, action }, delivery) in steps {
+        steps.replay(Script::<M, S>::unstarted_by_step(steps.nodes, super::workload(steps.pre_vote)));
+    }
+}
+
+impl ScriptSteps {
+    fn replay<M: DurableMachine + 'static, S: ExploredWorkload<M>>(
+        &self,
+        unstarted: Script<M, S>,
+    ) -> Script<M, S> {
+        let (ids, mut script) =
+            (Vec::from_iter((1..=self.nodes as u64).map(NodeId::new)), unstarted.started(false));
+        for (Step { node, action }, delivery) in &self.steps {
+            if script.violation().is_some() {
+                break;
+            }
             let node = ids[usize::from(*node)];
             match (*action, delivery) {
                 (_, Some(Delivery { from, number, .. })) => script.deliver(*from, node, *number),
@@ -121,6 +145,7 @@ impl Counterexample {
                 (Action::Start | Action::Deliver(_), None) => unreachable!("the script starts the nodes"),
             }
         }
+        script
     }
 }
 

@@ -6,12 +6,12 @@ use super::visited::{MAX_NODES, Numbered, Reached, State, Visited};
 use super::{Bounds, ExploredWorkload, RequestKind, SearchReport, hash_of};
 use crate::world::disk_store::SimDisk;
 use crate::world::driver::node_index;
+use crate::world::panics;
 use crate::world::rng::SimRng;
 use crate::world::workload::{BrokenInvariant, Check, WorkloadContext};
 use quorate::{DurableMachine, Instant, NodeId};
 use std::collections::{HashMap, HashSet};
 use std::fmt::Debug;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 /// Workloads that are kept in memory, with about 4 kB each.
@@ -301,9 +301,8 @@ where
         if let Action::Request { kind, number } = step.action {
             workload.submit(kind, number.into(), id, &mut context);
         }
-        let taken =
-            AssertUnwindSafe(|| process.take_step(step.action, &self.messages, &mut workload, &mut context));
-        let outputs = catch_unwind(taken).unwrap_or_else(|panic| Err(BrokenInvariant::of_panic(&*panic)))?;
+        let outputs =
+            panics::catch(|| process.take_step(step.action, &self.messages, &mut workload, &mut context))?;
         let (application, hash) = (workload.application_hash(id), hash_of(&workload));
         self.workloads.entry(hash).or_insert(workload);
         self.checked.insert((state.workload, before, step), hash);

@@ -1,20 +1,7 @@
-//! Simulates the life of a [`Cluster`](quorate::cluster::Cluster), with an operator who is a fault.
-//!
-//! The nodes of the world are *hosts*. Each has an address, a command line and a data directory, and the operator changes
-//! all three. The IDs of the world name hosts; the cluster gives its own IDs to directories.
-//!
-//! Most runs stay within the limit of the protocol: the voters that have lost data are a minority, and all peers of an
-//! old copy remember a later incarnation. Beyond it, there is still one cluster, which heals or reports a problem. In one
-//! run of ten, the members are fixed.
+//! Simulates the life of a [`Cluster`](quorate::cluster::Cluster), with an operator who is a fault. It is the
+//! workload of [`check`](crate::check()), without an application.
 
-mod application;
-mod host;
-mod limit;
-mod liveness;
-mod operator;
 mod search;
-mod workload;
 
-pub use application::{Chain, Link, ManyGroups, OneGroup, Shape};
+pub use crate::checks::cluster::{Chain, Group, Link, ManyGroups, Nothing, OneGroup, Path, Shape, Site};
 pub use search::search;
-pub use workload::{Path, Site};

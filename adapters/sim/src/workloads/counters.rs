@@ -9,9 +9,7 @@ use crate::checks::timeouts::check_deadline;
 use crate::paths;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
@@ -379,7 +377,19 @@ impl Workload<Machine> for Clients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn requests(&self) -> &'static [&'static str] {
+        &["count"]
+    }
+
+    fn ask(&mut self, node: NodeId, _: &str, context: &mut WorkloadContext<Machine>) {
+        self.last_tag += 1;
+        self.commands.insert(self.last_tag, Command::Count(1));
+        context.submit(node, self.last_tag, Command::Count(1));
+    }
+
+    fn view(&self, _: NodeId, machine: &Machine) -> crate::NodeView {
+        let Stock { count, quota, .. } = machine.document();
+        let view = crate::NodeView::labelled(format!("{} counted", count.value()));
+        view.field("count", &count.value()).field("quota", &quota.value()).parts("node", machine)
     }
 }

@@ -1,5 +1,6 @@
 //! Simulation of elections: two leaders at a time, and a single one after the faults.
 
+use crate::NodeView;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, TraceItem, Workload, WorkloadContext, ensure};
@@ -126,11 +127,23 @@ impl<A: Algorithm> Workload<Machine<A>> for Observers {
     }
 
     fn describe(&self, item: TraceItem<'_, '_, Machine<A>>) -> String {
-        match item {
-            TraceItem::Request(request) => format!("{request:?}"),
-            TraceItem::Message(message) => format!("{message:?}"),
-            TraceItem::Record(record) => match *record {},
-            TraceItem::Event(leader) => format!("{leader} leads"),
-        }
+        if let TraceItem::Event(leader) = item { format!("{leader} leads") } else { format!("{item:?}") }
+    }
+
+    fn view(&self, node: NodeId, machine: &Machine<A>) -> NodeView {
+        let label = match machine.leader() {
+            Some(leader) if leader == node => "Leader".into(),
+            Some(leader) => format!("Follower of {leader}"),
+            None => "Candidate".into(),
+        };
+        NodeView::labelled(label).parts("", machine)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["elect"]
+    }
+
+    fn ask(&mut self, node: NodeId, _: &str, context: &mut WorkloadContext<Machine<A>>) {
+        context.submit(node, 0, Elect);
     }
 }

@@ -1,6 +1,7 @@
 //! An entry of the list of machines: it runs a machine in a world without naming the types of the machine.
 
 use crate::explore::{Bounds, RequestKind, SearchReport};
+use crate::report::Page;
 use crate::{Fault, Outcome, Simulation};
 use std::fmt;
 
@@ -17,7 +18,7 @@ use std::fmt;
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct SimulatedMachine {
-    /// Value of `quorate-sim --machine`. The fuzz target is called `<name>_world`.
+    /// Value of `quorate-sim --machine`. Its fuzz target has the same name.
     pub name: &'static str,
     /// One line for `quorate-sim --help`.
     pub about: &'static str,
@@ -26,6 +27,7 @@ pub struct SimulatedMachine {
     /// The invariant that the protocol is known to violate. A run that violates it is no failure, but it is one
     /// if no run of many does.
     pub known_violation: Option<&'static str>,
+    prepare: fn(Simulation) -> Simulation,
     run: fn(Simulation) -> Outcome,
     /// Searches the schedules of the machine: [`explore::search`](crate::explore::search) with its types. `None` if its
     /// workload is not an [`ExploredWorkload`](crate::explore::ExploredWorkload).
@@ -40,10 +42,23 @@ pub(crate) const fn machine(
     about: &'static str,
     run: fn(Simulation) -> Outcome,
 ) -> SimulatedMachine {
-    SimulatedMachine { name, about, exempt: &[], known_violation: None, run, search: None }
+    SimulatedMachine {
+        name,
+        about,
+        exempt: &[],
+        known_violation: None,
+        prepare: |run| run,
+        run,
+        search: None,
+    }
 }
 
 impl SimulatedMachine {
+    /// The same machine, whose runs need more than random faults.
+    pub(crate) const fn prepared(self, prepare: fn(Simulation) -> Simulation) -> Self {
+        Self { prepare, ..self }
+    }
+
     pub(crate) const fn known_to_violate(self, invariant: &'static str) -> Self {
         Self { known_violation: Some(invariant), ..self }
     }
@@ -64,13 +79,30 @@ impl SimulatedMachine {
         Self { search: Some(search), ..self }
     }
 
-    /// Runs the machine in one world.
+    /// Runs the machine in one world, with the further nodes and faults that its workload is made for.
     #[must_use]
     pub fn run(&self, simulation: Simulation) -> Outcome {
-        let mut outcome = (self.run)(simulation);
+        let mut outcome = self.run_exactly((self.prepare)(simulation));
         outcome.known_violation =
             outcome.violation.take_if(|violation| self.known_violation == Some(violation.invariant));
         outcome
+    }
+
+    /// Runs a simulation as it is, such as a shrunk one. A known violation counts as any other.
+    #[must_use]
+    pub fn run_exactly(&self, simulation: Simulation) -> Outcome {
+        (self.run)(simulation)
+    }
+
+    /// The page of what [`run`](Self::run) does, with a shrunk run if it violates an invariant.
+    #[must_use]
+    pub fn investigate(&self, simulation: Simulation) -> Page {
+        let check = format!(
+            "let machine = workloads::SimulatedMachine::by_name({:?}).unwrap();\n\
+             assert_eq!(machine.run_exactly(simulation).violation, None);",
+            self.name
+        );
+        Page::investigate(self.name, &self.run, &(self.prepare)(simulation), &check)
     }
 }
 

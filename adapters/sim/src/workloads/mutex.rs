@@ -1,11 +1,10 @@
 //! Simulation of mutual exclusion: one resource, which each node wants again and again.
 
+use crate::NodeView;
 use crate::checks::timeouts::check_deadline;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::mutex::{Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
@@ -250,7 +249,26 @@ impl Workload<Machine> for Clients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
+        let label = if self.holder == Some(node) {
+            "holds the resource"
+        } else if self.waiting.contains_key(&node) {
+            "waits"
+        } else {
+            ""
+        };
+        NodeView::labelled(label).parts("", machine)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["acquire", "release"]
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<Machine>) {
+        if request == "release" {
+            context.submit(node, Self::RELEASE, Request::Release);
+        } else {
+            context.submit(node, 0, Request::Acquire);
+        }
     }
 }

@@ -2,10 +2,11 @@
 
 mod view;
 
+use crate::NodeView;
 use crate::paths;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, TraceItem, Workload, WorkloadContext, ensure};
+use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Status, Swim, Update};
 use quorate::{DurableMachine, Instant, NodeId};
@@ -233,14 +234,18 @@ impl Workload<Machine> for Observer {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        let TraceItem::Message(message) = item else { return item.to_debug_string() };
-        let mut text = format!("{:?}", message.kind);
-        message.updates.for_each(|Update { member, incarnation, status, accuser }| {
-            let Incarnation { starts, refutations } = incarnation;
-            text += &format!(", {member} {starts}.{refutations} {status:?}");
-            text.extend(accuser.map(|accuser| format!(" by {accuser}")));
-        });
-        text
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        let doubted = machine.members().iter().filter(|member| member.status != Status::Alive);
+        let label =
+            Vec::from_iter(doubted.map(|member| format!("{:?}: {}", member.status, member.id))).join(", ");
+        let row = |view: NodeView, member: &quorate::swim::Member| {
+            view.field(member.id.to_string(), &(member.status, member.incarnation))
+        };
+        machine.members().iter().fold(NodeView::labelled(label), row).parts("node", machine)
+    }
+
+    /// Without the name of the probe, an arrow is named after the kind of its message.
+    fn describe(&self, item: crate::TraceItem<'_, '_, Machine>) -> String {
+        format!("{item:?}").replace("(Probe {", "({")
     }
 }

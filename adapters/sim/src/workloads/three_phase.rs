@@ -1,11 +1,10 @@
 //! Simulation of three-phase commit: transactions that some nodes commit while others abort.
 
+use crate::NodeView;
 use crate::explore::{ExploredWorkload, RequestKind};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
 use quorate::{ClusterConfig, Instant, NodeId, TxId};
@@ -82,6 +81,12 @@ impl Transactions {
     #[must_use]
     pub fn allowing_split(seed: u64) -> Self {
         Self { allows_split: true, timeout: SAFE_TIMEOUT, ..Self::new(seed) }
+    }
+
+    /// The workload for scripts, in which all nodes vote yes.
+    #[must_use]
+    pub fn scripted() -> Self {
+        Self { timeout: SAFE_TIMEOUT, is_healed: true, ..Self::new(0) }
     }
 
     fn hit(&mut self, path: Path) {
@@ -250,8 +255,24 @@ impl Workload<Machine> for Transactions {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        let latest = self.nodes.iter().filter_map(|coordinator| machine.latest(*coordinator));
+        let latest: Vec<_> = latest
+            .map(|(tx, state)| (tx, format!("{state:?}").to_lowercase().replace("indoubt", "in doubt")))
+            .collect();
+        let label = Vec::from_iter(latest.iter().map(|(tx, state)| format!("{state} {tx}"))).join(", ");
+        let row = |view: NodeView, (tx, state): &(TxId, String)| {
+            view.field(format!("begun by {}", tx.coordinator), &format_args!("{tx} {state}"))
+        };
+        latest.iter().fold(NodeView::labelled(label), row).parts("node", machine)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["commit"]
+    }
+
+    fn ask(&mut self, node: NodeId, _: &str, context: &mut WorkloadContext<Machine>) {
+        context.submit(node, 0, Request::Begin);
     }
 }
 

@@ -15,3 +15,12 @@ pub use accounts::{AccountStep, AccountSteps};
 pub use explored::Transactions;
 pub use path::Path;
 pub use workload::{Machine, Transfers};
+
+/// What a report shows of a node.
+fn view(machine: &Machine) -> crate::NodeView {
+    let in_doubt: Vec<_> = machine.participant().in_doubt().map(|one| one.tx).collect();
+    let label = if in_doubt.is_empty() { String::new() } else { format!("in doubt ×{}", in_doubt.len()) };
+    let coordinated: Vec<_> = machine.coordinator().transactions().collect();
+    let view = crate::NodeView::labelled(label).field("in doubt", &in_doubt);
+    view.field("coordinates", &coordinated).parts("node", machine)
+}

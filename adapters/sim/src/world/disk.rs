@@ -1,5 +1,6 @@
 //! Disk operations that take time: syncs, receipts, and snapshot requests.
 
+use crate::trace::Happening;
 use crate::world::coverage::Fault;
 use crate::world::disk_store::SnapshotJob;
 use crate::world::event_queue::SimEvent;
@@ -52,7 +53,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         node.sync_state.running -= 1;
         if !environment.is_healed && environment.happens(disk.sync_failure) {
             environment.hit(Fault::SyncFailed);
-            environment.trace.log(environment.queue.now_micros(), || format!("{} fails to sync", node.id));
+            environment.trace.fault(Some(index), || "a sync fails".into());
             return self.crash_and_restart(index);
         }
         let upto = if disk.batched { node.store.last_write() } else { last_write };
@@ -62,6 +63,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             if count > 1 {
                 environment.hit(Fault::SyncBatched);
             }
+            environment.trace.note(index, || Happening::Durable { count });
             workload.on_durable(environment.at(node.id), count)?;
         }
         if node.crash_points.on_persistence_point() {
@@ -97,8 +99,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Asks a machine to shorten its stored log, as a driver does whose storage fills up.
     pub(crate) fn request_checkpoint(&mut self, index: usize) {
         let Self { nodes, environment, .. } = self;
-        let SimNode { id, machine: Some(machine), jobs, has_external_snapshots, .. } = &mut nodes[index]
-        else {
+        let SimNode { machine: Some(machine), jobs, has_external_snapshots, .. } = &mut nodes[index] else {
             return;
         };
         // The checkpoint would delete a snapshot of which the machine does not know yet.
@@ -106,7 +107,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return;
         }
         environment.hit(Fault::CheckpointRequested);
-        environment.trace.log(environment.queue.now_micros(), || format!("{id} is short of storage"));
+        environment.trace.fault(Some(index), || "storage is short".into());
         let now = environment.read_clock(index);
         match environment.rng.below(3) {
             0 => machine.checkpoint(now),

@@ -1,9 +1,10 @@
 //! The driver of a node: passes inputs to the machine, and carries out its outputs.
 
+use crate::trace::Happening;
 use crate::world::coverage::Fault;
 use crate::world::disk_store::{SimDisk, SnapshotJob};
 use crate::world::event_queue::SimEvent;
-use crate::world::network::Fate;
+use crate::world::network::{Fate, NetworkFrame};
 use crate::world::node::{CrashPoints, Deferred, MAX_INBOX, MAX_JOBS, Pace, SimNode};
 use crate::world::workload::{
     BrokenInvariant, Check, SubmitResult, SubmittedRequest, TraceItem, Workload, ensure,
@@ -30,13 +31,21 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         let frame = self.environment.network.take_frame(index);
-        let outcome = self.deliver(node, &frame.bytes, frame.damaged);
+        let outcome = self.deliver(node, &frame);
+        if outcome == Ok(false) {
+            let reason =
+                if self.nodes[node].is_up() { "damaged or misdelivered" } else { "the node is down" };
+            self.environment
+                .trace
+                .note(node, || Happening::Drop { frame: frame.number, reason: reason.into() });
+        }
         self.environment.network.recycle_frame(index, frame);
         if outcome? { self.after_input(node) } else { Ok(()) }
     }
 
     /// Passes a frame to the machine unless the codec rejects it. Returns whether the machine received it.
-    fn deliver(&mut self, node: usize, frame: &[u8], damaged: bool) -> Result<bool, BrokenInvariant> {
+    fn deliver(&mut self, node: usize, frame: &NetworkFrame) -> Result<bool, BrokenInvariant> {
+        let (number, damaged, frame) = (frame.number, frame.damaged, &frame.bytes[..]);
         let Self { nodes, environment, workload, .. } = self;
         let SimNode { id, machine, .. } = &mut nodes[node];
         let Some(machine) = machine else { return Ok(false) };
@@ -48,10 +57,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 let message = M::decode_message(body).map_err(|error| {
                     BrokenInvariant::new("a message decodes", format!("{error} in {body:02x?}"))
                 })?;
-                let now = environment.queue.now_micros();
-                environment.trace.log(now, || {
-                    format!("{id} <- {from}: {}", workload.describe(TraceItem::Message(&message)))
-                });
+                environment.trace.note(node, || Happening::Receive { frame: number });
                 workload.on_delivered(environment.at(*id), from, &message)?;
                 let from = workload.route(from);
                 machine.handle(environment.read_clock(node), Input::Message { from, message });
@@ -86,28 +92,24 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             node.inbox.push_back(Deferred::Request(submitted));
             return Ok(());
         }
-        environment.trace.log(environment.queue.now_micros(), || {
-            format!(
-                "{} receives request #{} {}",
-                submitted.node,
-                submitted.tag,
-                workload.describe(TraceItem::Request(&submitted.request))
-            )
+        let mut text = String::new();
+        environment.trace.record(|_| text = workload.describe(TraceItem::Request(&submitted.request)));
+        let answer = machine.request(environment.read_clock(index), submitted.request);
+        environment.trace.record(|recorder| {
+            let answer = answer.as_ref().map(|ticket| format!("{ticket:?}"));
+            recorder.request(index as u8 + 1, &text, answer.map_err(|refusal| format!("{refusal:?}")));
         });
-        let answer = match machine.request(environment.read_clock(index), submitted.request) {
-            Ok(ticket) => SubmitResult::Accepted(ticket),
-            Err(refusal) => SubmitResult::Refused(refusal),
-        };
+        let answer = answer.map_or_else(SubmitResult::Refused, SubmitResult::Accepted);
         workload.on_submitted(at, submitted.tag, answer, context)?;
         self.after_input(index)
     }
 
     /// Lets the workload call a method of a machine.
     pub(crate) fn on_call(&mut self, id: NodeId, call: &crate::world::workload::Call<M>) -> Check {
-        let (node, now) = (&mut self.nodes[node_index(id)], self.environment.queue.now_micros());
+        let node = &mut self.nodes[node_index(id)];
         let is_busy = node.is_busy();
         let Some(machine) = node.machine.as_mut().filter(|_| !is_busy) else { return Ok(()) };
-        self.environment.trace.log(now, || format!("{id} receives a call"));
+        self.environment.trace.fault(Some(node_index(id)), || "its owner calls a method".into());
         call(machine, self.environment.read_clock(node_index(id)));
         self.after_input(node_index(id))
     }
@@ -137,6 +139,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     pub(crate) fn on_wake(&mut self, index: usize) -> Check {
         let Some(machine) = &mut self.nodes[index].machine else { return Ok(()) };
+        self.environment.trace.note(index, || Happening::Wake);
         machine.handle(self.environment.read_clock(index), Input::Wake);
         self.after_input(index)
     }
@@ -151,8 +154,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         match event {
             SimEvent::Arrival { frame: index } if node.inbox.len() >= MAX_INBOX => {
                 environment.hit(Fault::Overflowed);
-                let frame = environment.network.take_frame(index);
-                environment.network.recycle_frame(index, frame);
+                environment.discard_frame(index, "the inbox is full");
             }
             _ => node.inbox.push_back(Deferred::Event(event)),
         }
@@ -189,6 +191,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     /// Carries out the outputs of a machine. With some probability it stops early, and continues later.
     pub(crate) fn drain(&mut self, node: usize) -> Check {
+        self.environment.trace.record(|recorder| _ = recorder.touched.insert(node as u8 + 1));
         let max_outputs = match self.environment.happens(self.environment.faults.partial_polls / 2) {
             true => 1 + self.environment.rng.below(4) as u32,
             false => MAX_OUTPUTS,
@@ -243,8 +246,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let Some(output) = machine.as_mut().and_then(M::poll) else { return Ok(PollResult::Nothing) };
         match output {
             Output::Save(write) => {
-                environment.trace.log(now, || {
-                    format!("{id} saves {}", workload.describe(TraceItem::Record(write.record())))
+                environment.trace.record(|recorder| {
+                    recorder.save(index as u8 + 1, &workload.describe(TraceItem::Record(write.record())));
                 });
                 workload.on_record(at, write.record())?;
                 if let Some(point) = environment.save::<M>(write, store, crash_points)? {
@@ -253,18 +256,31 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             }
             Output::Send { to, message } => {
                 if let Some(to) = workload.recipient(*id, to) {
-                    environment.trace.log(now, || {
-                        format!("{id} -> {to}: {}", workload.describe(TraceItem::Message(&message)))
-                    });
-                    workload.on_sent(at, to, &message)?;
+                    // A message that violates an invariant is in the trace.
+                    let checked = workload.on_sent(at, to, &message);
                     let is_held = hold_filter.as_ref().is_some_and(|hold| hold(*id, to, &message));
-                    held_frames.extend(environment.send::<M>(index, node_index(to), is_held, &message));
+                    let (fate, held) = environment.send::<M>(index, node_index(to), is_held, &message);
+                    held_frames.extend(held);
+                    environment.trace.record(|recorder| {
+                        let (link, frame) =
+                            ((index as u8 + 1, to.get() as u8), environment.network.last_number);
+                        let is_cut = environment.network.cut_links().contains(&link);
+                        let fate = if is_held {
+                            "held"
+                        } else if is_cut {
+                            "cut"
+                        } else {
+                            fate.name()
+                        };
+                        recorder.send(link, frame, &workload.describe(TraceItem::Message(&message)), fate);
+                    });
+                    checked?;
                 }
             }
             Output::Event(event) => {
-                environment
-                    .trace
-                    .log(now, || format!("{id} notifies: {}", workload.describe(TraceItem::Event(&event))));
+                environment.trace.record(|recorder| {
+                    recorder.event(index as u8 + 1, &workload.describe(TraceItem::Event(&event)));
+                });
                 if let Some(request) = M::snapshot_request(&event) {
                     let is_full = jobs.len() >= MAX_JOBS;
                     let job = match request {
@@ -318,6 +334,13 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 }
 
 impl Environment {
+    /// Frees a frame that no machine will handle.
+    pub(crate) fn discard_frame(&mut self, index: u32, reason: &str) {
+        let frame = self.network.take_frame(index);
+        self.trace.note(frame.to.into(), || Happening::Drop { frame: frame.number, reason: reason.into() });
+        self.network.recycle_frame(index, frame);
+    }
+
     /// Writes a record. Returns the persistence point at which the node crashes, if it does.
     fn save<M: DurableMachine>(
         &mut self,
@@ -339,20 +362,21 @@ impl Environment {
         self.queue.schedule_after(later, SimEvent::Poll { node: index as u8, incarnation: node.incarnation });
     }
 
-    /// Encodes a message and schedules its arrival. Returns the frame if a script holds it.
+    /// Encodes a message and schedules its arrival. Returns its fate, and the frame if a script holds it.
     fn send<M: DurableMachine>(
         &mut self,
         from: usize,
         to: usize,
         held: bool,
         message: &M::Message<'_>,
-    ) -> Option<u32> {
+    ) -> (Fate, Option<u32>) {
+        self.network.last_number += 1;
         let fate = match held {
             true => Fate::Delivered,
             false => self.network.fate(from, to, &mut self.rng, &mut self.coverage),
         };
         if fate == Fate::Lost {
-            return None;
+            return (fate, None);
         }
         let cluster = if fate == Fate::OtherCluster { ClusterId::new(CLUSTER.get() + 1) } else { CLUSTER };
         let header = FrameHeader { cluster, from: node_id(from), to: node_id(to) };
@@ -364,14 +388,14 @@ impl Environment {
         let sum = bytes.last_chunk::<4>().map_or(0, |sum| u32::from_le_bytes(*sum));
         self.trace.mix(u64::from(sum));
         if held {
-            return Some(index);
+            return (fate, Some(index));
         }
         if self.network.drop_if_selected(index, self.queue.now_micros()) {
             self.hit(Fault::KindDropped);
-            return None;
+            return (Fate::Lost, None);
         }
         self.network.dispatch(index, fate, &mut self.queue, &mut self.rng, &mut self.coverage);
-        None
+        (fate, None)
     }
 }
 

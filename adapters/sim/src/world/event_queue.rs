@@ -102,6 +102,22 @@ impl EventQueue {
         self.schedule_at(self.now_micros + micros, event);
     }
 
+    /// Returns true if any event matches.
+    pub(crate) fn contains(&self, matches: impl Fn(SimEvent) -> bool) -> bool {
+        self.heap.iter().any(|scheduled| matches(scheduled.event))
+    }
+
+    /// Removes the earliest arrival of a frame that matches. Returns its time and the frame.
+    pub(crate) fn take_arrival(&mut self, mut matches: impl FnMut(u32) -> bool) -> Option<(u64, u32)> {
+        let arrivals = self.heap.iter().filter_map(|scheduled| match scheduled.event {
+            SimEvent::Arrival { frame } if matches(frame) => Some((scheduled.key(), frame)),
+            _ => None,
+        });
+        let (key, frame) = arrivals.min()?;
+        self.heap.retain(|scheduled| scheduled.key() != key);
+        Some((key.0, frame))
+    }
+
     /// Removes the next event up to `limit_micros`, and advances the time to it. Without one, advances the
     /// time to the limit.
     pub(crate) fn next(&mut self, limit_micros: u64) -> Option<SimEvent> {

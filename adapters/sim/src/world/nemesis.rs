@@ -17,7 +17,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     pub(crate) fn start_nemesis(&mut self) -> u64 {
         let Environment { faults, queue, rng, .. } = &mut self.environment;
         if !faults.processes.is_empty() {
-            queue.schedule_after(100_000, SimEvent::Nemesis);
+            queue.schedule_after(faults.interval.max.min(100_000), SimEvent::Nemesis);
         }
         if !faults.outage.is_zero() {
             queue.schedule_after(rng.below(faults.duration.as_micros() as u64), SimEvent::Outage);
@@ -86,7 +86,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let longest = self.environment.rng.choose(&[600_000, 4_000_000]);
         let span = outage_micros.unwrap_or(10_000 + self.environment.rng.below(longest));
         let is_in_outage = now < self.environment.outage_until_micros;
-        self.environment.trace.log(now, || format!("fault: {fault:?}, {}, {span} us", node_id(victim)));
+        self.environment.trace.fault(Some(victim), || format!("{fault:?}"));
         match fault {
             ProcessFault::Crash if outage_micros.is_some() => {
                 self.crash(victim)?;
@@ -278,7 +278,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         (faults.partial_polls, faults.checkpoints, faults.disk.snapshot_failure) = (0, 0, 0);
         faults.end_slowness();
         self.environment.network.heal(faults.network.latency, &mut self.environment.queue);
-        self.environment.trace.log(self.environment.queue.now_micros(), || "the faults stop".into());
+        self.environment.trace.fault(None, || "the faults stop".into());
         let count = self.nodes.len();
         let down = if self.environment.faults.minority_stays_down { (count - 1) / 2 } else { 0 };
         let first = self.any_node();
@@ -304,6 +304,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             &healthy,
             &mut self.context,
         );
-        self.apply_context()
+        self.apply_context()?;
+        self.observe();
+        Ok(())
     }
 }

@@ -16,6 +16,8 @@ pub(crate) struct NetworkFrame {
     /// The node at which the frame arrives. A misdelivered frame is addressed to another one.
     pub(crate) to: u8,
     link: u16,
+    /// Its number in a trace. Copies have the same one.
+    pub(crate) number: u32,
     pub(crate) bytes: Vec<u8>,
     /// True if the network changed the bytes.
     pub(crate) damaged: bool,
@@ -47,6 +49,18 @@ pub(crate) enum Fate {
     OtherCluster,
 }
 
+impl Fate {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Lost => "lost",
+            Self::Delivered => "delivered",
+            Self::Duplicated | Self::DuplicatedLate => "duplicated",
+            Self::Damaged | Self::OtherCluster => "damaged",
+            Self::Misdelivered => "misdelivered",
+        }
+    }
+}
+
 /// The loss of all messages that begin with the same bytes as a sample. The first bytes of a message are its kind
 /// and its group, so the loss stops one part of a protocol while the others go on.
 #[derive(Debug, Default)]
@@ -65,6 +79,8 @@ pub(crate) struct Network {
     frames: Vec<NetworkFrame>,
     free: Vec<u32>,
     selective_loss: SelectiveLoss,
+    /// The number of the last frame that was sent.
+    pub(crate) last_number: u32,
 }
 
 impl Network {
@@ -84,6 +100,7 @@ impl Network {
             frames: Vec::new(),
             free: Vec::new(),
             selective_loss: SelectiveLoss::default(),
+            last_number: 0,
         }
     }
 
@@ -121,6 +138,7 @@ impl Network {
         let link = self.link(from, to) as u16;
         let frame = &mut self.frames[index as usize];
         (frame.from, frame.to, frame.link, frame.damaged) = (from as u8, to as u8, link, false);
+        frame.number = self.last_number;
         frame.bytes.clear();
         index
     }
@@ -223,6 +241,7 @@ impl Network {
         bytes.extend_from_slice(&self.frames[index as usize].bytes);
         self.frames[copy as usize].bytes = bytes;
         self.frames[copy as usize].is_urgent = self.frames[index as usize].is_urgent;
+        self.frames[copy as usize].number = self.frames[index as usize].number;
         copy
     }
 
@@ -269,6 +288,13 @@ impl Network {
                 self.links[link].is_cut = cut(from, to);
             }
         }
+    }
+
+    /// The links that are cut, by the numbers of their nodes.
+    pub(crate) fn cut_links(&self) -> Vec<(u8, u8)> {
+        let links = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
+        let cut = links.filter(|&(from, to)| from != to && self.links[self.link(from, to)].is_cut);
+        cut.map(|(from, to)| (from as u8 + 1, to as u8 + 1)).collect()
     }
 
     pub(crate) fn set_cut(&mut self, from: usize, to: usize, cut: bool) {

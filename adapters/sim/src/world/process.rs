@@ -1,5 +1,6 @@
 //! Processes: start, crash, pause and resume.
 
+use crate::trace::Happening;
 use crate::world::World;
 use crate::world::coverage::Fault;
 use crate::world::disk_store::{Disk, SimDisk};
@@ -13,7 +14,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     pub(crate) fn restore(&mut self, index: usize) -> Check {
         let Self { nodes, environment, workload, .. } = self;
         let node = &mut nodes[index];
-        let (now, at) = (environment.queue.now_micros(), environment.at(node.id));
+        let at = environment.at(node.id);
         let mut disk = Disk(std::mem::take(&mut node.store));
         let starts = workload.prepare_start(at, &mut node.settings, &mut disk);
         (node.sync_state.last_covered_write, node.store) = (disk.0.last_write(), disk.0);
@@ -28,7 +29,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 .map_err(|fault| {
                     BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
                 })?;
-        environment.trace.log(now, || format!("{} starts", at.node));
+        environment.trace.note(index, || Happening::Start);
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);
         self.drain(index)
@@ -80,6 +81,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let kept = if torn { environment.rng.below(unsynced as u64 + 1) as usize } else { 0 };
         let at = environment.at(node.id);
         if kept > 0 {
+            environment.trace.note(index, || Happening::Durable { count: kept });
             workload.on_durable(at, kept)?;
         }
         let lost = node.store.crash(kept);
@@ -90,14 +92,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         if lost > 0 && kept > 0 {
             environment.hit(Fault::TornTail);
         }
-        environment
-            .trace
-            .log(environment.queue.now_micros(), || format!("{} crashes and loses {lost} records", at.node));
+        environment.trace.note(index, || Happening::Crash { lost });
         for item in node.crash() {
             match item {
-                Deferred::Event(SimEvent::Arrival { frame: index }) => {
-                    let frame = environment.network.take_frame(index);
-                    environment.network.recycle_frame(index, frame);
+                Deferred::Event(SimEvent::Arrival { frame }) => {
+                    environment.discard_frame(frame, "the node is down")
                 }
                 Deferred::Event(_) => {}
                 Deferred::Request(SubmittedRequest { tag, .. }) => {
@@ -113,8 +112,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.crash(index)?;
         let node = &mut self.nodes[index];
         (node.store, node.is_retired, node.restart_is_scheduled) = (SimDisk::default(), true, false);
-        let now = self.environment.queue.now_micros();
-        self.environment.trace.log(now, || format!("{} is retired", node.id));
+        self.environment.trace.fault(Some(index), || "is retired".into());
         Ok(())
     }
 
@@ -123,9 +121,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let node = &mut self.nodes[index];
         if node.is_up() && node.pace == Pace::Normal {
             node.pace = Pace::Paused;
-            self.environment
-                .trace
-                .log(self.environment.queue.now_micros(), || format!("{} is paused", node.id));
+            self.environment.trace.note(index, || Happening::Pause);
             self.environment.queue.schedule_after(
                 duration_micros,
                 SimEvent::Resume { node: index as u8, incarnation: node.incarnation },
@@ -141,12 +137,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
         match &mut node.pace {
             Pace::Normal => Ok(()),
-            Pace::Paused => {
-                self.environment
-                    .trace
-                    .log(self.environment.queue.now_micros(), || format!("{} resumes", node.id));
-                self.resume(index)
-            }
+            Pace::Paused => self.resume(index),
             Pace::Slow { busy, .. } => {
                 *busy = false;
                 self.drain_inbox(index)
@@ -156,7 +147,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     /// Resumes a node at normal speed.
     pub(crate) fn resume(&mut self, index: usize) -> Check {
-        self.nodes[index].pace = Pace::Normal;
+        if std::mem::replace(&mut self.nodes[index].pace, Pace::Normal) == Pace::Paused {
+            self.environment.trace.note(index, || Happening::Resume);
+        }
         self.drain_inbox(index)?;
         self.schedule_wake(index);
         Ok(())

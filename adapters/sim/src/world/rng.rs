@@ -79,6 +79,11 @@ impl SimRng {
         Self { tape: theirs.into_iter(), rng: other }
     }
 
+    /// The seed and the tape of a generator that returns the same numbers from here on.
+    pub(crate) fn parts(&self) -> (u64, &[u8]) {
+        (self.rng.seed(), self.tape.as_slice())
+    }
+
     /// Discards the rest of the tape.
     pub(crate) fn end_tape(&mut self) {
         self.tape = vec::IntoIter::default();

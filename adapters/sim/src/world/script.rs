@@ -1,5 +1,6 @@
 //! Scripts: tests that control each message, crash and sync of a simulated cluster.
 
+use crate::trace::{Happening, TraceEvent};
 use crate::world::clock::SkewedClock;
 use crate::world::driver::node_index;
 use crate::world::event_queue::SimEvent;
@@ -7,7 +8,7 @@ use crate::world::faults::Faults;
 use crate::world::network::Fate;
 use crate::world::node::{CrashTrigger, Pace, SimNode};
 use crate::world::workload::{Check, SubmittedRequest, Workload, WorkloadContext};
-use crate::world::{CLUSTER, World};
+use crate::world::{CLUSTER, Environment, Report, Violation, World, panics};
 use quorate::{DurableMachine, Instant, Machine, NodeId, Position, codec};
 use std::time::Duration;
 
@@ -20,10 +21,11 @@ pub(crate) type HoldFilter<M> = Box<dyn for<'m> Fn(NodeId, NodeId, &<M as Machin
 /// A simulated cluster without random faults. Messages take one millisecond, syncs 0.2 ms, and a crash
 /// loses all unsynced writes. Only the script injects faults.
 ///
-/// Every method panics if an invariant of the workload is violated.
+/// Every method panics if an invariant of the workload is violated. After [`record`](Self::record), a script
+/// that panics for any reason leaves a page of its run.
 ///
 /// ```
-/// # #[path = "../../examples/register.rs"]
+/// # #[path = "../../examples/simulated_register.rs"]
 /// # mod register;
 /// # use register::{Register, RegisterWorkload};
 /// use quorate::NodeId;
@@ -46,6 +48,18 @@ pub(crate) type HoldFilter<M> = Box<dyn for<'m> Fn(NodeId, NodeId, &<M as Machin
 /// ```
 pub struct Script<M: DurableMachine, S> {
     world: World<M, S>,
+    violation: Option<Violation>,
+    /// A violation ends the run without a panic.
+    is_tolerant: bool,
+    /// Gets the events if the script is dropped in a panic.
+    pub(crate) on_panic: Option<fn(&[TraceEvent])>,
+}
+
+impl<M: DurableMachine, S> Drop for Script<M, S> {
+    fn drop(&mut self) {
+        let recorder = self.world.environment.trace.recorder.as_ref().filter(|_| std::thread::panicking());
+        recorder.zip(self.on_panic).into_iter().for_each(|(recorder, report)| report(&recorder.events));
+    }
 }
 
 impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
@@ -54,37 +68,101 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         Self::with(0, nodes, Faults::none(), workload)
     }
 
-    /// Starts `nodes` nodes with a seed and faults.
+    /// Starts `nodes` nodes with a seed, and with the faults of links and disks.
     pub fn with(seed: u64, nodes: usize, faults: Faults, workload: S) -> Self {
-        let mut script = Self { world: World::new(seed, nodes, faults, workload) };
-        let started = script.world.start();
-        script.assert_holds(started);
-        script
+        Self::unstarted(World::new(seed, nodes, faults, workload)).started(false)
     }
 
-    /// Starts `nodes` nodes that do nothing by themselves: their messages wait for [`deliver`](Self::deliver), their
-    /// writes for [`sync`](Self::sync), their snapshot requests for
-    /// [`complete_snapshot_job`](Self::complete_snapshot_job), and their timers for [`expire`](Self::expire). The
-    /// timeouts in the settings of the workload must be longer than the script.
+    /// Starts `nodes` nodes as [`World::random`] does, with the clients of the workload and all faults of the
+    /// seed. These faults never stop.
+    pub fn random(seed: u64, nodes: usize, workload: S) -> Self {
+        Self::unstarted(World::random(seed, nodes, workload)).started(true)
+    }
+
+    /// Starts `nodes` nodes that do nothing by themselves: their messages wait for
+    /// [`deliver`](Self::deliver), their writes for [`sync`](Self::sync), their snapshot requests for
+    /// [`complete_snapshot_job`](Self::complete_snapshot_job), and their timers for [`expire`](Self::expire).
+    /// The timeouts in the settings of the workload must be longer than the script.
     pub fn by_step(nodes: usize, workload: S) -> Self {
-        let mut script = Self { world: World::new(0, nodes, Faults::none(), workload) };
+        Self::unstarted_by_step(nodes, workload).started(false)
+    }
+
+    pub(crate) fn unstarted_by_step(nodes: usize, workload: S) -> Self {
+        let mut script = Self::unstarted(World::new(0, nodes, Faults::none(), workload));
         script.hold(|_, _, _| true);
-        script.world.ids.clone().into_iter().for_each(|node| script.hold_syncs(node));
+        script.world.nodes.iter_mut().for_each(|node| node.sync_state.is_paused = true);
         script.world.environment.holds_snapshot_jobs = true;
-        let started = script.world.start();
-        script.assert_holds(started);
         script
     }
 
-    /// Writes a line for each step to standard error, to debug a script that fails.
-    pub fn trace_to_stderr(&mut self) {
-        self.world.trace_to(std::io::stderr());
+    pub(crate) const fn unstarted(world: World<M, S>) -> Self {
+        Self { world, violation: None, is_tolerant: false, on_panic: None }
     }
 
-    fn assert_holds(&self, check: Check) {
-        if let Err(broken) = check {
-            panic!("{}", self.world.violation(broken));
+    pub(crate) fn started(mut self, has_faults: bool) -> Self {
+        self.check(|world| {
+            world.start()?;
+            if has_faults { world.start_faults().map(drop) } else { Ok(()) }
+        });
+        self
+    }
+
+    /// The same script, recorded from now on. It ends at a violation without a panic: all methods do nothing
+    /// from then on.
+    #[must_use]
+    pub fn tolerant(mut self) -> Self {
+        self.world.record();
+        self.is_tolerant = true;
+        self
+    }
+
+    /// The violation that has ended a [tolerant](Self::tolerant) script.
+    pub const fn violation(&self) -> Option<&Violation> {
+        self.violation.as_ref()
+    }
+
+    /// The events since the script is recorded.
+    pub fn events(&self) -> &[TraceEvent] {
+        self.world.events()
+    }
+
+    /// The number of steps up to now, and their digest. Each fault and request of the script is a step.
+    pub fn report(&self) -> Report {
+        self.world.report()
+    }
+
+    pub(crate) fn begin_recording(&mut self) {
+        self.world.record();
+    }
+
+    fn check(&mut self, run: impl FnOnce(&mut World<M, S>) -> Check) {
+        if self.violation.is_some() {
+            return;
         }
+        let world = &mut self.world;
+        let checked = if self.is_tolerant { panics::catch(|| run(world)) } else { run(world) };
+        if let Err(broken) = checked {
+            let violation = self.violation.insert(self.world.violation(broken));
+            assert!(self.is_tolerant, "{violation}");
+        }
+    }
+
+    /// Takes a step of the script's own.
+    fn intervene(&mut self, action: impl FnOnce(&mut World<M, S>) -> Check) {
+        self.check(|world| {
+            world.environment.trace.step(world.environment.queue.now_micros());
+            action(world)?;
+            world.apply_context()?;
+            world.observe();
+            Ok(())
+        });
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Environment)) {
+        self.intervene(|world| {
+            change(&mut world.environment);
+            Ok(())
+        });
     }
 
     /// The simulated time.
@@ -95,7 +173,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
     /// Advances the simulated time.
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.world.environment.queue.now_micros() + duration.as_micros() as u64;
-        while self.step(end) {}
+        while self.step_until(end) {}
     }
 
     /// Advances the simulated time until the condition holds.
@@ -105,39 +183,59 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
     pub fn run_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
         let end = self.world.environment.queue.now_micros() + limit.as_micros() as u64;
         while !condition(self) {
-            assert!(self.step(end), "the condition did not hold within {limit:?}");
+            assert!(self.step_until(end), "the condition did not hold within {limit:?}");
         }
     }
 
-    fn step(&mut self, end: u64) -> bool {
-        match self.world.step(end) {
-            Ok(more) => more,
-            Err(broken) => panic!("{}", self.world.violation(broken)),
-        }
+    /// Takes one step, however much time passes before it. Returns false if nothing more happens.
+    pub fn step(&mut self) -> bool {
+        let steps = |script: &Self| script.world.environment.trace.steps();
+        let before = steps(self);
+        while steps(self) == before
+            && self.world.environment.queue.contains(|_| true)
+            && self.step_until(u64::MAX)
+        {}
+        steps(self) > before && self.violation.is_none()
+    }
+
+    /// Takes steps until the run has this many, or nothing more happens.
+    pub fn run_to_step(&mut self, step: u64) {
+        while self.world.environment.trace.steps() < step && self.step() {}
+    }
+
+    /// Returns true if no message and no write is on its way. Only timers are left.
+    pub fn is_settled(&self) -> bool {
+        let is_timer = |event| matches!(event, SimEvent::Wake { .. } | SimEvent::Timer { .. });
+        !self.world.environment.queue.contains(|event| !is_timer(event))
+    }
+
+    fn step_until(&mut self, end: u64) -> bool {
+        let mut has_stepped = false;
+        self.check(|world| world.step(end).map(|stepped| has_stepped = stepped));
+        has_stepped
     }
 
     /// Submits a request to a node. The workload receives the result with `tag`.
     pub fn request(&mut self, node: NodeId, tag: u64, request: M::Request) {
-        let result = self
-            .world
-            .on_request(SubmittedRequest { node, tag, request })
-            .and_then(|()| self.world.apply_context());
-        self.assert_holds(result);
+        self.intervene(|world| world.on_request(SubmittedRequest { node, tag, request }));
     }
 
     /// Lets the workload act as its clients would, and carries out what it asks for.
-    pub fn act<T>(&mut self, action: impl FnOnce(&mut S, &mut WorkloadContext<M>) -> T) -> T {
-        let result = action(&mut self.world.workload, &mut self.world.context);
-        let applied = self.world.apply_context();
-        self.assert_holds(applied);
-        result
+    pub fn act(&mut self, action: impl FnOnce(&mut S, &mut WorkloadContext<M>)) {
+        self.intervene(|world| {
+            action(&mut world.workload, &mut world.context);
+            Ok(())
+        });
+    }
+
+    /// Submits one of the [requests that the workload offers](Workload::requests).
+    pub fn ask(&mut self, node: NodeId, request: &str) {
+        self.act(|workload, context| workload.ask(node, request, context));
     }
 
     /// Writes a snapshot to the disk of a node, and notifies the machine once it is durable.
     pub fn write_snapshot(&mut self, node: NodeId, at: Position, bytes: Vec<u8>) {
-        self.world.context.write_snapshot(node, at, bytes);
-        let written = self.world.apply_context();
-        self.assert_holds(written);
+        self.act(|_, context| context.write_snapshot(node, at, bytes));
     }
 
     /// The machine of a running node.
@@ -160,20 +258,19 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
 
     /// Drops all messages from one node to another from now on. Messages in flight arrive.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
-        self.world.environment.network.set_cut(node_index(from), node_index(to), true);
+        self.change(|environment| environment.network.set_cut(node_index(from), node_index(to), true));
     }
 
     /// Ends [`cut`](Self::cut) for this direction.
     pub fn uncut(&mut self, from: NodeId, to: NodeId) {
-        self.world.environment.network.set_cut(node_index(from), node_index(to), false);
+        self.change(|environment| environment.network.set_cut(node_index(from), node_index(to), false));
     }
 
     /// Drops all messages from and to a node.
     pub fn isolate(&mut self, node: NodeId) {
-        for other in self.world.ids.clone() {
-            self.cut(node, other);
-            self.cut(other, node);
-        }
+        let (node, count) = (node_index(node), self.world.ids.len());
+        let links = (0..count).flat_map(|other| [(node, other), (other, node)]);
+        self.change(|environment| links.for_each(|(from, to)| environment.network.set_cut(from, to, true)));
     }
 
     /// Drops messages between nodes of different groups. A node without a group is isolated.
@@ -181,12 +278,47 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         let ids = self.world.ids.clone();
         let together =
             |a: NodeId, b: NodeId| groups.iter().any(|group| group.contains(&a) && group.contains(&b));
-        self.world.environment.network.partition(|from, to| !together(ids[from], ids[to]));
+        self.change(|environment| environment.network.partition(|from, to| !together(ids[from], ids[to])));
     }
 
     /// Restores all links.
     pub fn heal(&mut self) {
-        self.world.environment.network.partition(|_, _| false);
+        self.change(|environment| environment.network.partition(|_, _| false));
+    }
+
+    /// Loses the message in flight that has this number in the [events](Self::events).
+    pub fn lose(&mut self, frame: u32) {
+        self.intercept(frame, |environment, _, index| {
+            environment.discard_frame(index, "the script loses it")
+        });
+    }
+
+    /// Makes a message in flight arrive later.
+    pub fn delay(&mut self, frame: u32, by: Duration) {
+        self.intercept(frame, |environment, at, index| {
+            environment.trace.fault(None, || format!("message {frame} is delayed by {by:?}"));
+            environment.queue.schedule_at(at + by.as_micros() as u64, SimEvent::Arrival { frame: index });
+        });
+    }
+
+    /// Makes a message in flight arrive twice.
+    pub fn duplicate(&mut self, frame: u32) {
+        self.intercept(frame, |Environment { trace, network, queue, rng, coverage, .. }, at, index| {
+            trace.fault(None, || format!("message {frame} is duplicated"));
+            queue.schedule_at(at, SimEvent::Arrival { frame: index });
+            let copy = network.copy(index);
+            network.dispatch(copy, Fate::Delivered, queue, rng, coverage);
+        });
+    }
+
+    /// Takes a frame out of the queue, if it is there. `then` gets the time of its arrival and its index.
+    fn intercept(&mut self, frame: u32, then: impl FnOnce(&mut Environment, u64, u32)) {
+        self.change(|environment| {
+            let Environment { queue, network, .. } = environment;
+            if let Some((at, index)) = queue.take_arrival(|index| network.frame(index).number == frame) {
+                then(environment, at, index);
+            }
+        });
     }
 
     /// Holds messages that match `filter` from now on. Replaces an earlier filter.
@@ -269,8 +401,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
 
     /// Crashes a node. It loses all unsynced writes.
     pub fn crash(&mut self, node: NodeId) {
-        let crashed = self.world.crash(node_index(node)).and_then(|()| self.world.apply_context());
-        self.assert_holds(crashed);
+        self.intervene(|world| world.crash(node_index(node)));
     }
 
     /// Number of persistence points that a node has passed. Each record has one before its write and one
@@ -290,19 +421,35 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
     /// If the node is running.
     pub fn restart(&mut self, node: NodeId) {
         assert!(!self.is_up(node), "only a node that is down can be restarted");
-        let restored = self.world.restore(node_index(node)).and_then(|()| self.world.apply_context());
-        self.assert_holds(restored);
+        self.intervene(|world| world.restore(node_index(node)));
     }
 
     /// Pauses a node. Its disk continues to work, and its inputs wait.
     pub fn pause(&mut self, node: NodeId) {
-        self.world.nodes[node_index(node)].pace = Pace::Paused;
+        self.intervene(|world| {
+            world.nodes[node_index(node)].pace = Pace::Paused;
+            world.environment.trace.note(node_index(node), || Happening::Pause);
+            Ok(())
+        });
     }
 
     /// Resumes a paused node with its old state.
     pub fn resume(&mut self, node: NodeId) {
-        let resumed = self.world.resume(node_index(node)).and_then(|()| self.world.apply_context());
-        self.assert_holds(resumed);
+        self.intervene(|world| world.resume(node_index(node)));
+    }
+
+    /// Advances the clock of a node to its next deadline. The next step wakes it.
+    pub fn wake(&mut self, node: NodeId) {
+        self.intervene(|world| {
+            let (index, now) = (node_index(node), world.environment.queue.now_micros());
+            let (clock, machine) =
+                (&mut world.environment.clocks[index], world.nodes[index].machine.as_ref());
+            let deadline = machine.and_then(M::deadline).unwrap_or_default().max(clock.read(now));
+            *clock = SkewedClock::new(now, deadline.as_micros(), 0);
+            world.environment.trace.fault(Some(index), || "its clock jumps to its next deadline".into());
+            world.schedule_wake(index);
+            Ok(())
+        });
     }
 
     /// Advances the clock of a node by a day, so that all its timers expire.
@@ -338,7 +485,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
 
     /// Starts no further sync on the disk of a node.
     pub fn hold_syncs(&mut self, node: NodeId) {
-        self.world.nodes[node_index(node)].sync_state.is_paused = true;
+        self.set_syncs_held(node_index(node), true);
     }
 
     /// Makes each further sync on the disk of a node take this much longer.
@@ -348,7 +495,16 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
 
     /// Ends [`hold_syncs`](Self::hold_syncs).
     pub fn release_syncs(&mut self, node: NodeId) {
-        self.world.nodes[node_index(node)].sync_state.is_paused = false;
-        self.world.begin_sync(node_index(node));
+        self.set_syncs_held(node_index(node), false);
+    }
+
+    fn set_syncs_held(&mut self, node: usize, is_held: bool) {
+        self.intervene(|world| {
+            let text = if is_held { "its disk stalls" } else { "its disk works again" };
+            world.environment.trace.fault(Some(node), || text.into());
+            world.nodes[node].sync_state.is_paused = is_held;
+            world.begin_sync(node);
+            Ok(())
+        });
     }
 }

@@ -1,19 +1,23 @@
 //! The parameters and the result of one run, without the types of its machine.
 
+use crate::trace::TraceEvent;
 use crate::world::faults::Faults;
 use crate::world::rng::SimRng;
 use crate::world::workload::Workload;
-use crate::world::{Report, Violation, World};
+use crate::world::{MAX_STEPS, Report, Violation, World};
 use quorate::DurableMachine;
-use std::io::Write;
+use std::time::Duration;
 
-/// The parameters of one run: seed, number of nodes, faults, and a sink for the trace.
+/// The parameters of one run: seed, number of nodes, faults and forks.
+#[derive(Clone, Debug)]
 pub struct Simulation {
-    rng: SimRng,
-    seed: u64,
-    nodes: usize,
-    faults: Faults,
-    trace: Option<Box<dyn Write + Send>>,
+    pub(crate) rng: SimRng,
+    pub(crate) seed: u64,
+    pub(crate) nodes: usize,
+    pub(crate) faults: Faults,
+    pub(crate) forks: Vec<(u64, u64)>,
+    pub(crate) max_steps: u64,
+    is_recorded: bool,
 }
 
 impl Simulation {
@@ -29,16 +33,36 @@ impl Simulation {
         Self::with_rng(SimRng::for_world(seed), seed, nodes, faults)
     }
 
-    /// A run whose random decisions come from `rng`, as in [`World::with_rng`].
+    /// A short run that the input of a fuzzer controls. The first three bytes are the seed, the number of
+    /// nodes and the duration of the faults. Each further one is a random decision.
     #[must_use]
-    pub fn with_rng(rng: SimRng, seed: u64, nodes: usize, faults: Faults) -> Self {
-        Self { rng, seed, nodes, faults, trace: None }
+    pub fn from_input(bytes: &[u8]) -> Self {
+        let byte = |at: usize| bytes.get(at).copied().unwrap_or(0);
+        let (seed, nodes) = (byte(0).into(), [3, 3, 5, 3, 2, 3, 4, 1][usize::from(byte(1) % 8)]);
+        let duration = Duration::from_millis(100 + 8 * u64::from(byte(2)));
+        let mut rng = SimRng::taped(seed, bytes.get(3..).unwrap_or_default().to_vec());
+        let faults = Faults { duration, outage: Duration::ZERO, ..Faults::random(&mut rng) };
+        Self::with_rng(rng, seed, nodes, faults)
     }
 
-    /// Writes a line for each step to `sink`.
+    /// A run whose random decisions come from `rng`, as in [`World::with_rng`].
     #[must_use]
-    pub fn trace_to(self, sink: impl Write + Send + 'static) -> Self {
-        Self { trace: Some(Box::new(sink)), ..self }
+    pub const fn with_rng(rng: SimRng, seed: u64, nodes: usize, faults: Faults) -> Self {
+        Self { rng, seed, nodes, faults, forks: Vec::new(), max_steps: MAX_STEPS, is_recorded: false }
+    }
+
+    /// The same past with another future: from this step on, the random decisions follow from `seed`.
+    #[must_use]
+    pub fn fork(mut self, step: u64, seed: u64) -> Self {
+        self.forks.retain(|(earlier, _)| *earlier < step);
+        self.forks.push((step, seed));
+        self
+    }
+
+    /// The same run, whose [`Outcome`] has its events.
+    #[must_use]
+    pub fn recorded(self) -> Self {
+        Self { is_recorded: true, ..self }
     }
 
     /// The same run with more nodes, up to nine in all.
@@ -70,14 +94,18 @@ impl Simulation {
         M: DurableMachine + 'static,
         W: Workload<M>,
     {
-        let Self { rng, seed, nodes, faults, trace } = self;
+        let Self { rng, seed, nodes, faults, forks, max_steps, is_recorded } = self;
         let mut world = World::with_rng(rng, seed, nodes, faults, new(seed));
-        if let Some(sink) = trace {
-            world.trace_to(sink);
+        (world.environment.forks, world.environment.max_steps) =
+            (forks.into_iter().rev().collect(), max_steps);
+        if is_recorded {
+            world.record();
         }
         let violation = world.run().err();
         let history = world.workload().history().map(<[_]>::to_vec);
-        Outcome { report: world.report(), violation, known_violation: None, history }
+        let events =
+            world.environment.trace.recorder.take().map(|recorder| recorder.events).unwrap_or_default();
+        Outcome { report: world.report(), violation, known_violation: None, history, events }
     }
 }
 
@@ -92,4 +120,6 @@ pub struct Outcome {
     pub known_violation: Option<Violation>,
     /// The history of the clients, if the workload records one ([`Workload::history`]).
     pub history: Option<Vec<String>>,
+    /// The events, if the run was [recorded](Simulation::recorded).
+    pub events: Vec<TraceEvent>,
 }

@@ -1,10 +1,10 @@
 //! The interface between the simulator and a protocol: client requests and invariants.
 
+use crate::trace::NodeView;
 use crate::world::coverage::Coverage;
 use crate::world::disk_store::Disk;
 use crate::world::rng::SimRng;
 use quorate::{DurableMachine, Instant, Machine, NodeId, Position, SnapshotId};
-use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
@@ -22,13 +22,6 @@ impl BrokenInvariant {
     /// Creates the error from the name and the observation.
     pub fn new(invariant: &'static str, detail: impl fmt::Display) -> Self {
         Self { invariant, detail: detail.to_string() }
-    }
-
-    /// The violation of a machine or a workload that panicked.
-    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
-        let text = panic.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        Self::new("nothing panics", text.unwrap_or_default())
     }
 }
 
@@ -53,6 +46,13 @@ pub struct At {
     /// The reading of the node's own clock, against which its timeouts can be checked exactly. `None` if this
     /// clock has jumped back, and in a search.
     pub clock: Option<Instant>,
+}
+
+/// The node. A violation has the time.
+impl fmt::Display for At {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.node.fmt(f)
+    }
 }
 
 /// Response of a node to a request.
@@ -171,21 +171,13 @@ pub enum TraceItem<'t, 'm, M: Machine + 'm> {
     Event(&'t M::Event<'m>),
 }
 
-impl<M> TraceItem<'_, '_, M>
-where
-    M: Machine<Request: fmt::Debug> + 'static,
-    for<'a> M::Message<'a>: fmt::Debug,
-    for<'a> M::Record<'a>: fmt::Debug,
-    for<'a> M::Event<'a>: fmt::Debug,
-{
-    /// Formats the item with `Debug`.
-    #[must_use]
-    pub fn to_debug_string(&self) -> String {
+impl<M: Machine> fmt::Debug for TraceItem<'_, '_, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Request(request) => format!("{request:?}"),
-            Self::Message(message) => format!("{message:?}"),
-            Self::Record(record) => format!("{record:?}"),
-            Self::Event(event) => format!("{event:?}"),
+            Self::Request(request) => request.fmt(f),
+            Self::Message(message) => message.fmt(f),
+            Self::Record(record) => record.fmt(f),
+            Self::Event(event) => event.fmt(f),
         }
     }
 }
@@ -388,14 +380,29 @@ pub trait Workload<M: DurableMachine> {
         Coverage::of(&[])
     }
 
-    /// Formats an item for a trace.
+    /// Formats an item for a report. Its first word, or its innermost variant, names the arrow of a message.
     fn describe(&self, item: TraceItem<'_, '_, M>) -> String {
-        match item {
-            TraceItem::Request(_) => "request",
-            TraceItem::Message(_) => "message",
-            TraceItem::Record(_) => "record",
-            TraceItem::Event(_) => "event",
-        }
-        .into()
+        format!("{item:?}")
+    }
+
+    /// The label of a node in a report, and the fields of its state.
+    fn view(&self, node: NodeId, machine: &M) -> NodeView {
+        let _ = node;
+        NodeView::default().parts("", machine)
+    }
+
+    /// The clients and services that get a lane in a report, each with what it does now, or an empty label.
+    fn actors(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
+    /// The names of the requests that a person can [`ask`](Self::ask) for, in a script or in the playground.
+    fn requests(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// Submits the request with this name to a node.
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<M>) {
+        let _ = (node, request, context);
     }
 }

@@ -134,6 +134,16 @@ impl History {
         self.committed.get(known.get() as usize).is_some_and(|entry| entry.term < term)
     }
 
+    /// What a report shows of a node: its status, its vote, and the end of the log that it has written.
+    pub(crate) fn view(&self, node: NodeId, status: &Status) -> crate::NodeView {
+        let log = &self.disks[node_index(node)].written;
+        let indexes =
+            (log.last().index.get().saturating_sub(7).max(1)..=log.last().index.get()).map(Index::new);
+        let entries: Vec<_> =
+            indexes.filter_map(|index| Some(Position { term: log.term_at(index)?, index })).collect();
+        crate::checks::views::raft(status).field("vote", &log.vote).field("log", &entries)
+    }
+
     pub(super) fn term_history(&self, term: Term) -> Option<&TermHistory> {
         self.terms.get(term.get() as usize)
     }

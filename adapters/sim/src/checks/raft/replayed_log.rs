@@ -1,6 +1,6 @@
 //! The log of a node, reconstructed from its records: once as written, and once as durable.
 
-use crate::world::trace::Trace;
+use crate::trace::Trace;
 use quorate::codec;
 use quorate::raft::{Entry, Record};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};

@@ -8,8 +8,8 @@ use super::sessions::SessionModel;
 use super::time::{ClusterTime, StampInterval};
 use crate::checks::raft::History;
 use crate::checks::timeouts::{Timeouts, check_deadline};
+use crate::trace::{Trace, Value, hash_snapshot};
 use crate::world::driver::node_index;
-use crate::world::trace::{Trace, hash_snapshot};
 use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Record, Role, Status};
 use quorate::replicated::{
@@ -413,6 +413,10 @@ fn copy_of<A: Application<QueryReply: Clone>>(outcome: &Outcome<A>) -> Outcome<A
 /// Checks that an application agrees with its model in one respect.
 pub(crate) fn agree<T: Debug + PartialEq>(what: &str, now: EntryMeta, actual: T, expected: T) -> Check {
     ensure(actual == expected, "the application agrees with its model", || {
-        format!("{what} at {}: {actual:?} instead of {expected:?}", now.index)
+        let texts = [&actual, &expected].map(|value| format!("{value:?}"));
+        let [actual, expected] = texts.each_ref().map(|text| Value::parse(text));
+        let (_, part, model) = actual.difference(&expected).unwrap_or((String::new(), &actual, &expected));
+        let [part, model, whole] = [part, model, &actual].map(Value::short);
+        format!("{what} at {}: {part}, but the model has {model}\nin {whole}", now.index)
     })
 }

@@ -6,22 +6,21 @@ use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext, ensure};
 use quorate::EntryMeta;
 use quorate::lock_service::{LockStatus, Notification, QueryReply, Reply, SessionId, Token};
-use quorate::replicated::{Failure, Outcome, Ticket};
+use quorate::replicated::{Failure, Outcome};
 use quorate_kv::service::LockCommand as Command;
 use serde_json::json;
 
 impl Clients {
     /// A request completed on a node.
-    pub(super) fn on_outcome(
+    pub(super) fn check_outcome(
         &mut self,
         at: At,
-        ticket: Ticket,
+        id: u64,
         outcome: Outcome<Table>,
         context: &mut WorkloadContext<super::Machine>,
     ) -> Check {
         let now = at.now.as_micros();
         self.count_paths(&outcome);
-        let Some(id) = self.tickets.remove(&(at.node, ticket)) else { return Ok(()) };
         let Some(request) = self.requests.get_mut(&id) else { return Ok(()) };
         let (client, number) = (request.client, request.number);
         if let Outcome::Applied { reply, entry: moment } = &outcome {
@@ -74,7 +73,7 @@ impl Clients {
             Outcome::Failed(Failure::OutOfOrder) => self.hit(Path::OutOfOrder),
             _ => {}
         }
-        let mut locks = self.reference.model.model.locks.values();
+        let mut locks = self.replicas.reference.model.model.locks.values();
         let is_shared =
             locks.clone().any(|requests| requests.get(1).is_some_and(|second| second.token.is_some()));
         let is_delayed =

@@ -3,7 +3,7 @@
 use super::model::{Model, Request};
 use super::workload::{LIMITS, Table, lock_names};
 use crate::checks::replicated::{self, agree};
-use crate::world::trace::Trace;
+use crate::trace::Trace;
 use crate::world::workload::{Check, ensure};
 use quorate::lock_service::{
     HeldLock, Lease, LockStatus, Name, Notification, Owner, PAGE_LEN, Query, QueryReply, Reply, Revision,
@@ -18,7 +18,7 @@ type Holders = Vec<(SessionId, Option<Token>, Terms)>;
 
 /// The model, and an observer of each lock.
 #[derive(Debug)]
-pub(super) struct Comparison {
+pub(crate) struct Comparison {
     pub(super) model: Model,
     observed: Vec<(Name, Revision, Holders)>,
 }

@@ -5,36 +5,29 @@ use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
 use super::leases::LeaseChecker;
-use crate::checks::raft::History;
-use crate::checks::replicated::{Reference, random_elections, random_limits, random_settings};
-use crate::world::coverage::Coverage;
+use crate::checks::replicated::{Milestone, Node, NodeSpace, Reference, Replicas, ReplicatedClients};
+use crate::trace::hash_snapshot;
 use crate::world::rng::SimRng;
-use crate::world::trace::hash_snapshot;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext};
 use quorate::lock_service::{self, Name, Query, Reply, SessionId, Terms};
-use quorate::raft::{Config, Record, Role};
-use quorate::replicated::{Event, Message, Request, Sequence, Settings, StampedOperation, Ticket};
-use quorate::space::Heap;
-use quorate::{EntryMeta, Instant, NodeId, Replicated, Rng};
+use quorate::raft::Role;
+use quorate::replicated::{Outcome, Request, Sequence};
+use quorate::{Application, EntryMeta, NodeId};
 use quorate_kv::service::LockCommand as Command;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-type Space = Heap<16, 64, 64>;
 /// Limits for the sessions, the holders and the waiters.
 pub(super) const LIMITS: [usize; 3] = [9, 5, 4];
 /// A small lock table, so that runs reach its limits.
-pub type Table = lock_service::LockTable<Space, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Box<Terms>>;
+pub type Table =
+    lock_service::LockTable<NodeSpace, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Box<Terms>>;
 /// The lock service.
-pub type Machine = Replicated<Table, Space, 10, 8>;
+pub type Machine = Node<Table, 8>;
 pub(super) type LockReference = Reference<Table, Comparison, 10, 8>;
 
 /// Names of the locks.
 const KEYS: [&str; 6] = ["anvil", "bellows", "crucible", "die", "ember", "forge"];
-/// The timer of the erratic client. That of another client is its position.
-const ERRATIC_TIMER: u64 = 1_000;
 /// Timeout after which a client sends a request to another node.
 const RETRY_AFTER_MICROS: u64 = 400_000;
 /// Maximum number of completed requests that the workload keeps, to compare repeated replies.
@@ -105,25 +98,19 @@ pub(super) struct IssuedRequest {
 /// nodes.
 #[derive(Debug)]
 pub struct Clients {
-    seed: u64,
-    nodes: Vec<NodeId>,
+    pub(super) replicas: Replicas<Table, Comparison, 8>,
     pub(super) names: Vec<Name>,
-    history: History,
     /// The clients use this many of the names.
     name_count: usize,
-    pub(super) reference: LockReference,
     erratic: Option<ErraticClient>,
     pub(super) grants: GrantChecker,
     pub(super) leases: LeaseChecker,
     pub(super) clients: Vec<LockClient>,
     pub(super) requests: BTreeMap<u64, IssuedRequest>,
-    pub(super) tickets: BTreeMap<(NodeId, Ticket), u64>,
     last_number: u64,
-    is_healed: bool,
     /// In the liveness phase, whether the last client has acquired a lock.
     final_client_is_done: bool,
     pub(super) history_lines: Vec<String>,
-    coverage: Coverage,
 }
 
 impl Clients {
@@ -134,28 +121,22 @@ impl Clients {
         let erratic = (rng.below(4) > 0).then(ErraticClient::default);
         let count = if erratic.is_some() { 1 + rng.below(4) } else { 2 + rng.below(10) };
         Self {
-            seed,
-            nodes: Vec::new(),
+            replicas: Replicas::new(seed, Comparison::new(), Path::NAMES),
             names: lock_names(),
-            history: History::default(),
             name_count: rng.choose(&[1, 2, 3, 3, KEYS.len()]),
-            reference: Reference::new(Comparison::new()),
             erratic,
             grants: GrantChecker::of(KEYS.len()),
             leases: LeaseChecker::default(),
             clients: (1..=count).map(|number| LockClient::new(number, &mut rng)).collect(),
             requests: BTreeMap::new(),
-            tickets: BTreeMap::new(),
             last_number: count,
-            is_healed: false,
             final_client_is_done: false,
             history_lines: Vec::new(),
-            coverage: Coverage::of(Path::NAMES),
         }
     }
 
     pub(super) fn hit(&mut self, path: Path) {
-        self.coverage.hit(path as usize);
+        self.replicas.coverage.hit(path as usize);
     }
 
     fn next_number(&mut self) -> u64 {
@@ -178,7 +159,6 @@ impl Clients {
 
     /// Sends a client's request to a random node.
     pub(super) fn send(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
-        let node = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
         let LockClient { pending: Some(doing), session, number, lease, .. } = &mut self.clients[client]
         else {
             return;
@@ -200,18 +180,7 @@ impl Clients {
             }
             (ClientAction::OpenClientSession, _) | (_, None) => Request::OpenSession { client_id: *number },
         };
-        self.reference.on_request(node, doing.id, &request);
-        context.submit(node, doing.id, request);
-    }
-
-    fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
-        let Some(client) = self.erratic.as_mut().filter(|_| !self.is_healed) else { return };
-        let next = Duration::from_micros(context.rng.below(30_000));
-        context.set_timer(next, ERRATIC_TIMER);
-        let request = client.next_request(&self.reference, &self.names[..self.name_count], &mut context.rng);
-        let (node, id) = (context.rng.choose(&self.nodes), self.next_number());
-        self.reference.on_request(node, id, &request);
-        context.submit(node, id, request);
+        self.replicas.send(doing.id, request, context);
     }
 
     /// Lets a client take its next step.
@@ -223,7 +192,7 @@ impl Clients {
             }
             return;
         }
-        if !self.is_healed && context.rng.below(400) == 0 {
+        if !self.replicas.is_healed && context.rng.below(400) == 0 {
             self.hit(Path::ClientCrashed);
             return self.replace_client(client, &mut context.rng);
         }
@@ -260,13 +229,81 @@ impl Clients {
             self.clients[client].lose_lease();
         }
     }
+}
 
-    /// Returns the missing condition of the liveness phase. It requires one leader, no pending requests, no
-    /// expired sessions, equal replicas, and a lock for a new client.
-    fn unfinished(&self, machines: &[(NodeId, &Machine)]) -> Option<String> {
+impl ReplicatedClients<8> for Clients {
+    type Application = Table;
+    type Model = Comparison;
+
+    const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+    fn replicas(&self) -> &Replicas<Table, Comparison, 8> {
+        &self.replicas
+    }
+
+    fn replicas_mut(&mut self) -> &mut Replicas<Table, Comparison, 8> {
+        &mut self.replicas
+    }
+
+    fn client_count(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// In the liveness phase, clients only complete their requests. The last one continues until it holds a
+    /// lock.
+    fn step(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
+        let (is_healed, is_last) = (self.replicas.is_healed, client + 1 == self.clients.len());
+        self.final_client_is_done |=
+            is_healed && is_last && matches!(self.clients[client].lock_state, LockState::Holding { .. });
+        if !is_healed || self.clients[client].pending.is_some() || (is_last && !self.final_client_is_done) {
+            self.step_client(client, now, context);
+        }
+    }
+
+    fn has_erratic_client(&self) -> bool {
+        self.erratic.is_some()
+    }
+
+    fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
+        let Some(client) = &mut self.erratic else { return };
+        let names = &self.names[..self.name_count];
+        let (request, id) =
+            (client.next_request(&self.replicas.reference, names, &mut context.rng), self.next_number());
+        self.replicas.send(id, request, context);
+    }
+
+    fn on_outcome(
+        &mut self,
+        at: At,
+        id: u64,
+        outcome: Outcome<Table>,
+        context: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        self.check_outcome(at, id, outcome, context)
+    }
+
+    fn on_notification(&mut self, at: At, notice: &<Table as Application>::Notification) -> Check {
+        self.on_notice(at, notice)
+    }
+
+    fn on_milestone(&mut self, milestone: Milestone) {
+        self.hit(match milestone {
+            Milestone::LeaderChanged => Path::LeaderChanged,
+            Milestone::SnapshotWritten => Path::Snapshot,
+            Milestone::SnapshotLoaded => Path::Loaded,
+        });
+    }
+
+    fn on_faults_stopped(&mut self, context: &mut WorkloadContext<Machine>) {
+        self.replace_client(self.clients.len() - 1, &mut context.rng);
+    }
+
+    /// The liveness phase requires one leader, no pending requests, no expired sessions, equal replicas, and
+    /// a lock for a new client.
+    fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Result<Option<String>, BrokenInvariant> {
         let leaders = machines.iter().filter(|(_, machine)| machine.status().role == Role::Leader).count();
         let up = |node: NodeId| machines.iter().any(|&(id, _)| id == node);
-        let owed = self.tickets.keys().filter(|(node, _)| up(*node)).count();
+        let owed = self.replicas.tags.keys().filter(|(node, _)| up(*node)).count();
         let totals = machines.iter().map(|(_, machine)| machine.application().totals());
         let left: u32 = totals.map(|totals| totals.sessions + totals.locks + totals.waiters).sum();
         let first =
@@ -276,161 +313,24 @@ impl Clients {
         let behind = machines.iter().filter(|(_, machine)| !alike(machine)).count();
         let through = self.final_client_is_done;
         let done = leaders == 1 && owed == 0 && left == 0 && behind == 0 && through;
-        (!done).then(|| {
+        Ok((!done).then(|| {
             format!(
                 "{leaders} leaders, {owed} pending requests, {left} entries in the lock table, \
                  {behind} replicas behind, a new client has a lock: {through}"
             )
-        })
-    }
-}
-
-impl Workload<Machine> for Clients {
-    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
-        let mut rng = Rng::new(self.seed ^ 0x5E77);
-        let config = random_elections(Config::new(node, nodes), &mut rng);
-        random_settings(random_limits(config, &mut rng), &mut rng)
+        }))
     }
 
-    fn on_start(&mut self, nodes: &[NodeId]) {
-        self.nodes = nodes.to_vec();
-        self.history = History::of(nodes);
-        self.reference.on_start(nodes.len(), &self.settings(nodes[0], nodes));
-    }
-
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
-        (0..self.clients.len() as u64)
-            .chain([ERRATIC_TIMER])
-            .for_each(|client| context.set_timer(Duration::from_millis(100), client));
-    }
-
-    fn on_timer(&mut self, now: Instant, client: u64, context: &mut WorkloadContext<Machine>) -> Check {
-        if client == ERRATIC_TIMER {
-            self.step_erratic_client(context);
-            return Ok(());
-        }
-        let next = Duration::from_micros(1_000 + context.rng.below(60_000));
-        context.set_timer(next, client);
-        let index = client as usize;
-        // In the liveness phase, clients only complete their requests. The last client continues until it
-        // holds a lock.
-        let is_last = index + 1 == self.clients.len();
-        self.final_client_is_done |=
-            self.is_healed && is_last && matches!(self.clients[index].lock_state, LockState::Holding { .. });
-        if !self.is_healed || self.clients[index].pending.is_some() || (is_last && !self.final_client_is_done)
-        {
-            self.step_client(index, now.as_micros(), context);
-        }
-        Ok(())
-    }
-
-    fn on_submitted(
-        &mut self,
-        at: At,
-        id: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
-        // After a refusal, the client tries another node when its timeout expires.
-        let ticket = answer.ticket();
-        self.tickets.extend(ticket.map(|ticket| ((at.node, ticket), id)));
-        self.reference.on_submitted(at, id, ticket);
-        Ok(())
-    }
-
-    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, Command>) -> Check {
-        let Message::Raft(message) = message else { return Ok(()) };
-        let leaders = self.history.leader_count();
-        self.history.on_sent(at, to, message)?;
-        if self.history.leader_count() > leaders.max(1) {
-            self.hit(Path::LeaderChanged);
-        }
-        Ok(())
-    }
-
-    fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<Command>>) -> Check {
-        self.history.on_record(at, record)?;
-        self.reference.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.history.on_durable(at, count)
-    }
-
-    fn on_event(
-        &mut self,
-        at: At,
-        event: Event<'_, Table, Space, 10, 8>,
-        context: &mut WorkloadContext<Machine>,
-    ) -> Check {
-        self.reference.on_event(at, &event)?;
-        match event {
-            Event::RequestCompleted { ticket, outcome } => self.on_outcome(at, ticket, outcome, context),
-            Event::Notification(notice) => self.on_notice(at, &notice),
-            Event::WriteSnapshot { .. } => {
-                self.hit(Path::Snapshot);
-                Ok(())
-            }
-            Event::SnapshotRefused(refused) => {
-                Err(BrokenInvariant::new("a valid state is not refused", refused))
-            }
-            Event::SnapshotLoaded { .. } => {
-                self.hit(Path::Loaded);
-                Ok(())
-            }
-            Event::Status(_) | Event::LoadSnapshot { .. } | Event::ReadSnapshot { .. } => Ok(()),
-        }
-    }
-
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.history.on_crash(at);
-        self.reference.on_crash(at);
-        self.tickets.retain(|(node, _), _| *node != at.node);
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
-        self.history.on_restored(at, &machine.status())
-    }
-
-    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        History::check_one_history(at, machine.has_diverged())?;
-        self.history.after_step(at, &machine.status())?;
-        self.reference.after_step(at, machine, &self.history)
-    }
-
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.history.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.history.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], context: &mut WorkloadContext<Machine>) {
-        self.is_healed = true;
-        self.nodes = healthy.to_vec();
-        self.replace_client(self.clients.len() - 1, &mut context.rng);
-    }
-
-    fn check_liveness(
-        &mut self,
-        _: Instant,
-        machines: &[(NodeId, &Machine)],
-        _: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
-        Ok(self.unfinished(machines))
-    }
-
-    fn history(&self) -> Option<&[String]> {
+    fn lines(&self) -> Option<&[String]> {
         Some(&self.history_lines)
     }
 
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
-    }
-
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn labels(&self) -> Vec<(String, String)> {
+        let label = |client: &LockClient| match client.lock_state {
+            LockState::Idle => String::new(),
+            LockState::Waiting { lock, .. } => format!("waits for lock {lock}"),
+            LockState::Holding { lock, token, .. } => format!("holds lock {lock}, token {}", token.get()),
+        };
+        (1..).zip(&self.clients).map(|(number, client)| (format!("client {number}"), label(client))).collect()
     }
 }

@@ -3,14 +3,14 @@
 
 use super::checker::CounterChecker;
 use super::counter::{CounterApplication, CounterCommand};
+use crate::NodeView;
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_settings};
 use crate::checks::timeouts::{Timeouts, check_deadline};
+use crate::checks::views;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::codec::ByteCounter;
 use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
@@ -618,7 +618,7 @@ impl Workload<Machine> for BurstClients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        views::groups(machine.iter().map(|(group, member)| (group, member.status())))
     }
 }

@@ -6,9 +6,7 @@
 
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::commit::{Transactions, Vote};
 use quorate::paxos::register::{Config, Event, Outcome, Registers, Request, Ticket};
 use quorate::space::Heap;
@@ -276,9 +274,5 @@ impl Workload<Machine> for Applications {
 
     fn coverage(&self) -> Coverage {
         self.coverage.clone()
-    }
-
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
     }
 }

@@ -1,10 +1,9 @@
 //! Simulation of replicated logs: the same clients and the same checker for [`MultiPaxos`] and [`Raft`].
 
+use crate::NodeView;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::MultiPaxos;
 use quorate::paxos::multi_paxos;
 use quorate::raft::{self, Content, Raft};
@@ -40,8 +39,6 @@ pub trait ReplicatedLog: DurableMachine {
     fn claimed(_message: &Self::Message<'_>) -> Position {
         Position::ORIGIN
     }
-    /// Formats an item for a trace.
-    fn describe(item: TraceItem<'_, '_, Self>) -> String;
 }
 
 impl ReplicatedLog for MultiPaxos<u64, Space> {
@@ -84,10 +81,6 @@ impl ReplicatedLog for MultiPaxos<u64, Space> {
             }
             Message::Prepare { .. } | Message::Accept { .. } | Message::Conflict(_) => Position::ORIGIN,
         }
-    }
-
-    fn describe(item: TraceItem<'_, '_, Self>) -> String {
-        item.to_debug_string()
     }
 }
 
@@ -134,10 +127,6 @@ impl ReplicatedLog for Raft<u64, Space> {
             }
             raft::Record::SnapshotChunk { .. } => {}
         }
-    }
-
-    fn describe(item: TraceItem<'_, '_, Self>) -> String {
-        item.to_debug_string()
     }
 }
 
@@ -226,12 +215,15 @@ impl Clients {
     fn apply(&mut self, at: At, index: Index, command: Option<u64>) -> Check {
         let applied = &mut self.nodes[node_index(at.node)].applied;
         ensure(index == applied.next(), "entries are applied in order, without gaps", || {
-            format!("{at:?} applied {index} after {applied}")
+            format!("{at} applied {index} after {applied}")
         })?;
         *applied = index;
         if let Some(known) = self.log.get(index.get() as usize - 1) {
             return ensure(*known == command, "all nodes apply the same entries", || {
-                format!("{at:?} applied {command:?} at {index}, another node {known:?}")
+                let name = |command: Option<u64>| {
+                    command.map_or("nothing".into(), |command| format!("command {command}"))
+                };
+                format!("{at} applied {} at {index}, another node {}", name(command), name(*known))
             });
         }
         self.log.push(command);
@@ -239,7 +231,7 @@ impl Clients {
         let Some(proposal) = self.proposals.remove(&command) else {
             return Err(BrokenInvariant::new(
                 "a command is applied once, and only if a client has sent it",
-                format!("{at:?} applied {command} at {index}"),
+                format!("{at} applied {command} at {index}"),
             ));
         };
         if proposal.leader.is_none() {
@@ -248,7 +240,7 @@ impl Clients {
         ensure(
             index.get() > proposal.after as u64,
             "a command follows those that were applied before it",
-            || format!("{at:?} applied {command} at {index}, but {} were applied before it", proposal.after),
+            || format!("{at} applied {command} at {index}, but {} were applied before it", proposal.after),
         )
     }
 }
@@ -303,7 +295,7 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
         let (claimed, durable) = (M::claimed(message), self.nodes[node_index(at.node)].durable);
         let is_durable = claimed.term <= durable.term && claimed.index <= durable.index;
         ensure(is_durable, "a node answers after its state is durable", || {
-            format!("{at:?} claims {claimed}, its disk has {durable}")
+            format!("{at} claims {claimed}, its disk has {durable}")
         })
     }
 
@@ -337,7 +329,7 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
     fn on_restored(&mut self, at: At, machine: &M) -> Check {
         let (restored, durable) = (machine.stored(), self.nodes[node_index(at.node)].durable);
         ensure(restored == durable, "a node keeps its state across restarts", || {
-            format!("{at:?} comes up with {restored}, its disk has {durable}")
+            format!("{at} comes up with {restored}, its disk has {durable}")
         })
     }
 
@@ -388,8 +380,9 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, M>) -> String {
-        M::describe(item)
+    fn view(&self, _: NodeId, machine: &M) -> NodeView {
+        let label = if machine.is_leader() { "Leader" } else { "Follower" };
+        NodeView::labelled(label).parts("", machine)
     }
 }
 

@@ -10,9 +10,7 @@ pub use explored::{Changes, ExploredMachine};
 use crate::checks::timeouts::Timeouts;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::Change;
 use quorate::paxos::register::{
     AcceptorRequest, Answer, Config, Event, Message, Outcome, Reason, Record, Registers, Request, Ticket,
@@ -40,7 +38,7 @@ pub struct Link {
 
 impl Link {
     fn hash(self) -> u64 {
-        let mut hash = crate::world::trace::Trace::default();
+        let mut hash = crate::trace::Trace::default();
         [self.length, self.change, self.previous].into_iter().for_each(|number| hash.mix(number));
         hash.digest()
     }
@@ -189,7 +187,7 @@ impl Clients {
         let (link, least_length) = match outcome {
             Outcome::Applied(link) => {
                 ensure(Some(link.change) == change, "a change returns the value directly after it", || {
-                    format!("{at:?} reports {link:?} for {sent:?}")
+                    format!("{at} reports {link:?} for {sent:?}")
                 })?;
                 (link, sent.known_length + 1)
             }
@@ -197,7 +195,7 @@ impl Clients {
                 if let Some(change) = sent.change {
                     self.hit(Path::NotAllowed);
                     ensure(change.apply(&link).is_none(), "an allowed change is applied", || {
-                        format!("{at:?} reports {link:?} for {sent:?}")
+                        format!("{at} reports {link:?} for {sent:?}")
                     })?;
                 }
                 (link, sent.known_length)
@@ -217,7 +215,7 @@ impl Clients {
             }
         };
         ensure(link.length >= least_length, "a request sees all that completed before it", || {
-            format!("{at:?} reports {link:?} for {sent:?}")
+            format!("{at} reports {link:?} for {sent:?}")
         })?;
         let history = &mut self.histories[usize::from(sent.register)];
         if matches!(outcome, Outcome::Applied(_)) {
@@ -225,7 +223,7 @@ impl Clients {
         }
         let known = *history.seen.entry(link.length).or_insert(link);
         ensure(known == link, "the values of a register form one chain", || {
-            format!("{at:?} reports {link:?}, another client has seen {known:?}")
+            format!("{at} reports {link:?}, another client has seen {known:?}")
         })
     }
 
@@ -242,7 +240,7 @@ impl Clients {
             }
         };
         ensure(is_durable, "an acceptor answers after its state is durable", || {
-            format!("{at:?} answers {answer:?} to {ballot} of register {register}, its disk has {durable:?}")
+            format!("{at} answers {answer:?} to {ballot} of register {register}, its disk has {durable:?}")
         })
     }
 
@@ -378,7 +376,7 @@ impl Workload<Machine> for Clients {
                     .zip(before)
                     .all(|(after, before)| after.0 >= before.0 && after.1 >= before.1),
                 "an acceptor never takes back a promise or a value",
-                || format!("{at:?}: the registers go from {before:?} to {acceptors:?}"),
+                || format!("{at}: the registers go from {before:?} to {acceptors:?}"),
             )?;
         }
         Ok(())
@@ -387,7 +385,7 @@ impl Workload<Machine> for Clients {
     fn on_event(&mut self, at: At, event: Event<Link>, _: &mut WorkloadContext<Machine>) -> Check {
         let sent = self.pending.remove(&(at.node, event.ticket));
         let sent = sent.ok_or_else(|| {
-            BrokenInvariant::new("a request has one outcome", format!("{at:?} reports {event:?}"))
+            BrokenInvariant::new("a request has one outcome", format!("{at} reports {event:?}"))
         })?;
         let is_timeout = matches!(event.outcome, Outcome::TimedOut);
         self.timeouts.on_ended(at, &event.ticket, is_timeout.then_some(self.request_timeout))?;
@@ -410,7 +408,7 @@ impl Workload<Machine> for Clients {
             let acceptor = machine.acceptor(register as u16).expect("the register exists");
             let restored = (acceptor.promised(), acceptor.accepted());
             ensure(restored == *durable, "an acceptor keeps its state across restarts", || {
-                format!("{at:?}: register {register} comes up with {restored:?}, its disk has {durable:?}")
+                format!("{at}: register {register} comes up with {restored:?}, its disk has {durable:?}")
             })?;
         }
         Ok(())
@@ -449,10 +447,6 @@ impl Workload<Machine> for Clients {
 
     fn coverage(&self) -> Coverage {
         self.coverage.clone()
-    }
-
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
     }
 }
 

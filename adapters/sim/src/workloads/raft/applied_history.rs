@@ -1,7 +1,7 @@
 //! The state that the workload replicates: a chain of hashes over the applied entries.
 
 use super::workload::node_index;
-use crate::world::trace::Trace;
+use crate::trace::Trace;
 use crate::world::workload::{BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Entry};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};

@@ -4,6 +4,7 @@
 //! deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a machine has places for peers.
 
 use super::explored::{explored_config, is_obsolete};
+use crate::NodeView;
 use crate::checks::raft::{Configuration, History};
 use crate::checks::replicated::random_settings;
 use crate::explore::{ExploredWorkload, RequestKind};
@@ -11,9 +12,7 @@ use crate::workloads::multi_raft::checker::CounterChecker;
 use crate::workloads::multi_raft::{CounterApplication, CounterCommand};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Record, Role,
@@ -433,8 +432,14 @@ impl Workload<Machine> for Operators {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
+        self.history
+            .view(node, &machine.status())
+            .field(
+                "members",
+                &Vec::from_iter(machine.members().iter().map(|member| (member.id, member.role))),
+            )
+            .parts("state", machine.application())
     }
 }
 

@@ -6,11 +6,10 @@ use super::explored::explored_config;
 use super::liveness::LivenessPhase;
 use super::rounds::ReadRounds;
 use super::timers::Timers;
+use crate::NodeView;
 use crate::checks::replicated::random_elections;
 use crate::world::coverage::Coverage;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::raft::{
     CommitPropagation, Config, Event, Message, ReadTicket, Reason, Record, Request, Role, Ticket,
 };
@@ -391,8 +390,20 @@ impl Workload<Machine> for Proposals {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
+        self.history.view(node, &machine.status()).parts("raft", machine)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["write", "read"]
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<Machine>) {
+        if request == "read" {
+            context.submit(node, 0, Request::Read);
+        } else {
+            self.propose(node, context);
+        }
     }
 }
 

@@ -34,7 +34,7 @@ struct Saga {
 
 /// All sagas, by name.
 #[derive(Debug, Default)]
-pub(super) struct SagaModel(BTreeMap<Name, Saga>);
+pub(crate) struct SagaModel(BTreeMap<Name, Saga>);
 
 impl Model<Table> for SagaModel {
     fn check_entry(

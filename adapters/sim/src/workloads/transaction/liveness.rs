@@ -3,7 +3,7 @@
 use super::accounts::BankWriteSet;
 use super::operation::{OperationKind, OperationResult};
 use super::workload::{Clients, Machine};
-use crate::world::trace::hash_snapshot;
+use crate::trace::hash_snapshot;
 use crate::world::workload::{BrokenInvariant, Check, WorkloadContext, ensure};
 use quorate::raft::Role;
 use quorate::{GroupId, Instant, NodeId};

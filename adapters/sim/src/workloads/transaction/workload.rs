@@ -6,16 +6,16 @@ use super::liveness::LivenessPhase;
 use super::operation::{BankLayout, Operation, OperationKind, OperationResult};
 use super::transactions::TransactionTracker;
 use super::write_history::WriteHistory;
+use crate::NodeView;
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
 use crate::checks::timeouts::Timeouts;
+use crate::checks::views;
+use crate::trace::hash_snapshot;
 use crate::world::coverage::Coverage;
 use crate::world::driver::node_index;
 use crate::world::rng::SimRng;
-use crate::world::trace::hash_snapshot;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::multi_raft::{Message, WithGroup};
 use quorate::raft::{CommitPropagation, Config, Content, Record};
 use quorate::replicated::{self, StampedOperation};
@@ -594,7 +594,13 @@ impl Workload<Machine> for Clients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        let view = views::groups(machine.groups().iter().map(|(group, member)| (group, member.status())));
+        let label = if machine.in_doubt().next().is_some() {
+            format!("in doubt; {}", view.label())
+        } else {
+            view.label().into()
+        };
+        view.with_label(label).field("in doubt", &Vec::from_iter(machine.in_doubt()))
     }
 }

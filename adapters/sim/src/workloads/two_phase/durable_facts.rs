@@ -1,10 +1,12 @@
 //! The facts in the records of each node, and which of them are durable.
 
 use crate::explore::hash_of;
+use crate::trace::Value;
 use crate::world::workload::{At, Check, ensure};
 use quorate::two_phase::{ByRole, Message, PrepareId, Record, Vote};
 use quorate::{NodeId, TxId};
 use std::collections::{HashSet, VecDeque};
+use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 
 /// A fact in a record that a message depends on.
@@ -109,7 +111,7 @@ impl DurableFacts {
 
     /// A message is sent only after the records that it depends on are durable. `writes` is false for a
     /// read-only participant.
-    pub(super) fn on_sent<W>(&self, at: At, writes: bool, message: &Message<'_, W>) -> Check {
+    pub(super) fn on_sent<W: Debug>(&self, at: At, writes: bool, message: &Message<'_, W>) -> Check {
         let has = |note| self.disks[at.node.get() as usize - 1].durable.contains(&note);
         let is_over = |tx| self.is_finished(at.node, tx);
         let is_durable = match *message {
@@ -132,7 +134,10 @@ impl DurableFacts {
             | Message::Wound { .. } => true,
         };
         ensure(is_durable, "a message is sent after its records are durable", || {
-            format!("{} speaks of {}", at.node, message.tx())
+            format!(
+                "{at} sends {}, which its disk does not have yet",
+                Value::parse(&format!("{message:?}")).short()
+            )
         })
     }
 }

@@ -4,8 +4,9 @@ use super::accounts::{AccountStep, AccountSteps};
 use super::durable_facts::DurableFacts;
 use super::transactions::{TransactionHistory, check_recovered, start_transaction};
 use super::workload::Machine;
+use crate::NodeView;
 use crate::explore::{ExploredWorkload, RequestKind, hash_of};
-use crate::world::workload::{At, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure};
+use crate::world::workload::{At, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::two_phase::participant::{self, Request};
 use quorate::two_phase::{ByRole, Config, Message, Record, Transaction, Vote, coordinator};
 use quorate::{DurableMachine, NodeId, TxId};
@@ -176,8 +177,22 @@ impl Workload<Machine> for Transactions {
         Ok(())
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
+        let decided = self.histories.iter().next_back().map(|(tx, _)| (node, *tx));
+        let label = match decided {
+            Some(part) if self.applied.contains(&part) => "committed",
+            Some(part) if self.prepared.contains(&part) => "in doubt: holds its locks",
+            Some(_) | None => "",
+        };
+        super::view(machine).with_label(label)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["commit", "vote-no"]
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<Machine>) {
+        self.submit(RequestKind::Write, if request == "commit" { 1 } else { 2 }, node, context);
     }
 }
 

@@ -6,12 +6,11 @@ use super::accounts::{
 use super::durable_facts::DurableFacts;
 use super::path::Path;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
+use crate::NodeView;
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
@@ -487,7 +486,7 @@ impl Workload<Machine> for Transfers {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        super::view(machine)
     }
 }

@@ -2,14 +2,14 @@
 
 use super::client::{Connection, LockClient, PendingCommand};
 use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
+use crate::NodeView;
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
+use crate::checks::views;
 use crate::workloads::lock_service::{GrantChecker, Held, LeaseChecker};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext};
 use quorate::lock_service::{self, Name, Notification, Reply, SessionId, Terms};
 use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{Config, Record, Role};
@@ -485,7 +485,7 @@ impl Workload<Machine> for Clients {
         self.coverage.clone()
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, Machine>) -> String {
-        item.to_debug_string()
+    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
+        views::groups(machine.iter().map(|(group, member)| (group, member.status())))
     }
 }

@@ -2,9 +2,7 @@
 
 use super::Space;
 use crate::explore::{ExploredWorkload, RequestKind};
-use crate::world::workload::{
-    At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
-};
+use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::Change;
 use quorate::paxos::register::{Config, Event, Message, Outcome, Record, Registers, Request, Ticket};
 use quorate::paxos::synod::Ballot;
@@ -47,6 +45,8 @@ pub struct Changes {
     /// Number of each request, and the length of the longest list that a client had seen before.
     pending: BTreeMap<(NodeId, Ticket), (u64, usize)>,
     seen_length: usize,
+    /// The requests of a person so far.
+    asked: u64,
     timed_out: BTreeSet<u64>,
 }
 
@@ -130,7 +130,7 @@ impl Workload<ExploredMachine> for Changes {
         _: &mut WorkloadContext<ExploredMachine>,
     ) -> Check {
         let (number, seen_length) = self.pending.remove(&(at.node, event.ticket)).ok_or_else(|| {
-            BrokenInvariant::new("a request has one outcome", format!("{at:?} reports {event:?}"))
+            BrokenInvariant::new("a request has one outcome", format!("{at} reports {event:?}"))
         })?;
         let list = match event.outcome {
             Outcome::Applied(list) => {
@@ -164,8 +164,39 @@ impl Workload<ExploredMachine> for Changes {
         Ok(())
     }
 
-    fn describe(&self, item: TraceItem<'_, '_, ExploredMachine>) -> String {
-        item.to_debug_string()
+    fn requests(&self) -> &'static [&'static str] {
+        &["write", "read"]
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<ExploredMachine>) {
+        self.asked += 1;
+        self.submit(
+            if request == "read" { RequestKind::Read } else { RequestKind::Write },
+            self.asked,
+            node,
+            context,
+        );
+    }
+
+    fn view(&self, _: NodeId, machine: &ExploredMachine) -> crate::NodeView {
+        let Some(acceptor) = machine.acceptor(0) else { return crate::NodeView::default() };
+        let (promised, accepted, value) =
+            (acceptor.promised(), acceptor.accepted(), acceptor.value().value());
+        let label = match promised {
+            Ballot::ZERO => String::new(),
+            _ if [accepted, accepted.reserved()].contains(&promised) && accepted != Ballot::ZERO => {
+                format!("accepted {value:?} at {accepted}")
+            }
+            _ => format!("promised {promised}"),
+        };
+        crate::NodeView::labelled(label)
+            .field("promised", &promised)
+            .field("accepted", &accepted)
+            .field("value", value)
+    }
+
+    fn describe(&self, item: crate::TraceItem<'_, '_, ExploredMachine>) -> String {
+        format!("{item:?}").replace("answer: Contents(", "answer: Promise(")
     }
 }
 

@@ -1,0 +1,649 @@
+//! The hosts of a cluster with their drivers, its clients, and the invariants.
+
+use super::application::{GroupEvent, Link, Nothing, Shape};
+use super::host::{Directory, Host, Process, RESTART_STEPS};
+use super::limit::Limit;
+use super::operator::{Act, LATEST_VERSION, Mishap};
+use crate::world::driver::{node_id, node_index};
+use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
+use crate::{Coverage, Disk, NodeView, SimRng};
+use quorate::cluster::{
+    Cluster, Config, Configure, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss,
+    Message, NodeRecord, Problem, Record, Rejection, Removal, Request, Role, Settings, Start, Status, Stop,
+};
+use quorate::{Application, ClusterId, GroupId, Index, Instant, Machine, NodeId, replicated};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::rc::Rc;
+use std::time::Duration;
+
+pub(super) type Context<M> = WorkloadContext<Cluster<M>>;
+
+const CLIENT_TIMER: u64 = 0;
+const OPERATOR_TIMER: u64 = 1;
+/// Replicas compare their states after every so many commands.
+const DIGEST_INTERVAL: u64 = 4;
+
+crate::paths! {
+    /// Rare paths that many seeds together must reach.
+    pub enum Path {
+        /// Listed nodes met empty, and began a cluster.
+        Bootstrapped = "cluster: begun by listed nodes",
+        /// A directory was emptied.
+        Emptied = "cluster: directory emptied",
+        /// All hosts were stopped at once.
+        PowerCut = "cluster: power cut",
+        /// A directory returned after its host had run without it.
+        MountedLate = "cluster: volume mounted late",
+        /// An old copy was put back, and all peers could notice that.
+        OldCopy = "cluster: old copy",
+        /// Some could not.
+        UnnoticedCopy = "cluster: old copy that may go unnoticed",
+        /// The file of identity was lost.
+        FileLost = "cluster: file of identity lost",
+        /// The log was lost, and the file was not.
+        LogLost = "cluster: log lost",
+        /// A host got a new address.
+        Moved = "cluster: new address",
+        /// The table gave an ID to a node.
+        Joined = "cluster: node joined",
+        /// A node learned from a peer that it has lost data.
+        Outdated = "cluster: node stopped with outdated data",
+        /// A node gave up its data because of its digest.
+        Differed = "cluster: node stopped with a differing digest",
+        /// A node learned of its removal.
+        Removed = "cluster: node stopped after its removal",
+        /// A spare replaced a silent voter.
+        SpareUsed = "cluster: silent voter replaced by a spare",
+        /// A node could not run the version of its cluster.
+        TooOld = "cluster: node too old",
+        /// A node had a full disk.
+        DiskFull = "cluster: disk full",
+        /// A host crashed while it stored a new identity.
+        RestartInterrupted = "cluster: crash while a new identity is stored",
+        /// A node whose members are fixed stopped for good.
+        FixedLost = "cluster: fixed member stopped after a loss",
+        /// A run beyond the limit ended with a problem in the status.
+        LossReported = "cluster: loss beyond the limit reported",
+    }
+}
+
+/// The history of a group.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The commands that any replica has applied, each with the link after it, by their count.
+    links: BTreeMap<u64, (u64, Link)>,
+    /// The count of each of these commands.
+    counts: BTreeMap<u64, u64>,
+    /// The latest link in a reply or a read.
+    acknowledged: Link,
+}
+
+/// Checks a state. Returns a hash that equal states share, and its text.
+type Inspect<A> = Box<dyn Fn(&A) -> Result<(u64, String), BrokenInvariant>>;
+
+/// The commands and the invariants of an application.
+pub(crate) struct Guest<A: Application> {
+    pub(crate) commands: Rc<[A::Command]>,
+    pub(crate) inspect: Inspect<A>,
+}
+
+/// Hosts, their operator, and clients.
+pub struct Site<M: Shape> {
+    rng: SimRng,
+    machine: M::Settings,
+    commands: Rc<[<M::Guest as Application>::Command]>,
+    submitted: u64,
+    inspect: Option<Inspect<M::Guest>>,
+    /// The first host that had applied an entry at the end of a step, and what `inspect` said of its state.
+    states: BTreeMap<Index, (NodeId, (u64, String))>,
+    pub(super) hosts: Vec<Host>,
+    pub(super) chains: Vec<History>,
+    /// The cluster that has committed an entry.
+    pub(super) cluster: Option<ClusterId>,
+    given_ids: BTreeSet<(ClusterId, NodeId)>,
+    pub(super) limit: Limit,
+    /// Set if the operator may exceed the limit: the host that keeps its data then.
+    pub(super) keeper: Option<NodeId>,
+    /// The acts of this run, and the longest time between two.
+    pub(super) acts: Vec<Act>,
+    act_interval_micros: u64,
+    pub(super) last_victim: Option<NodeId>,
+    pub(super) has_spares: bool,
+    /// The members are fixed.
+    pub(super) is_fixed: bool,
+    /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
+    pub(super) have_all_met: bool,
+    critical_node: Option<NodeId>,
+    healed_at: Option<Instant>,
+    coverage: Coverage,
+}
+
+impl<M: Shape<Guest = Nothing>> Site<M> {
+    /// The workload of a seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self::with_commands(seed, [()].into())
+    }
+
+    /// The workload for scripts: all hosts are listed and empty, and the operator does only what is asked.
+    #[must_use]
+    pub fn scripted() -> Self {
+        Self { acts: Vec::new(), is_fixed: false, ..Self::new(0) }
+    }
+}
+
+impl<M: Shape> Site<M> {
+    /// The workload of a seed for an application. Its operator stays within the limit.
+    pub(crate) fn with_guest(seed: u64, Guest { commands, inspect }: Guest<M::Guest>) -> Self {
+        Self { inspect: Some(inspect), ..Self::with_commands(seed, commands) }
+    }
+
+    fn with_commands(seed: u64, commands: Rc<[<M::Guest as Application>::Command]>) -> Self {
+        let mut rng = SimRng::seeded(seed ^ 0xC1_0573);
+        let (groups, machine) = M::draw(&mut rng);
+        let share = rng.choose(&[2, 4, 8]);
+        let mut acts: Vec<_> = Act::ALL.into_iter().filter(|_| rng.below(8) < share).collect();
+        acts.push(Act::ALL[0]);
+        let is_fixed = rng.below(10) == 0;
+        acts.retain(|act| !is_fixed || act.suits_fixed_members());
+        Self {
+            machine,
+            commands,
+            submitted: 0,
+            inspect: None,
+            states: BTreeMap::new(),
+            hosts: Vec::new(),
+            chains: (0..groups).map(|_| History::default()).collect(),
+            cluster: None,
+            given_ids: BTreeSet::new(),
+            limit: Limit::default(),
+            keeper: None,
+            acts,
+            act_interval_micros: rng.choose(&[200_000, 600_000, 2_000_000]),
+            last_victim: None,
+            has_spares: false,
+            is_fixed,
+            have_all_met: false,
+            critical_node: None,
+            healed_at: None,
+            coverage: Coverage::of(Path::NAMES),
+            rng,
+        }
+    }
+
+    /// Listed nodes without an operator. They start from these files of identity, and have no entries yet. `lost` has
+    /// the files of the disks that were lost before.
+    pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self
+    where
+        M: Shape<Guest = Nothing>,
+    {
+        let mut site = Self::scripted();
+        site.limit = Limit::new(&Vec::from_iter((0..nodes.len()).map(node_id)));
+        for file in nodes.iter().filter_map(|(_, file)| file.as_ref()).chain(lost) {
+            if let IdentityFile::Member(identity) = file {
+                site.given_ids.insert((identity.cluster, identity.id));
+            }
+        }
+        for (config, file) in nodes {
+            let directory = Directory { file, ..Directory::default() };
+            site.hosts.push(Host {
+                is_in_use: true,
+                role: Some(Role::Voter),
+                directory,
+                ..Host::new(config)
+            });
+        }
+        site
+    }
+
+    pub(super) fn hit(&mut self, path: Path) {
+        self.coverage.hit(path as usize);
+    }
+
+    pub(super) fn host(&mut self, node: NodeId) -> &mut Host {
+        &mut self.hosts[node_index(node)]
+    }
+
+    pub(super) fn submit_command(&mut self, node: NodeId, group: GroupId, context: &mut Context<M>) {
+        self.submitted += 1;
+        let command = self.commands[context.rng.below(self.commands.len() as u64) as usize].clone();
+        let command = (self.submitted, self.chains[group.get() as usize].acknowledged, command);
+        context.submit(node, 0, Request::Machine(M::to_group(group, replicated::Request::Command(command))));
+    }
+
+    /// Checks a claim that holds only within the limit.
+    fn ensure_within_limit(
+        &self,
+        holds: bool,
+        invariant: &'static str,
+        detail: impl FnOnce() -> String,
+    ) -> Check {
+        ensure(holds || self.limit.is_exceeded, invariant, detail)
+    }
+
+    fn on_group_event(
+        &mut self,
+        at: At,
+        group: GroupId,
+        event: GroupEvent<'_, M>,
+        context: &mut Context<M>,
+    ) -> Check {
+        let history = &mut self.chains[group.get() as usize];
+        match event {
+            replicated::Event::Notification((number, link)) => {
+                let (first_number, first) = *history.links.entry(link.count).or_insert((number, link));
+                let count = *history.counts.entry(number).or_insert(link.count);
+                if link.count.is_multiple_of(DIGEST_INTERVAL) {
+                    let is_wrong =
+                        std::mem::take(&mut self.host(at.node).process.miscomputes) && self.try_lose(at.node);
+                    self.host(at.node).directory.differs |= is_wrong;
+                    let hash = if is_wrong { context.rng.next_u64() } else { link.hash };
+                    let digest = Digest { group, index: link.index, scheme: 0, hash };
+                    context.submit(at.node, 0, Request::Fact(Fact::Digest(digest)));
+                }
+                let detail = || {
+                    format!(
+                        "host {} has {link:?} in {group} after command {number}, another one had {first:?}",
+                        at.node
+                    )
+                };
+                self.ensure_within_limit(
+                    (first_number, first.index) == (number, link.index),
+                    "nothing that was applied is lost",
+                    detail,
+                )?;
+                self.ensure_within_limit(count == link.count, "no command is applied twice", detail)?;
+                self.ensure_within_limit(first == link, "replicas give the same replies", detail)
+            }
+            replicated::Event::RequestCompleted {
+                outcome: replicated::Outcome::Queried((seen, link)),
+                ..
+            } => {
+                let is_applied =
+                    history.links.get(&link.count).map_or(link.count == 0, |(_, applied)| *applied == link);
+                if link.count > history.acknowledged.count {
+                    history.acknowledged = link;
+                }
+                self.ensure_within_limit(
+                    is_applied && link.count >= seen.count,
+                    "reads are linearizable",
+                    || format!("host {} reads {link:?} in {group}, after {seen:?}", at.node),
+                )
+            }
+            replicated::Event::RequestCompleted {
+                outcome: replicated::Outcome::Applied { reply: (seen, link, _), .. },
+                ..
+            } => {
+                if link.count > history.acknowledged.count {
+                    history.acknowledged = link;
+                }
+                self.host(at.node).served.insert(group);
+                self.ensure_within_limit(
+                    link.count > seen.count && link.index > seen.index,
+                    "replies are linearizable, and their tokens rise",
+                    || format!("host {} acknowledges {link:?} in {group}, after {seen:?}", at.node),
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the state of the application, once after each entry.
+    fn inspect_guest(&mut self, node: NodeId, machine: &M) -> Check {
+        let (Some(inspect), Some(replica)) = (&self.inspect, machine.replicas().next()) else {
+            return Ok(());
+        };
+        let (process, applied) = (&mut self.hosts[node_index(node)].process, replica.applied());
+        if std::mem::replace(&mut process.inspected, applied) == applied {
+            return Ok(());
+        }
+        let (hash, text) = inspect(&replica.application().guest)?;
+        let (first, expected) = self.states.entry(applied).or_insert_with(|| (node, (hash, text.clone())));
+        ensure(hash == expected.0, "replicas have the same state", || {
+            format!("after {applied}, host {first} had {}, and host {node} has {text}", expected.1)
+        })
+    }
+
+    fn on_status(&mut self, status: &Status) {
+        self.limit.on_status(status);
+        if status.disk == DiskState::Full {
+            self.hit(Path::DiskFull);
+        }
+        if status.nodes.iter().any(|node| node.row.removal == Some(Removal::Silent)) {
+            self.hit(Path::SpareUsed);
+        }
+    }
+
+    /// Acts like a driver, and checks that the node has a reason to stop.
+    fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context<M>) -> Check {
+        context.restart(at.node, Duration::from_millis(1));
+        let host = &mut self.hosts[node_index(at.node)];
+        let (has_reason, path) = match &stop {
+            Stop::Restart(file) => {
+                host.new_file = Some(file.clone());
+                return if let IdentityFile::Member(identity) = file {
+                    self.on_id_given(at, identity)
+                } else {
+                    Ok(())
+                };
+            }
+            Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
+            Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
+            Stop::Lost(Loss::Removed) => {
+                (host.directory.id().is_some_and(|id| self.limit.is_removed(id)), Some(Path::Removed))
+            }
+            Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
+            Stop::Rejected(rejection) => {
+                host.rejection = Some(rejection.clone());
+                match rejection {
+                    Rejection::TooOld(_) => (true, Some(Path::TooOld)),
+                    Rejection::Removed | Rejection::UnknownAddress => {
+                        (host.is_dismissed || host.has_moved, None)
+                    }
+                    // An empty host at a new address joins as a further member, until the operator tidies up.
+                    Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
+                    _ => (false, None),
+                }
+            }
+        };
+        path.into_iter().for_each(|path| self.hit(path));
+        if self.is_fixed {
+            self.host(at.node).is_lost = true;
+            self.hit(Path::FixedLost);
+        }
+        self.ensure_within_limit(has_reason, "a node stops only with a reason", || {
+            format!("host {}: {stop:?}", at.node)
+        })
+    }
+
+    fn on_id_given(&mut self, at: At, identity: &Identity) -> Check {
+        self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
+        self.critical_node = Some(at.node);
+        let is_new = self.given_ids.insert((identity.cluster, identity.id));
+        self.ensure_within_limit(is_new, "no ID is given to two directories", || {
+            format!("host {} gets {} again", at.node, identity.id)
+        })
+    }
+
+    /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.
+    fn store_identity(&mut self, node: NodeId, file: IdentityFile, disk: &mut Disk) {
+        let may_crash = self.healed_at.is_none() && !self.acts.is_empty() && self.keeper != Some(node);
+        let crashes = may_crash && self.rng.below(6) == 0;
+        let steps = if crashes { self.rng.below(RESTART_STEPS) } else { RESTART_STEPS };
+        match &file {
+            // The directory keeps its nonce, so it may be invited again.
+            IdentityFile::Member(new) if crashes && !new.founders.is_empty() => {
+                self.given_ids.remove(&(new.cluster, new.id));
+            }
+            IdentityFile::Member(new) if !crashes => self.limit.on_found(new.id, false),
+            IdentityFile::Member(_) | IdentityFile::Empty { .. } => {}
+        }
+        if crashes {
+            self.hit(Path::RestartInterrupted);
+        }
+        self.host(node).directory.replace(disk, file, steps);
+    }
+
+    /// The settings of a host for its next start.
+    fn settings_of(&self, host: &Host) -> Settings<M> {
+        if let (true, Start::Listed { id, nodes }) = (self.is_fixed, &host.config.start) {
+            let identity = Identity::first(ClusterId::new(1), *id, nodes, host.config.groups, LATEST_VERSION);
+            return Settings::fixed(identity.cluster, *id, nodes.clone(), self.machine.for_node(&identity));
+        }
+        Settings {
+            identity: host.directory.file.clone(),
+            is_log_damaged: host.directory.lacks_log,
+            ..Settings::managed(host.config.clone(), self.machine.clone())
+        }
+    }
+}
+
+impl<M: Shape> Debug for Site<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Site").field("hosts", &self.hosts).field("limit", &self.limit).finish_non_exhaustive()
+    }
+}
+
+impl<M: Shape> Workload<Cluster<M>> for Site<M> {
+    /// [`prepare_start`](Self::prepare_start) replaces these.
+    fn settings(&self, _: NodeId, _: &[NodeId]) -> Settings<M> {
+        Settings::managed(Config::new("", Start::Wait), self.machine.clone())
+    }
+
+    fn on_start(&mut self, nodes: &[NodeId]) {
+        if !self.hosts.is_empty() {
+            return;
+        }
+        let rng = &mut self.rng;
+        let any_count = 1 + rng.below(nodes.len() as u64) as usize;
+        let first = &nodes[..rng.choose(&[3, 3, 5, any_count]).min(nodes.len() - 1).max(1)];
+        let first = if self.acts.is_empty() { nodes } else { first };
+        let address = |node: NodeId| format!("host{}", node.get());
+        let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
+        let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(4) == 0 && !self.acts.is_empty());
+        let (groups, replace_after) =
+            (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 1, 600])));
+        for &id in nodes {
+            let start = Start::Listed { id, nodes: listed.clone() };
+            let mut host = Host::new(Config { groups, replace_after, ..Config::new(address(id), start) });
+            host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
+            if self.is_fixed {
+                host.route = id;
+            }
+            if first.contains(&id) {
+                (host.is_in_use, host.role) = (true, Some(Role::Voter));
+                let identity = Identity::first(ClusterId::new(1), id, &listed, groups, LATEST_VERSION - 1);
+                self.given_ids.insert((identity.cluster, id));
+                host.directory.file = is_explicit.then_some(IdentityFile::Member(identity));
+            }
+            self.hosts.push(host);
+        }
+        self.limit = Limit::new(first);
+        self.keeper =
+            (rng.below(6) == 0 && !self.is_fixed && self.inspect.is_none()).then(|| rng.choose(first));
+    }
+
+    fn on_clients_start(&mut self, context: &mut Context<M>) {
+        context.set_timer(Duration::ZERO, CLIENT_TIMER);
+        let delay = context.rng.choose(&[20_000, 1_500_000]);
+        let delay = Duration::from_micros(context.rng.below(delay));
+        if !self.acts.is_empty() {
+            context.set_timer(delay, OPERATOR_TIMER);
+        }
+    }
+
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<M>) -> Check {
+        if self.healed_at.is_some() {
+            return Ok(());
+        }
+        let longest_micros = if timer == CLIENT_TIMER {
+            self.measure_disks(now, context);
+            let (node, group) = (self.any_host(context), context.rng.below(self.chains.len() as u64));
+            if context.rng.below(4) == 0 {
+                let read = replicated::Request::Query(self.chains[group as usize].acknowledged);
+                context.submit(node, 0, Request::Machine(M::to_group(GroupId::new(group), read)));
+            } else {
+                self.submit_command(node, GroupId::new(group), context);
+            }
+            context.rng.choose(&[20_000, 300_000])
+        } else {
+            self.attend(context);
+            self.act(now, context);
+            self.act_interval_micros
+        };
+        let delay = Duration::from_micros(context.rng.below(longest_micros));
+        context.set_timer(delay, timer);
+        Ok(())
+    }
+
+    fn prepare_start(&mut self, at: At, settings: &mut Settings<M>, disk: &mut Disk) -> bool {
+        let host = self.host(at.node);
+        // The directory of a host that is out of use belongs to a removed node, and is emptied.
+        if !host.is_in_use {
+            (host.directory, *disk) = Default::default();
+        }
+        if let Some(file) = host.new_file.take() {
+            self.store_identity(at.node, file, disk);
+        }
+        if let Some(mishap) = self.host(at.node).mishap.take() {
+            self.host(at.node).is_lost = false;
+            self.inflict(at.node, mishap, disk);
+        }
+        let host = &self.hosts[node_index(at.node)];
+        *settings = self.settings_of(host);
+        host.should_run()
+    }
+
+    fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
+        let host = self.host(node);
+        if host.directory.record.is_some() {
+            host.backup = Some((host.directory.clone(), copy));
+        }
+    }
+
+    fn recipient(&self, from: NodeId, route: NodeId) -> Option<NodeId> {
+        let is_dialled = self.hosts[node_index(from)].process.dialled.contains(&route);
+        self.hosts.iter().position(|host| is_dialled && host.route == route).map(node_id)
+    }
+
+    fn route(&self, node: NodeId) -> NodeId {
+        self.hosts[node_index(node)].route
+    }
+
+    fn on_sent(&mut self, at: At, to: NodeId, message: &<Cluster<M> as Machine>::Message<'_>) -> Check {
+        if matches!(message, Message::Greeting(_)) {
+            return Ok(());
+        }
+        let (host, peer) = (&self.hosts[node_index(at.node)], &self.hosts[node_index(to)].directory);
+        ensure(
+            host.process.is_incarnation_durable,
+            "a node takes part only in a durable incarnation",
+            || format!("host {} sends {message:?}", at.node),
+        )?;
+        let witnesses = host.directory.witnesses.as_ref().filter(|_| peer.witnesses.is_none());
+        let is_known = witnesses.zip(peer.id()).is_some_and(|(witnesses, peer)| witnesses.contains(&peer));
+        self.ensure_within_limit(!is_known, "no ID votes or acknowledges after it has lost data", || {
+            format!("host {} runs on an old copy, and sends {message:?} to host {to}", at.node)
+        })
+    }
+
+    fn on_record(&mut self, at: At, record: &<Cluster<M> as Machine>::Record<'_>) -> Check {
+        let record = if let Record::Node(record) = record { Some((*record).clone()) } else { None };
+        self.host(at.node).process.unsynced.push_back(record);
+        Ok(())
+    }
+
+    fn on_durable(&mut self, at: At, count: usize) -> Check {
+        let Host { process, directory, .. } = self.host(at.node);
+        if let Some(record) = process.unsynced.drain(..count).flatten().last() {
+            (directory.record, process.is_incarnation_durable) = (Some(record), true);
+            let ids = || self.hosts.iter().filter(|host| host.is_in_use).filter_map(Host::claimed_id);
+            let has_met_all = |record: &NodeRecord| {
+                let is_known = |id| id == record.identity.id || record.lineage.remembered(id).is_some();
+                !record.lineage.is_new() && ids().all(is_known)
+            };
+            let mut used = self.hosts.iter().filter(|host| host.is_in_use);
+            self.have_all_met |= used.all(|host| host.directory.record.as_ref().is_some_and(has_met_all));
+        }
+        Ok(())
+    }
+
+    fn on_event(
+        &mut self,
+        at: At,
+        event: <Cluster<M> as Machine>::Event<'_>,
+        context: &mut Context<M>,
+    ) -> Check {
+        match event {
+            Event::Machine(event) => {
+                let (group, event) = M::split(event);
+                return self.on_group_event(at, group, event, context);
+            }
+            Event::Stopped(stop) => return self.on_stopped(at, stop, context),
+            Event::Dial(addresses) => self.host(at.node).process.dialled = addresses.into_keys().collect(),
+            // The file is replaced lazily, and that may fail.
+            Event::Identity(identity) if context.rng.below(4) > 0 => {
+                self.host(at.node).directory.file = Some(IdentityFile::Member(identity.clone()));
+            }
+            Event::Status(status) => self.on_status(status),
+            Event::Problem(problem @ Problem::Diverged(_)) => {
+                return self.ensure_within_limit(false, "there is one history", || problem.to_string());
+            }
+            Event::Identity(_) | Event::Table(_) | Event::Problem(_) | Event::Completed(..) => {}
+        }
+        Ok(())
+    }
+
+    fn on_crash(&mut self, at: At, _: &mut Context<M>) -> Check {
+        self.host(at.node).process = Process::default();
+        Ok(())
+    }
+
+    fn after_step(&mut self, at: At, machine: &Cluster<M>) -> Check {
+        machine.machine().map_or(Ok(()), |machine| self.inspect_guest(at.node, machine))?;
+        let mut replicas = machine.machine().into_iter().flat_map(M::replicas);
+        let has_committed = replicas.any(|replica| replica.status().commit > Index::default());
+        let Some((cluster, _)) = machine.status().member.filter(|_| has_committed) else { return Ok(()) };
+        let first = *self.cluster.get_or_insert(cluster);
+        ensure(first == cluster, "at most one cluster commits", || {
+            format!("host {} commits in {cluster:?}, after {first:?}", at.node)
+        })
+    }
+
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.critical_node.take()
+    }
+
+    fn on_heal(&mut self, now: Instant, _: &[NodeId], _: &mut Context<M>) {
+        self.healed_at = Some(now);
+        for host in &mut self.hosts {
+            (host.mishap, host.process.miscomputes) = (None, false);
+            host.served.clear();
+        }
+    }
+
+    fn check_liveness(
+        &mut self,
+        now: Instant,
+        machines: &[(NodeId, &Cluster<M>)],
+        context: &mut Context<M>,
+    ) -> Result<Option<String>, BrokenInvariant> {
+        for (node, _) in machines.iter().filter(|(_, machine)| machine.status().disk != DiskState::Ample) {
+            let space = DiskSpace { free_bytes: u64::MAX, ..DiskSpace::default() };
+            context.submit(*node, 0, Request::Fact(Fact::DiskSpace(space)));
+        }
+        self.tidy(machines, context);
+        Ok(self.missing(now.since(self.healed_at.unwrap_or(now)), machines))
+    }
+
+    /// A node that vanished while it joined keeps its place for 20 seconds.
+    fn liveness_timeout(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.coverage.clone()
+    }
+
+    fn view(&self, _: NodeId, machine: &Cluster<M>) -> NodeView {
+        let Status { member, nodes, problems, .. } = machine.status();
+        let members: Vec<_> = nodes.iter().map(|node| (node.row.id, node.row.role, node.state)).collect();
+        let view = machine.machine().map_or_else(|| NodeView::labelled("empty"), M::view);
+        let label = member
+            .map_or_else(|| view.label().into(), |(_, id)| format!("{}, ID {}", view.label(), id.get()));
+        view.with_label(label).field("members", &members).field("problems", problems)
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        &["write", "empty-its-disk"]
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut Context<M>) {
+        if request == "write" {
+            return self.submit_command(node, GroupId::default(), context);
+        }
+        self.host(node).mishap = Some(Mishap::Emptied);
+        context.restart(node, Duration::from_millis(100));
+    }
+}

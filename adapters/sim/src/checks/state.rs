@@ -1,0 +1,268 @@
+//! The check of a user's application: alone, under a fuzzer, and in a cluster.
+
+mod commands;
+mod copies;
+mod failure;
+mod shrink;
+
+pub use failure::Failure;
+
+use super::cluster::{Group, Guest, Site};
+use crate::report::{self, Page};
+use crate::{Simulation, Violation};
+use commands::Step;
+use copies::{Copies, Flaw};
+use quickcheck::{Arbitrary, Gen};
+use quorate::Application;
+use quorate::cluster::Cluster;
+use quorate::space::Heap;
+use std::any::Any;
+use std::cell::RefCell;
+use std::fmt::Debug;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+/// The machine around an application. It has room for large states and commands.
+type Machine<A> = Group<A, Heap<20, 64, { 64 << 10 }>>;
+
+/// Checks a [`State`](quorate::State), or any other [`Application`], with commands from [`Arbitrary`]. The
+/// check runs at the end of its statement.
+///
+/// ```
+/// use quorate::{EntryMeta, State};
+/// use std::collections::HashMap;
+///
+/// #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+/// struct Seats(HashMap<u8, String>);
+///
+/// impl State for Seats {
+///     type Command = (u8, String);
+///     type Reply = bool;
+///
+///     fn apply(&mut self, _: EntryMeta, (seat, guest): &(u8, String)) -> bool {
+///         *seat < 50 && self.0.entry(*seat).or_insert_with(|| guest.clone()) == guest
+///     }
+/// }
+///
+/// quorate_sim::check::<Seats>().invariant("there are 50 seats", |seats| seats.0.len() <= 50).seeds(5);
+/// ```
+///
+/// First, copies of the application apply lists of up to 1,000 commands. They must agree, also a second
+/// later, and also if one restarts from a snapshot after each command. Then clusters run it under the faults
+/// of each seed: those of networks, disks, clocks and processes, and an operator who empties disks and
+/// replaces nodes. Replicas must agree, no acknowledged command may be lost or applied twice, and replies and
+/// reads must be linearizable.
+///
+/// States and replies are equal if their `Debug` texts are, with maps and sets in any order.
+///
+/// # Panics
+/// With the first [`Failure`], after it is shrunk. The environment variable `QUORATE_SEED` repeats one seed.
+pub fn check<A: Application<Command: Arbitrary>>() -> Checker<A> {
+    Checker {
+        copies: Some(Copies::new(A::Command::shrink)),
+        generate: A::Command::arbitrary,
+        seeds: 30,
+        patience: Duration::from_secs(20),
+    }
+}
+
+/// Checks an application with the input of a fuzzer, as [`check`] does before its clusters.
+///
+/// ```ignore
+/// libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_sim::fuzz::<Seats>(bytes));
+/// ```
+///
+/// Postcard decodes the commands from the bytes, so they may be any values of their type. For invariants,
+/// call [`Checker::fuzz`].
+///
+/// # Panics
+/// With the [`Failure`], after it is shrunk.
+#[track_caller]
+pub fn fuzz<A: Application>(bytes: &[u8]) {
+    Copies::<A>::new(|_| quickcheck::empty_shrinker()).fuzz(bytes);
+}
+
+/// The settings of a [`check`], which runs when this value is dropped.
+pub struct Checker<A: Application> {
+    /// `None` once the check has run.
+    copies: Option<Copies<A>>,
+    generate: fn(&mut Gen) -> A::Command,
+    seeds: u64,
+    patience: Duration,
+}
+
+impl<A: Application> Checker<A> {
+    /// Adds a claim that holds for the first state, and after each command.
+    pub fn invariant(
+        mut self,
+        name: &'static str,
+        holds: impl Fn(&A) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.copies
+            .as_mut()
+            .into_iter()
+            .zip([holds])
+            .for_each(|(copies, holds)| copies.invariants.push((name, Box::new(holds))));
+        self
+    }
+
+    /// Compares states by this part of them. Leave out what may differ between replicas, such as a cache.
+    pub fn compare<T: Debug>(mut self, part: impl Fn(&A) -> T + Send + Sync + 'static) -> Self {
+        if let Some(copies) = &mut self.copies {
+            copies.describe = Box::new(move |state| format!("{:?}", part(state)));
+        }
+        self
+    }
+
+    /// Runs this many seeds. The default is 30, which takes seconds in a debug build.
+    pub const fn seeds(mut self, seeds: u64) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    /// The real time after which a call of the application counts as endless. The default is 20 s.
+    pub const fn patience(mut self, patience: Duration) -> Self {
+        self.patience = patience;
+        self
+    }
+
+    /// As [`fuzz`], with these invariants.
+    ///
+    /// # Panics
+    /// With the [`Failure`].
+    #[track_caller]
+    pub fn fuzz(mut self, bytes: &[u8]) {
+        self.copies.take().into_iter().for_each(|copies| copies.fuzz(bytes));
+    }
+
+    /// Repeats the commands of a [`Failure`], or an input of a fuzzer. This takes a second, to notice a
+    /// clock.
+    ///
+    /// # Panics
+    /// With the [`Failure`].
+    #[track_caller]
+    pub fn replay(mut self, bytes: &'static [u8]) {
+        let failure = self.watch(move |copies, origin| {
+            let steps = commands::decode(bytes);
+            let flaw = copies.examine(&steps, 32).or_else(|| copies.examine_later(vec![steps.clone()]));
+            flaw.map(|flaw| Failure::of(copies, flaw, origin, None))
+        });
+        if let Some(failure) = failure {
+            panic!("{failure}");
+        }
+    }
+
+    /// Runs the check, and returns its failure instead of a panic.
+    #[must_use]
+    pub fn find(mut self) -> Option<Failure> {
+        self.run()
+    }
+
+    fn run(&mut self) -> Option<Failure> {
+        let (seeds, generate) = (report::selected(0..self.seeds), self.generate);
+        self.watch(move |copies, origin| {
+            let mut early = Vec::new();
+            for seed in seeds.clone() {
+                for steps in commands::lists(seed, generate, copies.shrink) {
+                    if let Some(flaw) = copies.examine(&steps, 1) {
+                        return Some(Failure::of(copies, flaw, origin, Some(seed)));
+                    }
+                    early.extend((early.len() < 40 && steps.len() <= 40).then_some(steps));
+                }
+            }
+            if let Some(flaw) = copies.examine_later(early) {
+                return Some(Failure::of(copies, flaw, origin, seeds.clone().next()));
+            }
+            seeds.clone().find_map(|seed| in_cluster(copies, generate, seed, origin))
+        })
+    }
+
+    /// Searches on another thread, so that this one can report an application that does not end.
+    fn watch(
+        &mut self,
+        search: impl FnOnce(&Arc<Copies<A>>, &failure::Origin) -> Option<Failure> + Send + 'static,
+    ) -> Option<Failure> {
+        let (copies, origin) = (Arc::new(self.copies.take()?), failure::Origin::of::<A>());
+        let ((sender, result), searched) = (channel(), (Arc::clone(&copies), origin.clone()));
+        let thread = std::thread::Builder::new().name(origin.test.clone()).stack_size(32 << 20);
+        let thread =
+            thread.spawn(move || sender.send(search(&searched.0, &searched.1))).expect("a thread starts");
+        let mut calls = u64::MAX;
+        // Ends with the search, or once it makes no progress.
+        loop {
+            match result.recv_timeout(self.patience) {
+                Ok(failure) => return failure,
+                Err(RecvTimeoutError::Disconnected) => std::panic::resume_unwind(thread.join().err()?),
+                Err(RecvTimeoutError::Timeout)
+                    if std::mem::replace(&mut calls, copies.calls()) == copies.calls() =>
+                {
+                    return Some(Failure::endless(&copies, self.patience, &origin));
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+        }
+    }
+}
+
+impl<A: Application> Drop for Checker<A> {
+    fn drop(&mut self) {
+        if let Some(failure) = (!std::thread::panicking()).then(|| self.run()).flatten() {
+            panic!("{failure}");
+        }
+    }
+}
+
+impl<A: Application> Debug for Checker<A> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Checker").field("seeds", &self.seeds).finish_non_exhaustive()
+    }
+}
+
+fn in_cluster<A: Application>(
+    copies: &Arc<Copies<A>>,
+    generate: fn(&mut Gen) -> A::Command,
+    seed: u64,
+    origin: &failure::Origin,
+) -> Option<Failure> {
+    let commands: Rc<[_]> = commands::pool(seed, generate, copies.shrink).into();
+    let run = |simulation: Simulation| {
+        copies.begin::<A::Command>(&[]);
+        let (commands, copies) = (Rc::clone(&commands), Arc::clone(copies));
+        let guest = Guest { commands, inspect: Box::new(move |state| copies.inspect(state)) };
+        simulation.workload::<Cluster<Machine<A>>, _>(|seed| Site::with_guest(seed, guest))
+    };
+    let simulation = Simulation::random(seed, 3).for_operator();
+    let violation: Violation = run(simulation.clone()).violation?;
+    let mut page = Page::investigate(&origin.test, &run, &simulation, "");
+    page.runs.iter_mut().for_each(|run| run.test.clear());
+    Some(Failure::in_cluster(&violation, page, origin))
+}
+
+/// Commands that a fuzzer has tried, when, and with which result.
+type Remembered<A> = (Instant, Vec<Step<<A as Application>::Command>>, Vec<copies::Observation>);
+
+impl<A: Application> Copies<A> {
+    #[track_caller]
+    fn fuzz(&self, bytes: &[u8]) {
+        let steps = commands::decode(bytes);
+        if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps)) {
+            panic!("{}", Failure::of(self, flaw, &failure::Origin::of::<A>(), None));
+        }
+    }
+
+    /// A fuzzer cannot wait for the clock. So one input a second is kept, and repeated during a later one.
+    fn examine_remembered(&self, steps: Vec<Step<A::Command>>) -> Option<Flaw<A::Command>> {
+        thread_local!(static KEPT: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) });
+        match KEPT.take().and_then(|kept| kept.downcast::<Remembered<A>>().ok()) {
+            Some(kept) if kept.0.elapsed() < copies::CLOCK_TICK => KEPT.set(Some(kept)),
+            Some(kept) => return self.compare_again(&kept.1, &kept.2),
+            None => {
+                let observed = self.observe(&steps, copies::Mode::Original).ok()?;
+                KEPT.set(Some(Box::new((Instant::now(), steps, observed))));
+            }
+        }
+        None
+    }
+}

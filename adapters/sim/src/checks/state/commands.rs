@@ -1,0 +1,95 @@
+//! Lists of commands: from a seed, from the bytes of a fuzzer, and back to such bytes.
+
+use quickcheck::Gen;
+use quorate::{Rng, codec};
+use serde::{Serialize, de::DeserializeOwned};
+
+/// The cluster time that may pass before a command, in milliseconds.
+const GAPS_MILLIS: [u64; 16] =
+    [1, 1, 1, 1, 0, 0, 2, 10, 50, 200, 1_000, 3_000, 10_000, 60_000, 3_600_000, 86_400_000];
+const MAX_COMMANDS: usize = 1_000;
+/// The commands of one seed.
+const POOL: usize = 48;
+
+/// Returns simpler commands.
+pub(super) type Shrink<C> = fn(&C) -> Box<dyn Iterator<Item = C>>;
+
+#[derive(Clone, Debug)]
+pub(super) struct Step<C> {
+    /// A place in [`GAPS_MILLIS`].
+    pub(super) gap: u8,
+    pub(super) command: C,
+}
+
+impl<C> Step<C> {
+    pub(super) const fn gap_millis(&self) -> u64 {
+        GAPS_MILLIS[self.gap as usize % GAPS_MILLIS.len()]
+    }
+}
+
+/// Random numbers hardly ever meet. So most commands are shrunk at random, which makes their keys small and
+/// equal.
+pub(super) fn pool<C>(seed: u64, generate: fn(&mut Gen) -> C, shrink: Shrink<C>) -> Vec<C> {
+    let mut rng = Rng::new(seed);
+    let mut generator = Gen::from_size_and_seed([3, 8, 30][(seed % 3) as usize], seed);
+    let command = |_| {
+        let mut command = generate(&mut generator);
+        for _ in 0..[0, 2, 12, 80][rng.below(4) as usize] {
+            let simpler: Vec<_> = shrink(&command).take(6).collect();
+            let at = rng.below(simpler.len() as u64) as usize;
+            command = simpler.into_iter().nth(at).unwrap_or(command);
+        }
+        command
+    };
+    (0..POOL).map(command).collect()
+}
+
+/// Many short lists, because some mistakes need the first state, and a few long ones. Each has only some
+/// commands of the pool (swarm testing).
+pub(super) fn lists<C: Clone>(
+    seed: u64,
+    generate: fn(&mut Gen) -> C,
+    shrink: Shrink<C>,
+) -> impl Iterator<Item = Vec<Step<C>>> {
+    let (pool, mut rng) = (pool(seed, generate, shrink), Rng::new(!seed));
+    let longest = if seed % 8 == 7 { MAX_COMMANDS } else { 280 };
+    std::iter::repeat_n(4, 40).chain([8, 8, 8, 8, 16, 16, 40, longest]).map(move |len| {
+        let (first, kinds) =
+            (rng.below(POOL as u64), [2, 5, POOL as u64, POOL as u64][rng.below(4) as usize]);
+        let gaps = [1, 16][rng.below(2) as usize];
+        let step = |_| {
+            let command = pool[(first + rng.below(kinds)) as usize % POOL].clone();
+            Step { gap: rng.below(gaps) as u8, command }
+        };
+        (0..len).map(step).collect()
+    })
+}
+
+/// Each command follows one byte, whose low half is its gap, and whose high half may repeat it. A byte after
+/// which no command decodes is skipped.
+pub(super) fn decode<C: Clone + DeserializeOwned>(mut bytes: &[u8]) -> Vec<Step<C>> {
+    let mut steps = Vec::new();
+    while let Some((&control, mut rest)) = bytes.split_first().filter(|_| steps.len() < MAX_COMMANDS) {
+        bytes = rest;
+        if let Ok(command) = codec::decode(&mut rest) {
+            let repeats = [(0xF8, 130), (0xF0, 12), (0, 1)].into_iter().find(|(from, _)| control >= *from);
+            steps.extend(std::iter::repeat_n(
+                Step { gap: control & 0xF, command },
+                repeats.map_or(1, |(_, times)| times),
+            ));
+            bytes = rest;
+        }
+    }
+    steps
+}
+
+/// The bytes that [`decode`] makes these steps of.
+pub(super) fn encode<C: Serialize>(steps: &[Step<C>]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for step in steps {
+        bytes.push(step.gap);
+        // A command that cannot be encoded is a failure of its own.
+        let _ = codec::encode(&step.command, &mut bytes);
+    }
+    bytes
+}

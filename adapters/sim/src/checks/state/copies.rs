@@ -1,0 +1,245 @@
+//! Copies of an application that apply the same commands, without a cluster. This is fast, and easy to
+//! shrink.
+
+use super::commands::{self, Shrink, Step};
+use crate::trace::{Trace, Value};
+use crate::world::panics;
+use crate::{BrokenInvariant, ensure};
+use quorate::{Application, EntryMeta, Index, Timestamp, codec};
+use serde::Serialize;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+pub(super) const DETERMINISTIC: &str = "the application is deterministic";
+pub(super) const WHOLE_SNAPSHOT: &str = "a snapshot contains the whole state";
+pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
+
+/// After this time, a clock that counts seconds has moved.
+pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
+
+type Invariant<A> = (&'static str, Box<dyn Fn(&A) -> bool + Send + Sync>);
+
+/// How a copy lives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// It gets the commands as they are.
+    Original,
+    /// It gets them as a follower does, decoded from the log.
+    Follower,
+    /// It restarts from a snapshot whenever its state is compared.
+    Restarting,
+}
+
+/// The first state of a copy, or a reply and the state after it. Long lists have few states.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Observation {
+    pub(super) reply: String,
+    pub(super) state: Option<String>,
+}
+
+/// Commands whose last one violates an invariant.
+#[derive(Debug)]
+pub(super) struct Flaw<C> {
+    pub(super) broken: BrokenInvariant,
+    pub(super) steps: Vec<Step<C>>,
+    /// What the first copy has shown, and the one that differs from it.
+    pub(super) copies: Vec<Vec<Observation>>,
+}
+
+/// What is asked of the copies of an application.
+pub(super) struct Copies<A: Application> {
+    pub(super) invariants: Vec<Invariant<A>>,
+    pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
+    pub(super) shrink: Shrink<A::Command>,
+    /// Rises with each command, while the application returns from them.
+    calls: AtomicU64,
+    /// The encoded commands that are being applied, and the number of calls before them.
+    current: Mutex<(Vec<u8>, u64)>,
+}
+
+impl<A: Application> Copies<A> {
+    pub(super) fn new(shrink: Shrink<A::Command>) -> Self {
+        let describe = Box::new(|state: &A| format!("{state:?}"));
+        Self { invariants: Vec::new(), describe, shrink, calls: AtomicU64::new(0), current: Mutex::default() }
+    }
+
+    /// Compares a first copy with `tries` others, and with one in each other mode.
+    pub(super) fn examine(&self, steps: &[Step<A::Command>], tries: usize) -> Option<Flaw<A::Command>> {
+        let first = match self.observe(steps, Mode::Original) {
+            Ok(first) => first,
+            Err(flaw) => return Some(flaw),
+        };
+        let again = |tries| (0..tries).find_map(|_| self.compare_again(steps, &first));
+        again(tries).or_else(|| {
+            let modes = [(Mode::Follower, WHOLE_COMMAND), (Mode::Restarting, WHOLE_SNAPSHOT)];
+            let flaw = modes
+                .into_iter()
+                .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))?;
+            // Chance would explain that difference too.
+            again(24).or(Some(flaw))
+        })
+    }
+
+    /// Applies each list now, and again a second later. Returns the flaw with the fewest commands.
+    pub(super) fn examine_later(&self, lists: Vec<Vec<Step<A::Command>>>) -> Option<Flaw<A::Command>> {
+        let observed: Vec<_> = lists.iter().map(|steps| self.observe(steps, Mode::Original)).collect();
+        for _ in 0..10 {
+            std::thread::sleep(CLOCK_TICK / 10);
+            self.calls.fetch_add(1, Ordering::Relaxed);
+        }
+        let again = |(steps, first): (&Vec<_>, Result<Vec<_>, _>)| self.compare_again(steps, &first.ok()?);
+        lists.iter().zip(observed).filter_map(again).min_by_key(|flaw| flaw.steps.len())
+    }
+
+    pub(super) fn compare_again(
+        &self,
+        steps: &[Step<A::Command>],
+        first: &[Observation],
+    ) -> Option<Flaw<A::Command>> {
+        self.compare(steps, first, Mode::Original, DETERMINISTIC)
+    }
+
+    fn compare(
+        &self,
+        steps: &[Step<A::Command>],
+        first: &[Observation],
+        mode: Mode,
+        invariant: &'static str,
+    ) -> Option<Flaw<A::Command>> {
+        let second = match self.observe(steps, mode) {
+            Ok(second) => second,
+            // The first copy has survived these commands.
+            Err(Flaw { broken, steps, mut copies }) => {
+                let detail =
+                    format!("only the second copy violates \"{}\": {}", broken.invariant, broken.detail);
+                copies.insert(0, first[..=steps.len()].to_vec());
+                return Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps, copies });
+            }
+        };
+        let differs = |(at, (one, other)): (usize, (&Observation, &Observation))| {
+            let states = one.state.as_ref().zip(other.state.as_ref());
+            let pairs = [("reply", (&one.reply, &other.reply))]
+                .into_iter()
+                .chain(states.map(|states| ("state", states)));
+            pairs.into_iter().find_map(|(what, (one, other))| Some((at, difference(what, one, other)?)))
+        };
+        let (at, detail) = first.iter().zip(&second).enumerate().find_map(differs)?;
+        let copies = vec![first[..=at].to_vec(), second[..=at].to_vec()];
+        Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps: steps[..at].to_vec(), copies })
+    }
+
+    /// Lets a new copy apply the commands. The error is a panic or an invariant of the user.
+    pub(super) fn observe(
+        &self,
+        steps: &[Step<A::Command>],
+        mode: Mode,
+    ) -> Result<Vec<Observation>, Flaw<A::Command>> {
+        let has_state = |at: usize| at <= 12 || at == steps.len() || at.is_power_of_two();
+        self.apply_all(steps, mode, has_state)
+    }
+
+    pub(super) fn apply_all(
+        &self,
+        steps: &[Step<A::Command>],
+        mode: Mode,
+        has_state: impl Fn(usize) -> bool,
+    ) -> Result<Vec<Observation>, Flaw<A::Command>> {
+        self.begin(steps);
+        let mut seen = vec![Observation::default()];
+        let applied = panics::catch(|| {
+            let (mut copy, mut entry) = (A::default(), EntryMeta::default());
+            for at in 0..=steps.len() {
+                if let Some(step) = at.checked_sub(1).map(|at| &steps[at]) {
+                    seen.push(Observation::default());
+                    self.calls.fetch_add(1, Ordering::Relaxed);
+                    let time: Timestamp = entry.time.after(Duration::from_millis(step.gap_millis()));
+                    entry = EntryMeta { index: Index::new(at as u64), time };
+                    seen[at].reply = apply(&mut copy, entry, &step.command, mode)?;
+                }
+                if has_state(at) && mode == Mode::Restarting {
+                    copy = restarted(&copy)?;
+                }
+                seen[at].state = has_state(at).then(|| (self.describe)(&copy));
+                self.check_invariants(&copy)?;
+            }
+            Ok(())
+        });
+        match applied {
+            Ok(()) => Ok(seen),
+            Err(broken) => Err(Flaw { broken, steps: steps[..seen.len() - 1].to_vec(), copies: vec![seen] }),
+        }
+    }
+
+    /// Checks the state of a replica. Returns a hash that equal states share, and the text that it is made
+    /// of.
+    pub(super) fn inspect(&self, state: &A) -> Result<(u64, String), BrokenInvariant> {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        self.check_invariants(state)?;
+        let text = (self.describe)(state);
+        Ok((Trace::hash_of_debug(&text), text))
+    }
+
+    fn check_invariants(&self, state: &A) -> crate::Check {
+        let check =
+            |(name, holds): &Invariant<A>| ensure(holds(state), name, || cut_off(&(self.describe)(state)));
+        self.invariants.iter().try_for_each(check)
+    }
+
+    /// Notes the commands that are applied next, for the report of an application that does not end.
+    pub(super) fn begin<C: Serialize>(&self, steps: &[Step<C>]) {
+        let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = (commands::encode(steps), calls);
+    }
+
+    pub(super) fn calls(&self) -> u64 {
+        self.calls.load(Ordering::Relaxed)
+    }
+
+    /// The commands of the present list, up to the one that is being applied.
+    pub(super) fn current(&self) -> Vec<Step<A::Command>> {
+        let (bytes, before) = &*self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        commands::decode(bytes).into_iter().take((self.calls() - before) as usize).collect()
+    }
+}
+
+/// Returns the reply, and the notifications if there are any.
+fn apply<A: Application>(
+    copy: &mut A,
+    entry: EntryMeta,
+    command: &A::Command,
+    mode: Mode,
+) -> Result<String, BrokenInvariant> {
+    let (mut bytes, decoded) = (Vec::new(), |bytes: &[u8]| codec::decode_exact::<A::Command>(bytes));
+    let decoded = (mode == Mode::Follower)
+        .then(|| codec::encode(command, &mut bytes).ok().and_then(|()| decoded(&bytes).ok()));
+    let undecodable =
+        || BrokenInvariant::new("a command can be decoded again", "see `quorate::codec::round_trip`");
+    let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
+    copy.tick(entry);
+    let reply = copy.apply(entry, decoded.as_ref().unwrap_or(command));
+    let notifications: Vec<_> = std::iter::from_fn(|| copy.next_notification()).collect();
+    Ok(if notifications.is_empty() { format!("{reply:?}") } else { format!("{:?}", (reply, notifications)) })
+}
+
+fn restarted<A: Application>(copy: &A) -> Result<A, BrokenInvariant> {
+    let (mut bytes, unreadable) =
+        (Vec::new(), |error: String| BrokenInvariant::new("a snapshot can be read back", error));
+    copy.write_snapshot(&mut bytes).map_err(|_| unreadable("postcard cannot encode the state".into()))?;
+    A::restore(&bytes).map_err(|error| unreadable(format!("postcard cannot decode it: {error}")))
+}
+
+/// Names the first part in which two `Debug` texts differ, if they do.
+fn difference(what: &str, one: &str, other: &str) -> Option<String> {
+    let [one, other] = (one != other).then(|| [one, other].map(|text| Value::parse(text).sorted()))?;
+    let (path, one, other) = one.difference(&other)?;
+    Some(format!(
+        "{what}{path} is {} at n1, and {} at n2",
+        cut_off(&one.to_string()),
+        cut_off(&other.to_string())
+    ))
+}
+
+pub(super) fn cut_off(text: &str) -> String {
+    text.char_indices().nth(300).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
+}

@@ -1,0 +1,207 @@
+//! What a failed check tells its user: a text, a test and a page.
+
+use super::commands::{self, Step};
+use super::copies::{Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_SNAPSHOT, cut_off};
+use super::shrink::shrink;
+use crate::report::{self, Page, Run};
+use crate::trace::{Happening, NodeView, Recorder, TraceEvent, Value};
+use crate::{BrokenInvariant, Violation};
+use quorate::Application;
+use std::fmt::{self, Debug, Write};
+use std::time::Duration;
+
+/// The text lists this many commands, at the beginning and at the end together.
+const MAX_LISTED: usize = 12;
+
+/// A mistake of an application. `Display` explains it, and has a test that repeats it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The claim that does not hold.
+    pub invariant: &'static str,
+    /// The `Debug` texts of the shrunk commands. Empty if only a cluster shows the mistake.
+    pub commands: Vec<String>,
+    /// These commands for [`Checker::replay`](super::Checker::replay).
+    pub input: Vec<u8>,
+    /// The path of its page.
+    pub page: String,
+    text: String,
+}
+
+/// The names of the test and of the application.
+#[derive(Clone, Debug)]
+pub(super) struct Origin {
+    pub(super) test: String,
+    application: &'static str,
+}
+
+impl Origin {
+    pub(super) fn of<A>() -> Self {
+        let path = std::any::type_name::<A>().split('<').next().unwrap_or_default();
+        Self { test: report::test_name(), application: path.rsplit("::").next().unwrap_or(path) }
+    }
+}
+
+impl Failure {
+    pub(super) fn of<A: Application>(
+        copies: &Copies<A>,
+        flaw: Flaw<A::Command>,
+        origin: &Origin,
+        seed: Option<u64>,
+    ) -> Self {
+        let before = flaw.steps.len();
+        let flaw = shrink(copies, flaw);
+        let source = seed.map_or_else(|| "the input".into(), |seed| format!("seed {seed}"));
+        let about = match flaw.steps.len() {
+            1 => format!("{source}, shrunk to 1 command"),
+            after if after < before => format!("{source}, shrunk from {before} to {after} commands"),
+            after => format!("{source}, {after} commands"),
+        };
+        Self::explain(copies, &flaw, about, origin, seed)
+    }
+
+    pub(super) fn endless<A: Application>(copies: &Copies<A>, patience: Duration, origin: &Origin) -> Self {
+        let steps = copies.current();
+        let call = if steps.is_empty() { "a call of the application" } else { "the last command" };
+        let detail =
+            format!("{call} has not ended within {patience:?}; if it is only slow, raise `patience`");
+        let seen = vec![Observation::default(); steps.len() + 1];
+        let flaw = Flaw { broken: BrokenInvariant::new("each call ends", detail), steps, copies: vec![seen] };
+        Self::explain(copies, &flaw, "not shrunk".into(), origin, None)
+    }
+
+    pub(super) fn in_cluster(violation: &Violation, mut page: Page, origin: &Origin) -> Self {
+        page.repeat = report::repeat_test(violation.seed);
+        let (path, text) = page.announce(violation, &origin.test);
+        Self { invariant: violation.invariant, commands: Vec::new(), input: Vec::new(), page: path, text }
+    }
+
+    fn explain<A: Application>(
+        copies: &Copies<A>,
+        flaw: &Flaw<A::Command>,
+        about: String,
+        origin: &Origin,
+        seed: Option<u64>,
+    ) -> Self {
+        let BrokenInvariant { invariant, detail } = &flaw.broken;
+        let detail = format!("{detail}{}", advice(invariant));
+        let input = commands::encode(&flaw.steps);
+        let (application, bytes) = (origin.application, input.escape_ascii());
+        let invariant_call = copies
+            .invariants
+            .iter()
+            .find(|(name, _)| name == invariant)
+            .map(|(name, _)| format!(".invariant({name:?}, holds)"));
+        let test = report::as_test(&format!(
+            "quorate_sim::check::<{application}>(){}.replay(b\"{bytes}\");",
+            invariant_call.unwrap_or_default()
+        ));
+        let mut run = Run::of(events(flaw, &detail));
+        (run.about, run.test) = (about.clone(), test.clone());
+        let mut page = Page::of(&origin.test, run);
+        page.repeat = seed.map(report::repeat_test).unwrap_or_default();
+        let path = page.save(&format!(
+            "{}-{}",
+            origin.test,
+            seed.map_or_else(|| application.into(), |seed| format!("seed-{seed}"))
+        ));
+        let repeat = seed.map(|_| format!("  repeat: {}\n", page.repeat)).unwrap_or_default();
+        let text = format!(
+            "violated: {invariant} ({about})\n{}  seen: {detail}\n  page: {path}\n{repeat}\n{test}",
+            listing(flaw)
+        );
+        let commands = flaw.steps.iter().map(|step| format!("{:?}", step.command)).collect();
+        Self { invariant, commands, input, page: path, text }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+fn advice(invariant: &str) -> &'static str {
+    match invariant {
+        DETERMINISTIC => {
+            "\n  The application is not deterministic: n1 and n2 have applied the same commands. Look for the order of a\n  \
+             hash map or set, the clock (use `entry.time`), random numbers, and statics or anything else of the node."
+        }
+        WHOLE_SNAPSHOT => {
+            "\n  n2 has restarted from a snapshot. Look for a field that serde skips, or that `encode` forgets. If it may\n  \
+             differ between nodes, as a cache does, leave it out with `compare`."
+        }
+        WHOLE_COMMAND => {
+            "\n  n2 has decoded the commands from the log, as a follower does. Look for a field that serde skips."
+        }
+        _ => "",
+    }
+}
+
+/// A line for each command, with its replies.
+fn listing<C: Debug>(Flaw { steps, copies, .. }: &Flaw<C>) -> String {
+    let mut text = String::new();
+    for (number, step) in (1..).zip(steps) {
+        if steps.len() > MAX_LISTED && (MAX_LISTED / 2 + 1..=steps.len() - MAX_LISTED / 2).contains(&number) {
+            text.push_str(if number == MAX_LISTED / 2 + 1 { "      …\n" } else { "" });
+            continue;
+        }
+        let replies: Vec<_> =
+            copies.iter().filter_map(|seen| seen.get(number)).map(|seen| cut_off(&seen.reply)).collect();
+        let reply = match &replies[..] {
+            [one, other] if one != other && !other.is_empty() => {
+                format!(" -> {one} at n1, but {other} at n2")
+            }
+            [one, ..] if !one.is_empty() => format!(" -> {one}"),
+            _ => String::new(),
+        };
+        let gap = (step.gap_millis() != 1)
+            .then(|| format!("after {:?}: ", Duration::from_millis(step.gap_millis())));
+        let _ = writeln!(
+            text,
+            "  {number:>3} {}{}{reply}",
+            gap.unwrap_or_default(),
+            cut_off(&format!("{:?}", step.command))
+        );
+    }
+    text
+}
+
+/// Each copy is a node, and each command a step.
+fn events<C: Debug>(Flaw { broken, steps, copies }: &Flaw<C>, detail: &str) -> Vec<TraceEvent> {
+    let (mut recorder, mut micros) = (Recorder::default(), 0);
+    for at in 0..=steps.len() {
+        let step = at.checked_sub(1).map(|at| &steps[at]);
+        micros += 1_000 * step.map_or(0, Step::gap_millis);
+        recorder.at(at as u64, micros);
+        for (node, seen) in (1..).zip(copies).filter_map(|(node, seen)| Some((node, seen.get(at)?))) {
+            let text = step.map(|step| cut_off(&format!("{:?}", step.command)));
+            recorder.push(
+                node,
+                text.map_or(Happening::Start, |text| {
+                    let name = Some(Value::parse(&text).variant())
+                        .filter(|name| !name.is_empty())
+                        .unwrap_or("command")
+                        .into();
+                    Happening::Request { number: 0, name, text, refusal: None }
+                }),
+            );
+            if !seen.reply.is_empty() {
+                recorder.push(
+                    node,
+                    Happening::Event { name: "reply".into(), text: cut_off(&seen.reply), ends: None },
+                );
+            }
+            let Some(state) = &seen.state else { continue };
+            if node == 2 && broken.invariant == WHOLE_SNAPSHOT {
+                recorder.push(node, Happening::Fault { text: "restarts from a snapshot".into() });
+            }
+            recorder
+                .state(node, NodeView::labelled(cut_off(&seen.reply)).parts("", &format_args!("{state}")));
+        }
+    }
+    recorder.violation(broken.invariant, detail);
+    recorder.events
+}

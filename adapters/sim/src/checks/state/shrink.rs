@@ -1,0 +1,104 @@
+//! Shortens the commands of a flaw, and simplifies each one.
+
+use super::commands::Step;
+use super::copies::{Copies, DETERMINISTIC, Flaw, Mode};
+use quorate::Application;
+use std::time::Duration;
+
+/// The commands of all lists that are tried for one flaw, if copies are compared. Otherwise a try is ten
+/// times cheaper.
+const BUDGET_COMMANDS: usize = 6_000;
+/// Simpler forms of one command that are tried.
+const MAX_SIMPLER: usize = 60;
+
+struct Shrinker<'c, A: Application> {
+    copies: &'c Copies<A>,
+    best: Flaw<A::Command>,
+    budget: usize,
+}
+
+pub(super) fn shrink<A: Application>(copies: &Copies<A>, flaw: Flaw<A::Command>) -> Flaw<A::Command> {
+    let budget = BUDGET_COMMANDS * if flaw.copies.len() == 1 { 10 } else { 1 };
+    let mut shrinker = Shrinker { copies, best: flaw, budget };
+    // Each round uses up some of the budget.
+    while shrinker.remove_commands() | shrinker.simplify_commands() {}
+    if shrinker.best.broken.invariant == DETERMINISTIC && shrinker.best.steps.len() > 1 {
+        shrinker.wait_for_the_clock();
+    }
+    let Shrinker { best, .. } = shrinker;
+    // A flaw of one copy was shrunk without its states.
+    let observed = (best.copies.len() == 1).then(|| copies.observe(&best.steps, Mode::Original).err());
+    observed.flatten().unwrap_or(best)
+}
+
+impl<A: Application> Shrinker<'_, A> {
+    /// Delta debugging: removes halves, then quarters, and so on.
+    fn remove_commands(&mut self) -> bool {
+        let (before, mut size) = (self.best.steps.len(), self.best.steps.len().div_ceil(2));
+        while size > 0 {
+            let mut at = 0;
+            while at < self.best.steps.len() {
+                let steps = &self.best.steps;
+                if !self.adopt([&steps[..at], &steps[(at + size).min(steps.len())..]].concat()) {
+                    at += size;
+                }
+            }
+            size /= 2;
+        }
+        self.best.steps.len() < before
+    }
+
+    fn simplify_commands(&mut self) -> bool {
+        let (mut has_changed, mut at) = (false, 0);
+        while let Some(Step { gap, command }) = self.best.steps.get(at).cloned() {
+            let sooner = (gap != 0).then(|| Step { gap: 0, command: command.clone() });
+            let simpler =
+                (self.copies.shrink)(&command).take(MAX_SIMPLER).map(|command| Step { gap, command });
+            // Equal commands often have to stay equal, so they change together first.
+            let text = format!("{command:?}");
+            let equal: Vec<_> = (at..self.best.steps.len())
+                .filter(|other| format!("{:?}", self.best.steps[*other].command) == text)
+                .collect();
+            let places = [&equal[..], &equal[..1]];
+            let is_simpler = sooner.into_iter().chain(simpler).any(|step| {
+                places[..equal.len().min(2)].iter().any(|places| {
+                    let mut steps = self.best.steps.clone();
+                    places.iter().for_each(|place| steps[*place] = step.clone());
+                    self.adopt(steps)
+                })
+            });
+            has_changed |= is_simpler;
+            at += usize::from(!is_simpler);
+        }
+        has_changed
+    }
+
+    /// A clock that counts seconds shows in no quick try. So all short lists are tried at once, over one
+    /// second.
+    fn wait_for_the_clock(&mut self) {
+        let (steps, last) = (&self.best.steps, self.best.steps.len() - 1);
+        let singles = steps.iter().map(|step| vec![step.clone()]);
+        let pairs = (0..last).map(|at| vec![steps[at].clone(), steps[last].clone()]);
+        let shorter = self.copies.examine_later(singles.chain(pairs).collect());
+        if let Some(shorter) = shorter.filter(|flaw| flaw.steps.len() < steps.len()) {
+            self.best = shorter;
+        }
+    }
+
+    /// Keeps these commands if they violate the same invariant.
+    fn adopt(&mut self, steps: Vec<Step<A::Command>>) -> bool {
+        let Some(budget) = self.budget.checked_sub(steps.len() + 1) else { return false };
+        self.budget = budget;
+        let (copies, invariant) = (self.copies, self.best.broken.invariant);
+        let flaw = match (self.best.copies.len(), invariant) {
+            (1, _) => copies.apply_all(&steps, Mode::Original, |_| false).err(),
+            (_, DETERMINISTIC) => copies.observe(&steps, Mode::Original).ok().and_then(|first| {
+                // A clock that counts milliseconds has moved then.
+                std::thread::sleep(Duration::from_micros(1_100));
+                (0..if steps.len() <= 8 { 32 } else { 8 }).find_map(|_| copies.compare_again(&steps, &first))
+            }),
+            (..) => copies.examine(&steps, 0),
+        };
+        flaw.filter(|flaw| flaw.broken.invariant == invariant).map(|flaw| self.best = flaw).is_some()
+    }
+}

@@ -1,0 +1,102 @@
+//! What the playground runs: a machine, and a list of actions with their steps.
+//!
+//! The page keeps no state but this list, which is in its address. It repeats the list after each action, in
+//! the same code as WebAssembly, and draws the events as a [report](crate::report) does.
+
+mod pictures;
+mod services;
+mod session;
+mod stories;
+mod story;
+
+pub use pictures::pictures;
+pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips};
+pub use session::{Played, Session};
+pub use stories::stories;
+pub use story::Story;
+
+use crate::explore::ExploredWorkload;
+use crate::trace::Trace;
+use crate::workloads::*;
+use quorate::election::{Bully, Ring};
+use serde_json::json;
+
+/// A machine with one of its workloads.
+struct Playable {
+    name: &'static str,
+    /// The source of the type of the machine, and of the function that makes the workload of a seed.
+    source: (&'static str, &'static str),
+    play: fn(&Session, u64) -> Played,
+}
+
+macro_rules! playable {
+    ($($name:literal: $machine:ty = $workload:expr;)*) => {
+        &[$(Playable {
+            name: $name,
+            source: (stringify!($machine), stringify!($workload)),
+            play: |session, until| session.play_with::<$machine, _>($workload, until),
+        }),*]
+    };
+}
+
+/// Workloads without faults and clients. Their requests come from a person.
+const CALM: &[Playable] = playable! {
+    "raft": raft::Machine = |_| raft::Proposals::scripted();
+    "raft-by-hand": raft::Machine = |_| raft::Proposals::explored();
+    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default();
+    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default();
+    "commit": two_phase::Machine = |_| two_phase::Transactions::explored();
+    "three-phase": three_phase::Machine = |_| three_phase::Transactions::scripted();
+    "register": paxos::register::ExploredMachine = |_| paxos::register::Changes::explored();
+    "mutex": mutex::Machine = mutex::Clients::new;
+    "bully": election::Machine<Bully> = election::Observers::new;
+    "ring": election::Machine<Ring> = election::Observers::new;
+    "swim": swim::Machine = swim::Observer::new;
+    "counters": counters::Machine = counters::Clients::new;
+};
+
+/// Workloads with the faults and the clients of a seed. The page has no room for the other [`MACHINES`].
+const SEEDED: &[Playable] = playable! {
+    "raft": raft::Machine = raft::Proposals::new;
+    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default();
+    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default();
+    "commit": two_phase::Machine = two_phase::Transfers::new;
+    "swim": swim::Machine = swim::Observer::new;
+    "counters": counters::Machine = counters::Clients::new;
+    "mutex": mutex::Machine = mutex::Clients::new;
+    "three-phase": three_phase::Machine = three_phase::Transactions::new;
+    "bully": election::Machine<Bully> = election::Observers::new;
+    "ring": election::Machine<Ring> = election::Observers::new;
+};
+
+/// Answers the page. `address` is a [`Session`] with one more parameter, `step`, up to which it is played.
+/// The result is JSON: a [`Played`], or an `error`.
+#[must_use]
+pub fn answer(address: &str) -> String {
+    let step = address.split('&').find_map(|parameter| parameter.strip_prefix("step=")?.parse().ok());
+    match address.parse::<Session>() {
+        Ok(session) => serde_json::to_string(&session.play(step.unwrap_or(0))).expect("all keys are texts"),
+        Err(error) => json!({ "error": error }).to_string(),
+    }
+}
+
+/// The page, around the WebAssembly module that exports [`answer`].
+#[must_use]
+pub fn page(module: &[u8]) -> String {
+    let has = |list: &[Playable], name| list.iter().any(|playable| playable.name == name);
+    let by_hand = ("raft-by-hand", "Raft, whose timers take an hour unless you let them expire");
+    let machines = MACHINES.iter().map(|machine| (machine.name, machine.about)).chain([by_hand]);
+    let machines = machines.filter(|(name, _)| has(CALM, *name) || has(SEEDED, *name));
+    let machines = machines.map(|(name, about)| json!({ "name": name, "about": about, "calm": has(CALM, name), "seeded": has(SEEDED, name) }));
+    let mut version = Trace::default();
+    version.mix_bytes(module);
+    let index = json!({
+        "version": format!("{:08x}", version.digest() >> 32),
+        "machines": Vec::from_iter(machines),
+        "stories": stories(),
+    });
+    crate::report::html(
+        &[("index", index.to_string().as_bytes()), ("module", module)],
+        include_str!("playground/playground.js"),
+    )
+}

@@ -1,0 +1,181 @@
+// The events of a run, indexed for drawing. Nothing here knows a protocol.
+
+const TRACE_VERSION = 1;
+
+/** The bytes of a data element of this page. */
+async function unpack(id) {
+  const text = atob(document.getElementById(`${id}-data`).textContent);
+  const bytes = new Uint8Array(text.length);
+  for (let at = 0; at < text.length; at++) bytes[at] = text.charCodeAt(at);
+  return new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream('deflate'))).arrayBuffer();
+}
+
+/** The first position in a sorted list at which `isAfter` holds, or its length. */
+function bisect(list, isAfter) {
+  let [low, high] = [0, list.length];
+  while (low < high) {
+    const middle = (low + high) >> 1;
+    [low, high] = isAfter(list[middle]) ? [low, middle] : [middle + 1, high];
+  }
+  return low;
+}
+
+function formatTime(micros) {
+  if (micros >= 600e6) return `${(micros / 60e6).toFixed(0)} min`;
+  return micros < 1e6 ? `${(micros / 1e3).toFixed(1)} ms` : `${(micros / 1e6).toFixed(3)} s`;
+}
+
+/** A text with the short names that events have. */
+function plain(text) {
+  const ids = text.replace(/\b(NodeId|Term|Index)\((\d+)\)/g, (_, type, number) => type[0].toLowerCase() + number);
+  return ids.replace(/\bSome\((\w+)\)/g, '$1').replace(/\b(t\d+)\.(i\d+)\b/g, '$2/$1');
+}
+
+/** True if a text has this word, and not only a longer one. */
+function mentions(text, word) {
+  return text.split(word).some((before, at, parts) => at + 1 < parts.length && !/\w$/.test(before) && !/^\w/.test(parts[at + 1]));
+}
+
+class Run {
+  constructor({events, odds = [], about = '', test = ''}) {
+    Object.assign(this, {events, odds, about, test});
+    this.steps = []; // {step, micros, events}
+    this.messages = new Map(); // by frame: {send, ends}
+    this.requests = new Map(); // by number: {request, outcome}
+    this.lanes = new Map(); // by name: {node, spans, writes, states}
+    this.cuts = [];
+    const nodes = events.reduce((most, event) => Math.max(most, event.node, event.to ?? 0), 0);
+    for (let node = 1; node <= nodes; node++) this.lane(`n${node}`, node);
+    for (const event of events) this.add(event);
+    this.last = events.at(-1)?.step ?? 0;
+    this.violation = events.findLast(event => event.kind == 'violation');
+    this.cause = this.findCause();
+  }
+
+  lane(name, node = 0) {
+    if (!this.lanes.has(name)) this.lanes.set(name, {name, node, spans: [], writes: [], synced: 0, states: []});
+    return this.lanes.get(name);
+  }
+
+  add(event) {
+    const {step, micros, kind} = event;
+    if (this.steps.at(-1)?.step != step) this.steps.push({step, micros, events: []});
+    this.steps.at(-1).events.push(event);
+    const lane = kind == 'actor' ? this.lane(event.name) : this.lanes.get(`n${event.node}`);
+    const relabel = (label, isOff = false) => {
+      const last = lane.spans.at(-1);
+      if (last?.label == label) return false;
+      if (last) last.to = step;
+      return lane.spans.push({from: step, to: Infinity, label, isOff}) > 0;
+    };
+    const sync = count => lane.writes.slice(lane.synced, lane.synced + count).forEach(write => {
+      write.to = step;
+      lane.synced++;
+    });
+    if (kind == 'start' || kind == 'resume') relabel(kind == 'start' ? '' : lane.label ?? '');
+    else if (kind == 'pause') relabel('paused', true);
+    else if (kind == 'crash') [relabel('down', true), sync(Infinity)];
+    else if (kind == 'actor') relabel(event.label, event.label == 'paused');
+    else if (kind == 'save') lane.writes.push({from: step, to: Infinity});
+    else if (kind == 'durable') sync(event.count);
+    else if (kind == 'send') this.messages.set(event.frame, {send: event, ends: []});
+    else if (kind == 'receive' || kind == 'drop') this.messages.get(event.frame)?.ends.push(event);
+    else if (kind == 'request' && event.refusal == null) this.requests.set(event.number, {request: event});
+    else if (kind == 'event' && this.requests.has(event.ends)) this.requests.get(event.ends).outcome = event;
+    else if (kind == 'links') {
+      if (this.cuts.length) this.cuts.at(-1).to = step;
+      this.cuts.push({from: step, to: Infinity, links: event.cut});
+    } else if (kind == 'state') {
+      lane.states.push(event);
+      lane.label = event.label;
+      event.isRelabelled = !lane.spans.at(-1)?.isOff && relabel(event.label);
+    }
+  }
+
+  /** The step at which the share of failing futures rises most, unless nearly all fail anyway. */
+  findCause() {
+    const share = ([, fails, tries]) => fails / tries;
+    const rises = this.odds.slice(1).map((point, at) => ({
+      step: point[0], before: share(this.odds[at]), after: share(point),
+      // A rise counts as far as it lasts.
+      rise: Math.min(...this.odds.slice(at + 1, at + 4).map(share)) - share(this.odds[at]),
+    }));
+    const steepest = rises.reduce((best, other) => other.rise > best.rise ? other : best, {rise: 0.15});
+    return steepest.step === undefined ? null : steepest;
+  }
+
+  /** The transaction, the name or the commands that the violation is about, if messages have them too. */
+  findSubject() {
+    const text = this.violation?.text ?? '';
+    const words = text.match(/(?<=command )\d+/g) ?? text.match(/\bn\d+\.\d+\b|"[a-z]{2,}"/i) ?? [];
+    return words.filter(word => [...this.messages.values()].some(({send}) => mentions(send.text, word)));
+  }
+
+  /** The text of the message, the record or the request that an event belongs to. Other events have none. */
+  contentOf(event) {
+    if (event.frame !== undefined) return this.sendOf(event)?.text;
+    if (event.kind == 'event') return `${this.requests.get(event.ends)?.request.text ?? ''} ${event.text}`;
+    return ['request', 'save'].includes(event.kind) ? event.text : undefined;
+  }
+
+  sendOf(event) {
+    return this.messages.get(event.frame)?.send;
+  }
+
+  /** True for what goes on all the time: heartbeats, their timers, syncs and refused requests. */
+  isRoutine(event) {
+    if (event.frame !== undefined) return /^Heartbeat/.test(this.sendOf(event)?.name);
+    if (event.kind == 'state') return !event.isRelabelled;
+    // The event of the links tells what a partition changes, if anything.
+    if (event.kind == 'fault' && event.text.endsWith('Partition')) return true;
+    return ['wake', 'durable'].includes(event.kind) || event.refusal != null || /^(storage is short|its clock jumps)/.test(event.text);
+  }
+
+  /** The fields of a node after a step, and the values that those which changed in it had before. */
+  stateAt(lane, step) {
+    const [fields, old] = [new Map(), new Map()];
+    for (const event of lane.states) {
+      if (event.step > step) break;
+      for (const [name, text] of event.fields) {
+        if (event.step == step && event != lane.states[0] && !old.has(name)) old.set(name, fields.get(name));
+        text == null ? fields.delete(name) : fields.set(name, text);
+      }
+    }
+    return {fields, old};
+  }
+
+  spanAt(lane, step) {
+    return lane.spans[bisect(lane.spans, span => span.from > step) - 1];
+  }
+
+  /** A sentence about an event. */
+  say(event) {
+    const [node, send] = [event.node ? `n${event.node} ` : '', this.sendOf(event)];
+    switch (event.kind) {
+      case 'start': return `${node}starts`;
+      case 'crash': return `${node}crashes${event.lost ? ` and loses ${event.lost} unsynced records` : ''}`;
+      case 'pause': return `${node}is paused`;
+      case 'resume': return `${node}resumes`;
+      case 'wake': return `${node}timer`;
+      case 'request': return `${node}${event.refusal == null ? `accepts ${event.text}` : `refuses ${event.text}: ${event.refusal}`}`;
+      case 'send': return `${node}→ n${event.to}${['delivered', 'held'].includes(event.fate) ? '' : ` (${event.fate})`} ${event.text}`;
+      case 'receive': return `${node}← ${send ? `n${send.node} ${send.text}` : 'an earlier message'}`;
+      case 'drop': return `${node}does not get ${send?.name ?? 'a message'}: ${event.reason}`;
+      case 'save': return `${node}writes ${event.text}`;
+      case 'durable': return `${node}has synced ${event.count} record${event.count == 1 ? '' : 's'}`;
+      case 'event': return `${node}reports ${event.text}`;
+      case 'links': return event.cut.length ? `links cut: ${describeLinks(event.cut)}` : 'all links work again';
+      case 'fault': return `${node}⚡︎ ${event.text}`;
+      case 'state': return `n${event.node}: ${event.label}`;
+      case 'actor': return `${event.name}: ${event.label || 'idle'}`;
+      case 'violation': return `violated: ${plain(event.text)}`;
+      default: return `${node}${event.kind}`;
+    }
+  }
+}
+
+function describeLinks(links) {
+  const isMutual = ([from, to]) => links.some(([a, b]) => a == to && b == from);
+  const shown = links.filter(link => !isMutual(link) || link[0] < link[1]);
+  return shown.map(link => `n${link[0]}${isMutual(link) ? '–' : '→'}n${link[1]}`).join(', ');
+}

@@ -1,0 +1,13 @@
+//! What happened in a run: a hash to compare runs, and typed events for text, pages and pictures.
+
+mod digest;
+mod event;
+mod recorder;
+mod value;
+mod view;
+
+pub(crate) use digest::{Trace, hash_snapshot};
+pub use event::{Happening, TRACE_VERSION, TraceEvent, read_trace, write_trace};
+pub(crate) use recorder::Recorder;
+pub(crate) use value::Value;
+pub use view::NodeView;

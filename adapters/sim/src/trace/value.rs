@@ -1,0 +1,291 @@
+//! The `Debug` text of any value, as a tree. All that a report knows of a protocol comes from there.
+
+use std::fmt::{self, Write};
+
+/// Deeper brackets count as text.
+const MAX_DEPTH: usize = 48;
+/// Items of a list that a short text shows.
+const MAX_ITEMS: usize = 12;
+/// A field whose short text is longer is split into its parts.
+const MAX_FIELD_CHARS: usize = 48;
+/// Fields that hold the content of an envelope.
+const CONTENTS: [&str; 10] =
+    ["outcome", "inner", "message", "body", "kind", "answer", "event", "request", "command", "operation"];
+/// Fields that change all the time, and explain nothing.
+const NOISE: [&str; 8] =
+    ["rng", "now", "ledger", "timing", "sent_at", "round_trip_micros", "sync_micros", "nonce"];
+
+/// `name`, `name(a, b)`, `name { key: a }`, `[a, b]`, or `[a] b`, whose bracket is a space.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Value<'t> {
+    name: &'t str,
+    bracket: Option<char>,
+    items: Vec<(Option<Value<'t>>, Value<'t>)>,
+}
+
+impl<'t> Value<'t> {
+    /// A text of another form is one name.
+    pub(crate) fn parse(text: &'t str) -> Self {
+        let mut rest = text;
+        Self::read(&mut rest, 0).filter(|_| rest.is_empty()).unwrap_or(Self { name: text, ..Self::default() })
+    }
+
+    fn read(rest: &mut &'t str, depth: usize) -> Option<Self> {
+        let (name, after) = rest.split_at(name_bytes(rest));
+        let mut value = Self { name: name.trim(), ..Self::default() };
+        *rest = after;
+        let Some(open) = rest.chars().next().filter(|open| "([{".contains(*open)) else { return Some(value) };
+        (value.bracket, *rest) = (Some(open), &rest[1..]);
+        if depth >= MAX_DEPTH {
+            return None;
+        }
+        // Each turn takes a comma or ends.
+        loop {
+            if let Some(after) = rest.trim_start().strip_prefix(closing(open)) {
+                *rest = after.trim_start();
+                if rest.is_empty() || rest.starts_with([',', ':', ')', ']', '}']) {
+                    return Some(value);
+                }
+                let items = vec![(None, value), (None, Self::read(rest, depth + 1)?)];
+                return Some(Self { name: "", bracket: Some(' '), items });
+            }
+            let mut item = (None, Self::read(rest, depth + 1)?);
+            if let Some(after) = rest.strip_prefix(": ") {
+                *rest = after;
+                item = (Some(item.1), Self::read(rest, depth + 1)?);
+            }
+            value.items.push(item);
+            *rest = rest.strip_prefix(',').or(rest.starts_with(closing(open)).then_some(*rest))?;
+        }
+    }
+
+    /// Sorts all maps and sets, so that the order of a hash table makes no difference.
+    pub(crate) fn sorted(mut self) -> Self {
+        self.items =
+            self.items.into_iter().map(|(key, item)| (key.map(Self::sorted), item.sorted())).collect();
+        if self.name.is_empty() && self.bracket == Some('{') {
+            self.items.sort();
+        }
+        self
+    }
+
+    /// The path to the first part in which two values differ, and both forms of it.
+    pub(crate) fn difference<'v>(&'v self, other: &'v Self) -> Option<(String, &'v Self, &'v Self)> {
+        let keys = |value: &'v Self| value.items.iter().map(|(key, _)| key);
+        if (self.name, self.bracket) != (other.name, other.bracket) || !keys(self).eq(keys(other)) {
+            return Some((String::new(), self, other));
+        }
+        self.items.iter().zip(&other.items).enumerate().find_map(|(at, ((key, one), (_, other)))| {
+            let (path, one, other) = one.difference(other)?;
+            Some((
+                format!(".{}{path}", key.as_ref().map_or_else(|| at.to_string(), Self::to_string)),
+                one,
+                other,
+            ))
+        })
+    }
+
+    /// The named fields.
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&'t str, &Self)> {
+        self.items.iter().filter_map(|(key, item)| Some((key.as_ref()?.name, item)))
+    }
+
+    /// The innermost variant: `AppendEntries` of `Raft(AppendEntries { .. })`.
+    pub(crate) fn variant(&self) -> &'t str {
+        let is_number = |value: &Self| value.only_item().is_some_and(|item| !item.is_named());
+        let wrapped = self.only_item().map(|item| match (item.bracket, &item.items[..]) {
+            (Some('['), [(None, only)]) => only,
+            _ => item,
+        });
+        let wrapped = wrapped.filter(|item| !is_number(item));
+        let content = CONTENTS.iter().find_map(|key| self.field(key)).or(wrapped);
+        let content =
+            content.map(|content| content.only_item().filter(|_| content.name == "Some").unwrap_or(content));
+        content.filter(|content| content.is_named() && !content.is_id()).map_or(self.name, Self::variant)
+    }
+
+    /// Returns true if this event names the ticket of a request, near its top.
+    pub(crate) fn names(&self, ticket: &Self) -> bool {
+        let ticket = ticket.only_item().filter(|inner| inner.is_named()).unwrap_or(ticket);
+        self.contains(ticket, if ticket.is_named() { 3 } else { 0 })
+    }
+
+    fn contains(&self, part: &Self, depth: usize) -> bool {
+        self == part || depth > 0 && self.items.iter().any(|(_, item)| item.contains(part, depth - 1))
+    }
+
+    /// A text for people: `n1` for a node, `t2` for a term, `i3` for an index, and the end of a long number.
+    pub(crate) fn short(&self) -> String {
+        let mut text = String::new();
+        self.write_short("", &mut text).expect("a string has room");
+        text
+    }
+
+    fn write_short(&self, key: &str, to: &mut String) -> fmt::Result {
+        let prefixes = [
+            ("NodeId", "n"),
+            ("Term", "t"),
+            ("Index", "i"),
+            ("GroupId", "g"),
+            ("Some", ""),
+            ("BoundedVec", ""),
+        ];
+        let prefix = prefixes.iter().find(|(name, _)| *name == self.name).map(|(_, prefix)| *prefix);
+        let repeats_key = !key.is_empty() && self.name.to_lowercase().contains(key);
+        let pair = match self.name {
+            "Position" => self.field("index").zip(self.field("term")),
+            "TxId" => self.field("coordinator").zip(self.field("number")),
+            _ => None,
+        };
+        match (self.only_item(), pair) {
+            (Some(item), _) if prefix.is_some() || repeats_key => {
+                to.push_str(prefix.unwrap_or_default());
+                item.write_short(key, to)
+            }
+            (_, Some((first, second))) => write!(
+                to,
+                "{}{}{}",
+                first.short(),
+                if self.name == "TxId" { "." } else { "/" },
+                second.short()
+            ),
+            _ if self.name.len() > 14 && self.name.bytes().all(|byte| byte.is_ascii_digit()) => {
+                write!(to, "…{}", &self.name[self.name.len() - 3..])
+            }
+            _ => {
+                let mut items: Vec<_> = self.shown_items().take(MAX_ITEMS).map(Self::short_item).collect();
+                let more = self.shown_items().count() - items.len();
+                items.extend((more > 0).then(|| format!("{more} more")));
+                self.write_around(&items, to)
+            }
+        }
+    }
+
+    fn short_item((key, item): &(Option<Self>, Self)) -> String {
+        let mut text = key.as_ref().map(|key| key.short() + ": ").unwrap_or_default();
+        item.write_short(key.as_ref().map_or("", |key| key.name), &mut text).expect("a string has room");
+        text
+    }
+
+    fn write_around(&self, items: &[String], to: &mut impl Write) -> fmt::Result {
+        match self.bracket {
+            None => to.write_str(self.name),
+            Some(' ') => to.write_str(&items.join(" ")),
+            Some('{') if !self.name.is_empty() => write!(to, "{} {{ {} }}", self.name, items.join(", ")),
+            Some(open) => write!(to, "{}{open}{}{}", self.name, items.join(", "), closing(open)),
+        }
+    }
+
+    /// Adds each part that has a short text to `fields`, under its path.
+    pub(crate) fn flatten(&self, path: &str, fields: &mut Vec<(String, String)>) {
+        let text = Some(self).filter(|value| value.size() <= MAX_FIELD_CHARS).map(Self::short);
+        let is_root = path.is_empty() && self.bracket.is_some();
+        if self.items.is_empty()
+            || !is_root && text.as_ref().is_some_and(|text| text.len() <= MAX_FIELD_CHARS)
+        {
+            return fields.push((path.into(), text.unwrap_or_else(|| self.short())));
+        } else if let Some(item) = self.only_item() {
+            return item.flatten(path, fields);
+        }
+        for (at, (key, item)) in self.shown_items().enumerate().take(8 * MAX_ITEMS) {
+            let key = key.as_ref().map_or_else(|| at.to_string(), Self::short);
+            item.flatten(&if path.is_empty() { key } else { format!("{path}.{key}") }, fields);
+        }
+    }
+
+    fn size(&self) -> usize {
+        1 + self.items.iter().map(|(_, item)| item.size()).sum::<usize>()
+    }
+
+    fn shown_items(&self) -> impl Iterator<Item = &(Option<Self>, Self)> {
+        let is_noise = |key: &Self| NOISE.contains(&key.name) || key.name.ends_with("epoch");
+        self.items.iter().filter(move |(key, _)| !key.as_ref().is_some_and(is_noise))
+    }
+
+    fn field(&self, name: &str) -> Option<&Self> {
+        self.fields().find(|(key, _)| *key == name).map(|(_, item)| item)
+    }
+
+    fn only_item(&self) -> Option<&Self> {
+        if let (Some('('), [(None, item)]) = (self.bracket, &self.items[..]) { Some(item) } else { None }
+    }
+
+    fn is_named(&self) -> bool {
+        self.name.starts_with(char::is_uppercase)
+    }
+
+    fn is_id(&self) -> bool {
+        self.name.ends_with("Id") || ["Position", "Ballot", "None", "Some"].contains(&self.name)
+    }
+}
+
+/// The whole text.
+impl fmt::Display for Value<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = |(key, item): &(Option<Self>, Self)| match key {
+            Some(key) => format!("{key}: {item}"),
+            None => item.to_string(),
+        };
+        self.write_around(&Vec::from_iter(self.items.iter().map(text)), f)
+    }
+}
+
+const fn closing(open: char) -> char {
+    match open {
+        '(' => ')',
+        '[' => ']',
+        _ => '}',
+    }
+}
+
+/// The length of the text before the first bracket or separator outside of quotes.
+fn name_bytes(text: &str) -> usize {
+    let (bytes, mut at, mut quote) = (text.as_bytes(), 0, None);
+    while let Some(&byte) = bytes.get(at) {
+        match (byte, quote) {
+            (b'\\', Some(_)) => at += 1,
+            (_, Some(open)) => quote = quote.filter(|_| byte != open),
+            (b'"' | b'\'', None) => quote = Some(byte),
+            (b'(' | b'[' | b'{' | b')' | b']' | b'}' | b',', None) => return at,
+            (b':', None) if bytes.get(at + 1) == Some(&b' ') => return at,
+            (_, None) => {}
+        }
+        at += 1;
+    }
+    text.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const APPEND: &str = "WithGroup { group: GroupId(1), inner: Raft(AppendEntries { term: Term(2), prev: Position \
+                          { term: Term(1), index: Index(7) }, round: Round(3), sent_at: 5, text: \"a, }\" }) }";
+
+    #[test]
+    fn text_is_shortened_and_named_by_its_innermost_variant() {
+        let value = Value::parse(APPEND);
+        assert_eq!((value.variant(), value.to_string().as_str()), ("AppendEntries", APPEND));
+        let inner = "AppendEntries { term: t2, prev: i7/t1, round: 3, text: \"a, }\" }";
+        assert_eq!(value.short(), format!("WithGroup {{ group: g1, inner: Raft({inner}) }}"));
+        assert_eq!(Value::parse("Store(Ticket(7))").variant(), "Store");
+    }
+
+    #[test]
+    fn only_maps_and_sets_are_sorted() {
+        let sorted = Value::parse("A { z: {2: [2, 1], 1: []}, a: {'}', 'a'} }").sorted();
+        assert_eq!(sorted.to_string(), "A { z: {1: [], 2: [2, 1]}, a: {'a', '}'} }");
+    }
+
+    quickcheck::quickcheck! {
+        fn any_text_has_a_tree(parts: Vec<(u8, String)>) -> bool {
+            let part = |(kind, text): &(u8, String)| {
+                ["(", ")", "[", "]", "{", "}", ", ", ": ", "\"", "\\", "A", text][usize::from(kind % 12)].to_owned()
+            };
+            let text: String = parts.iter().map(part).collect();
+            let value = Value::parse(&text).sorted();
+            value.flatten("", &mut Vec::new());
+            text.contains(value.variant())
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Each folder of the simulator imports only those before it.
+
+use std::fs;
+use std::path::Path;
+
+const ROOMS: [&str; 7] = ["trace", "world", "report", "explore", "checks", "workloads", "playground"];
+
+fn code(path: &Path) -> String {
+    let Ok(entries) = fs::read_dir(path) else {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        return text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    };
+    entries.map(|entry| code(&entry.expect("an entry").path())).collect()
+}
+
+#[test]
+fn rooms_import_only_those_before_them() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    assert_eq!(source.read_dir().expect("a folder").count(), 2 * ROOMS.len() + 1, "something is in no room");
+    for (at, room) in ROOMS.iter().enumerate() {
+        let code = code(&source.join(room)) + &code(&source.join(format!("{room}.rs")));
+        for later in &ROOMS[at + 1..] {
+            assert!(!code.contains(&format!("crate::{later}")), "{room} imports {later}");
+        }
+    }
+}
