@@ -223,6 +223,7 @@ pub(crate) mod tests {
     use quorate::{Input, Instant, Machine, NodeId, Output, Records, RestoreError, StoredState};
 
     /// A machine without outputs. The first byte of a record is its group, and a checkpoint ends with `!`.
+    #[derive(Debug)]
     struct SilentMachine;
 
     impl Machine for SilentMachine {

@@ -42,7 +42,7 @@ pub enum Outcome {
     Bytes(Vec<u8>),
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub enum Message {
     Add { sequence: u64, amount: u64 },
     Acknowledge { sequence: u64 },
@@ -56,6 +56,7 @@ pub struct NodeSum {
     pub total: u64,
 }
 
+#[derive(Debug)]
 pub enum Record {
     Add { of: NodeId, sequence: u64, amount: u64 },
     Checkpoint { keep: SnapshotId, sums: Vec<NodeSum> },
@@ -74,6 +75,7 @@ pub enum Event<'a> {
 #[derive(Debug)]
 pub struct Sums(pub Vec<NodeSum>);
 
+#[derive(Debug)]
 struct Addition {
     sequence: u64,
     ticket: u64,
@@ -83,6 +85,7 @@ struct Addition {
     unacknowledged: Vec<NodeId>,
 }
 
+#[derive(Debug)]
 enum PendingEvent {
     Completed(u64, Outcome),
     WriteSnapshot(Position),
@@ -91,6 +94,7 @@ enum PendingEvent {
     PeerAdded(NodeId),
 }
 
+#[derive(Debug)]
 pub struct Adder {
     settings: Settings,
     ledger: Ledger,
