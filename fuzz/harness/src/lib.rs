@@ -100,7 +100,9 @@ fn simulate(machine: &SimulatedMachine, bytes: &[u8]) {
     let simulation = Simulation::from_input(bytes);
     let Some(violation) = machine.run(simulation.clone()).violation else { return };
     // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.
-    assert!(!cfg!(fuzzing), "{violation}\n  for a page: cargo run --release -p quorate-fuzz {machine} FILE");
+    if cfg!(fuzzing) {
+        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz {machine} FILE");
+    }
     panic!("{}", machine.investigate(simulation).announce(&violation, machine.name).1);
 }
 
