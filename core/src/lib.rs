@@ -140,6 +140,7 @@ mod machine;
 pub mod multi_raft;
 pub mod mutex;
 pub mod paxos;
+pub mod placement;
 pub mod raft;
 pub mod replicated;
 pub mod saga;

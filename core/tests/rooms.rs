@@ -18,6 +18,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("crdt", &[]),
     ("mutex", &[]),
     ("swim", &[]),
+    ("placement", &[]),
     ("textbook", &[]),
     ("base", &[]),
     ("machine", &[]),

@@ -6,7 +6,6 @@
 //!   server replicates.
 //! - [`digest`]: digests of the state, by which replicas are compared.
 //! - [`lock_sessions`]: sessions that hold locks in several groups.
-//! - [`placement`]: consistent hashing and load balancing, which assign keys to groups and requests to nodes.
 //!
 //! The limits of the Redis front end, such as the size of a value, are in [`keyspace::limits`].
 #![no_std]
@@ -23,7 +22,6 @@ extern crate std;
 pub mod digest;
 pub mod keyspace;
 pub mod lock_sessions;
-pub mod placement;
 pub mod service;
 mod version;
 

@@ -1,8 +1,8 @@
 //! Assigns keys and locks to groups.
 
 use quorate::GroupId;
+use quorate::placement::Ring;
 use quorate::space::Heap;
-use quorate_kv::placement::Ring;
 
 /// Maximum number of groups.
 pub const GROUPS: u64 = 64;

@@ -1,9 +1,9 @@
 //! Fuzzes hash rings, rendezvous hashing and balancers with changing nodes. Simple models check them.
 
 use crate::Tape;
+use quorate::placement::{Balancer, Partition, Policy, Refusal, Rendezvous, Ring, hash};
 use quorate::space::{Fixed, Heap};
 use quorate::{Instant, Space};
-use quorate_kv::placement::{Balancer, Partition, Policy, Refusal, Rendezvous, Ring, hash};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -113,7 +113,7 @@ fn owner(model: &Model, hash: u64) -> u64 {
         model.iter().flat_map(|(node, weight)| (0..*weight).map(|number| (*node, u64::from(number))));
     let points = points.map(|(node, number)| {
         let name = [node.to_le_bytes(), number.to_le_bytes()].concat();
-        (quorate_kv::placement::hash(&name) & POSITION, node)
+        (quorate::placement::hash(&name) & POSITION, node)
     });
     let all: Vec<_> = points.collect();
     let after = all.iter().filter(|(at, _)| *at >= hash & POSITION).min();

@@ -6,8 +6,8 @@ use crate::trace::Recorder;
 use crate::workloads::{cluster, counters, multi_raft, swim, transaction};
 use crate::{Script, TraceEvent, Workload};
 use quorate::cluster::Cluster;
+use quorate::placement::Ring;
 use quorate::{DurableMachine, NodeId};
-use quorate_kv::placement::Ring;
 use std::time::Duration;
 
 /// The names of the files in `docs/pictures`, each with its SVG.

@@ -12,7 +12,7 @@ use core::cmp::Ordering;
 /// nothing, and of a node that is listed twice the better entry counts.
 ///
 /// ```
-/// use quorate_kv::placement::Rendezvous;
+/// use quorate::placement::Rendezvous;
 ///
 /// let nodes = Rendezvous::of(&[(1_u64, 100), (2, 200), (3, 300)]);
 /// assert_eq!(nodes.owner_of(b"abc"), Some(3));

@@ -21,13 +21,13 @@ impl<N> Move<N> {
     /// Returns whether a key with this hash is in the range.
     ///
     /// ```
-    /// use quorate_kv::placement::{Ring, hash};
+    /// use quorate::placement::{Ring, hash};
     /// use quorate::space::Fixed;
     ///
     /// let ring = Ring::<u64, Fixed<0, 0>, 2, 200>::of([(1, 100), (2, 100)])?;
     /// let moves = ring.leaving(2).any(|part| part.contains(hash(b"account:17")));
     /// assert_eq!(moves, ring.owner_of(b"account:17") == 2);
-    /// # Ok::<(), quorate_kv::placement::Refusal<u64>>(())
+    /// # Ok::<(), quorate::placement::Refusal<u64>>(())
     /// ```
     #[must_use]
     pub const fn contains(&self, hash: u64) -> bool {

@@ -1,7 +1,7 @@
 //! Ejection of nodes whose requests fail (outlier detection), with the defaults of Envoy.
 
+use crate::Instant;
 use core::time::Duration;
-use quorate::Instant;
 
 /// Number of failures in a row that make a node *bad*.
 const MAX_FAILURES: u32 = 5;

@@ -3,8 +3,8 @@
 use super::hash::hash_pair;
 use super::moves::RingCursor;
 use super::{Moves, PlacementTarget, Refusal, hash};
+use crate::space::{List, Space, retain};
 use core::fmt::Debug;
-use quorate::space::{List, Space, retain};
 
 /// Bits of a point with the rank of its node. The other bits are its position.
 pub(super) const RANK_MASK: u64 = 0xFFFF;
@@ -20,7 +20,7 @@ pub(super) const RANK_MASK: u64 = 0xFFFF;
 ///
 /// ```
 /// use quorate::NodeId;
-/// use quorate_kv::placement::Ring;
+/// use quorate::placement::Ring;
 /// use quorate::space::Fixed;
 ///
 /// let [a, b, c, d] = [1, 2, 3, 4].map(NodeId::new);
@@ -30,7 +30,7 @@ pub(super) const RANK_MASK: u64 = 0xFFFF;
 ///
 /// ring.add(d, 160)?;
 /// assert!(ring.joined(d).all(|part| part.to == d)); // keys move to the new node only
-/// # Ok::<(), quorate_kv::placement::Refusal<NodeId>>(())
+/// # Ok::<(), quorate::placement::Refusal<NodeId>>(())
 /// ```
 #[derive(Debug)]
 pub struct Ring<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> {

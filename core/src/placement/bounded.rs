@@ -2,7 +2,7 @@
 
 use super::ring::WeightedTarget;
 use super::{PlacementTarget, Refusal, Ring, hash};
-use quorate::space::{List, Space};
+use crate::space::{List, Space};
 
 /// Ring that limits the load of each node to its share and a margin (Mirrokni, Thorup, Zadimoghaddam, 2016).
 ///
@@ -15,7 +15,7 @@ use quorate::space::{List, Space};
 /// the key.
 ///
 /// ```
-/// use quorate_kv::placement::{BoundedRing, Ring};
+/// use quorate::placement::{BoundedRing, Ring};
 /// use quorate::space::Fixed;
 ///
 /// let ring = Ring::<u64, Fixed<0, 0>, 3, 300>::of([(1, 100), (2, 100), (3, 100)])?;
@@ -24,7 +24,7 @@ use quorate::space::{List, Space};
 ///     bounded.assign(b"the one key that everybody wants");
 /// }
 /// assert!(bounded.loads().all(|(_, load)| load <= 13)); // 1.25 * 30 / 3, rounded up
-/// # Ok::<(), quorate_kv::placement::Refusal<u64>>(())
+/// # Ok::<(), quorate::placement::Refusal<u64>>(())
 /// ```
 #[derive(Debug)]
 pub struct BoundedRing<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> {

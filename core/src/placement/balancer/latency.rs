@@ -1,7 +1,7 @@
 //! Latency of a node, as the peak EWMA of Finagle.
 
+use crate::Instant;
 use core::time::Duration;
-use quorate::Instant;
 
 /// Time after which half of a peak is left, so that a decay by *e* takes 10 s.
 const HALF_LIFE_MICROS: u64 = 6_931_472;

@@ -9,7 +9,7 @@ const PRIME_5: u64 = 0x27D4_EB2F_1656_67C5;
 /// Returns the XXH64 hash with seed 0, which all placement uses. It is not a cryptographic hash.
 ///
 /// ```
-/// assert_eq!(quorate_kv::placement::hash(b"abc"), 0x44BC_2CF5_AD77_0999);
+/// assert_eq!(quorate::placement::hash(b"abc"), 0x44BC_2CF5_AD77_0999);
 /// ```
 #[must_use]
 #[inline]

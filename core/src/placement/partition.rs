@@ -11,7 +11,7 @@ use core::num::NonZeroU32;
 ///
 /// ```
 /// use core::num::NonZeroU32;
-/// use quorate_kv::placement::Partition;
+/// use quorate::placement::Partition;
 ///
 /// let three = Partition::new(const { NonZeroU32::new(3).unwrap() });
 /// assert_eq!(three.of(b"user:1"), 2);

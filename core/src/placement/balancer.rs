@@ -4,12 +4,12 @@ mod ejection;
 mod latency;
 
 use super::{PlacementTarget, Refusal};
+use crate::space::{List, Space};
+use crate::{Instant, Rng};
 use core::cmp::Ordering;
 use core::time::Duration;
 use ejection::Health;
 use latency::PeakEwma;
-use quorate::space::{List, Space};
-use quorate::{Instant, Rng};
 
 /// Policy by which a [`Balancer`] chooses a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum Policy {
 /// used while half of them fail, since the cause is then elsewhere.
 ///
 /// ```
-/// use quorate_kv::placement::{Balancer, Refusal, Policy};
+/// use quorate::placement::{Balancer, Refusal, Policy};
 /// use quorate::{Instant, space::Fixed};
 ///
 /// let now = Instant::from_micros(0);

@@ -38,8 +38,8 @@ pub use partition::Partition;
 pub use rendezvous::Rendezvous;
 pub use ring::Ring;
 
+use crate::{GroupId, NodeId};
 use core::fmt::Debug;
-use quorate::{GroupId, NodeId};
 
 /// Node, group or other target of a placement. Targets with the same number are the same.
 ///

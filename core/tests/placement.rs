@@ -1,9 +1,10 @@
 //! Tests of the ring, bounded loads and partitions.
+#![cfg(feature = "alloc")]
 
 use quickcheck::quickcheck;
+use quorate::placement::{BoundedRing, Move, Partition, PlacementTarget, Refusal, Rendezvous, Ring, hash};
 use quorate::space::{Fixed, Heap};
 use quorate::{GroupId, NodeId, Space};
-use quorate_kv::placement::{BoundedRing, Move, Partition, PlacementTarget, Refusal, Rendezvous, Ring, hash};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
