@@ -31,7 +31,7 @@ mod set;
 mod totals;
 mod versions;
 
-pub use counters::{BoundedCounter, Direction, PnCounter, Rights, SpendError};
+pub use counters::{BoundedCounter, Direction, Permissions, PnCounter, SpendError};
 pub use replica::{Busy, Counters, Document, Event, Message, Record, Replica};
 use serde::{Deserialize, Serialize};
 pub use set::OrSet;

@@ -6,7 +6,7 @@
 //!
 //! # Guarantees
 //!
-//! - At most one session holds a lock after any log entry, unless all its holders have [`Terms`] that tolerate
+//! - At most one session holds a lock after any log entry, unless all its holders have [`LockOptions`] that tolerate
 //!   more.
 //! - The token of a grant is the index of its log entry. Tokens of a lock increase and are never reused, across
 //!   leader changes, snapshots, releases and expiries. Only sessions that share a lock can have the same one.
@@ -51,20 +51,20 @@ mod lease;
 mod local_lease;
 mod name;
 mod notifications;
+mod options;
 mod query;
 mod queues;
 pub(crate) mod snapshot;
 mod table;
-mod terms;
 
 pub use attempt::{Attempt, Grant};
 pub use command::{Command, Limit, Notification, Reply, Wait};
-pub use deadlock::MAX_CIRCLE;
+pub use deadlock::MAX_CYCLE;
 pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl};
 pub use local_lease::LocalLease;
 pub use name::Name;
+pub use options::{LockOptions, NoOptions, TermsStorage, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
 pub use table::LockTable;
-pub use terms::{NoTerms, Terms, TermsStorage, Value};

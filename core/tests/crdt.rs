@@ -70,8 +70,8 @@ fn merged<S: Space>(states: [&Stock<S>; 2]) -> Stock<S> {
 fn contents<S: Space>(state: &Stock<S>) -> (i64, u64, [u64; 3], Vec<u8>) {
     let mut names: Vec<u8> = state.names.iter().copied().collect();
     names.sort_unstable();
-    let rights = [0, 1, 2].map(|at| state.quota.rights(actor(at)));
-    (state.count.value(), state.quota.value(), rights, names)
+    let permissions = [0, 1, 2].map(|at| state.quota.permissions(actor(at)));
+    (state.count.value(), state.quota.value(), permissions, names)
 }
 
 fn is_equal<S: Space>(a: &Stock<S>, b: &Stock<S>) -> bool {
@@ -137,22 +137,22 @@ quickcheck! {
 
     fn quota_is_never_overspent(steps: Vec<Step>) -> bool {
         run::<Inline>(&steps, |replicas, quota| {
-            let own: u64 = (0..3).map(|at| replicas[at].quota.rights(actor(at as u64))).sum();
+            let own: u64 = (0..3).map(|at| replicas[at].quota.permissions(actor(at as u64))).sum();
             quota >= 0 && own <= quota as u64
         })
         .is_some()
     }
 
-    fn rights_of_a_lost_actor_go_to_another_one(steps: Vec<Step>) -> bool {
+    fn permissions_of_a_lost_actor_go_to_another_one(steps: Vec<Step>) -> bool {
         let [a, b, c] = run::<Inline>(&steps, |_, _| true).expect("the checks are true");
         let mut all = merged([&merged([&a, &b]), &c]);
-        let before = (all.quota.value(), [0, 1, 2].map(|at| all.quota.rights(actor(at))));
-        let lost = u32::try_from(before.1[2]).expect("the steps give few rights");
+        let before = (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at))));
+        let lost = u32::try_from(before.1[2]).expect("the steps give few permissions");
         all.quota.transfer(actor(2), actor(0), lost).expect("there is room");
         // An older state changes nothing.
         all.merge(&b).expect("there is room");
         let [own, other, lost] = before.1;
-        (all.quota.value(), [0, 1, 2].map(|at| all.quota.rights(actor(at)))) == (before.0, [own + lost, other, 0])
+        (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at)))) == (before.0, [own + lost, other, 0])
     }
 }
 
@@ -301,7 +301,7 @@ fn refused_command_needs_no_record_and_is_returned_if_the_queue_is_full() {
     let tickets = commands.map(|command| machine.request(Instant::default(), command));
     assert_eq!(tickets, [Ok(1), Ok(2), Ok(3), Ok(4), Err(Busy(Command::Decrement(5)))]);
     for ticket in 1..=4 {
-        let reply = Err(SpendError::InsufficientRights { available: 0 });
+        let reply = Err(SpendError::InsufficientPermissions { available: 0 });
         let Some(Output::Event(event)) = machine.poll() else { panic!("the command has ended") };
         assert_eq!(event, Event { ticket, reply });
     }

@@ -32,7 +32,8 @@ use core::future::Future;
 use futures_util::future::{try_join, try_join_all};
 use quorate::GroupId;
 use quorate::lock_service::{
-    Attempt, Grant, HeldLock, Name, PAGE_LEN, Query, QueryReply, Reply, SessionId, Terms, Token, Ttl, Wait,
+    Attempt, Grant, HeldLock, LockOptions, Name, PAGE_LEN, Query, QueryReply, Reply, SessionId, Token, Ttl,
+    Wait,
 };
 
 /// Maximum number of cached subsessions; others are looked up in the primary group.
@@ -117,13 +118,13 @@ pub fn is_reserved(name: &[u8]) -> bool {
 /// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands stay as they are.
 #[must_use]
 pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
-    let (mut terms, session, name, wait) = match command {
-        Command::Acquire { session, name, wait } => (Box::<Terms>::default(), session, name, wait),
-        Command::AcquireWith { terms, session, name, wait } => (terms, session, name, wait),
+    let (mut options, session, name, wait) = match command {
+        Command::Acquire { session, name, wait } => (Box::<LockOptions>::default(), session, name, wait),
+        Command::AcquireWith { options, session, name, wait } => (options, session, name, wait),
         command => return command,
     };
-    terms.attempt = Some(attempt);
-    Command::AcquireWith { terms, session, name, wait }
+    options.attempt = Some(attempt);
+    Command::AcquireWith { options, session, name, wait }
 }
 
 /// The number that a client has for its session, of which this is the one in a group. `client` is the number with

@@ -11,7 +11,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
-use quorate::lock_service::{Terms, Totals};
+use quorate::lock_service::{LockOptions, Totals};
 use quorate::space::Heap;
 use quorate::transaction::Transactional;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
@@ -34,9 +34,9 @@ pub type LockTable<
     const SESSIONS: usize = { self::SESSIONS },
     const LOCKS: usize = { self::LOCKS },
     const WAITERS: usize = { self::WAITERS },
-> = lock_service::LockTable<Heap<1, 1>, SESSIONS, LOCKS, WAITERS, 64, Box<Terms>>;
-/// Command of the lock table. Terms are in a box, because most requests have none.
-pub type LockCommand = lock_service::Command<64, Box<Terms>>;
+> = lock_service::LockTable<Heap<1, 1>, SESSIONS, LOCKS, WAITERS, 64, Box<LockOptions>>;
+/// Command of the lock table. Options are in a box, because most requests have none.
+pub type LockCommand = lock_service::Command<64, Box<LockOptions>>;
 
 /// Saga table on the heap.
 pub type SagaTable = saga::SagaTable<Heap<1, 1>, Blob, SAGA_STEPS, SAGA_LENGTH>;

@@ -272,7 +272,7 @@ def pattern_cases():
 
 
 def matches(port):
-    """The names that each pattern selects in `KEYS`, `SCAN`, `PSUBSCRIBE`, and the rights of a user."""
+    """The names that each pattern selects in `KEYS`, `SCAN`, `PSUBSCRIBE`, and the permissions of a user."""
     (patterns, names), client, found = pattern_cases(), redis.Redis(HOST, port, socket_timeout=TIMEOUT), {}
     client.mset(dict.fromkeys(names, "v"))
     for pattern in patterns:

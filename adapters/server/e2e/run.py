@@ -39,7 +39,7 @@ from distance import distance
 from elections import elections
 from fencing import fencing
 from formats import formats
-from founding import founding
+from bootstrap import bootstrap
 from full_disk import full_disk
 from healing import healing
 from jobs import jobs
@@ -793,7 +793,7 @@ def main():
         "members": members,
         "addresses": addresses,
         "healing": healing,
-        "founding": founding,
+        "bootstrap": bootstrap,
         "monitoring": monitoring,
         "recover": recover,
         "backup": backup,

@@ -1,4 +1,4 @@
-"""Certificates of nodes and clients, and their replacement under load; users and their rights."""
+"""Certificates of nodes and clients, and their replacement under load; users and their permissions."""
 
 import json
 import os
@@ -114,8 +114,8 @@ def users(claims, cluster):
     one, two = cluster.nodes[:2]
     admin = cluster.client(one)
     with claims.claim("a user of redis-py's ACL commands logs in at another node, and uses only its own keys") as note:
-        key_rights = {"keys": ["billing:*"], "categories": ["+@all", "-@dangerous"]}
-        assert admin.acl_setuser("billing", enabled=True, passwords=["+secret"], **key_rights)
+        key_permissions = {"keys": ["billing:*"], "categories": ["+@all", "-@dangerous"]}
+        assert admin.acl_setuser("billing", enabled=True, passwords=["+secret"], **key_permissions)
         equal(admin.acl_getuser("billing")["keys"], ["~billing:*"])
         began = time.monotonic()
         billing = cluster.client(two, "secret", username="billing")

@@ -4,7 +4,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends g++ make
 COPY . /src
 RUN cargo install --locked --profile dist --root /out --path /src/adapters/server && mkdir /out/data
 
-# glibc and certificates, without a shell. Runs as a user without rights.
+# glibc and certificates, without a shell. Runs as a user without permissions.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /out/bin/quorate /usr/bin/quorate
 COPY --from=build --chown=nonroot:nonroot /out/data /data

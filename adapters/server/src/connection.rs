@@ -19,7 +19,7 @@ use crate::sagas;
 use crate::server::Server;
 use crate::store;
 use crate::store::{Store, Unavailable};
-use crate::users::{Client, Login, Rights, Session, UserChanges};
+use crate::users::{Client, Login, Permissions, Session, UserChanges};
 use crate::{lock_queries, lock_sets, moves, scan, scripts, waits};
 use backlog::Backlog;
 use bytes::BytesMut;
@@ -176,7 +176,7 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         let mut in_flight = InFlight::default();
         self.outage = None;
         loop {
-            if self.state.refresh_rights() == Rights::Withdrawn {
+            if self.state.refresh_permissions() == Permissions::Withdrawn {
                 return Ok(false);
             }
             // The client may send without end.
@@ -241,9 +241,9 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                     true => self.ask_cluster(server.users.refresh(&*server.store)).await?,
                     false => Ok(()),
                 };
-                match (users, self.state.refresh_rights()) {
-                    (_, Rights::Withdrawn) => {
-                        Call::Close(Value::error("NOAUTH the rights of this connection were withdrawn"))
+                match (users, self.state.refresh_permissions()) {
+                    (_, Permissions::Withdrawn) => {
+                        Call::Close(Value::error("NOAUTH the permissions of this connection were withdrawn"))
                     }
                     (Ok(()), _) => self.state.handle(&request, scripts, placement),
                     (Err(unavailable), _) => {
@@ -477,7 +477,7 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         })
     }
 
-    /// Waits for the reply of a command that may take long. Returns `None` if the client disconnects, or if its rights have
+    /// Waits for the reply of a command that may take long. Returns `None` if the client disconnects, or if its permissions have
     /// changed: it may not have those to the command any more. A client that sends many requests meanwhile is disconnected
     /// after a while, since the end of its connection would not be noticed behind them.
     async fn run_blocking(
@@ -501,17 +501,17 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
         self.flush().await?;
         self.release_backlog();
         let (mut command, mut ends_at) = (pin!(command), None);
-        let (mut is_stopping, mut may_have_other_rights) = (false, false);
+        let (mut is_stopping, mut may_have_other_permissions) = (false, false);
         let reply = loop {
-            let must_end = is_stopping || may_have_other_rights;
+            let must_end = is_stopping || may_have_other_permissions;
             if must_end && !is_taking.load(Ordering::Relaxed) {
                 if is_stopping {
                     break Some(error_reply(Unavailable::Stopped));
                 }
-                if self.state.refresh_rights() != Rights::Same {
+                if self.state.refresh_permissions() != Permissions::Same {
                     break None;
                 }
-                may_have_other_rights = false;
+                may_have_other_permissions = false;
                 continue;
             }
             let buffer = self.requests.buffer();
@@ -525,7 +525,7 @@ impl<'f, S: Store, T: AsyncRead + AsyncWrite + Unpin> Connection<'f, S, T> {
                 reply = &mut command => break Some(reply),
                 () = sleep(INTERVAL), if must_end => {}
                 _ = stop.wait_for(|stop| *stop), if !is_stopping => is_stopping = true,
-                () = self.user_changes.next(), if !may_have_other_rights => may_have_other_rights = true,
+                () = self.user_changes.next(), if !may_have_other_permissions => may_have_other_permissions = true,
                 () = sleep_until(self.login_ends_at), if self.state.caller().is_none() => break None,
                 read = self.socket.read_buf(buffer), if has_room => match read {
                     Ok(0) | Err(_) => break None,

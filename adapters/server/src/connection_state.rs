@@ -13,7 +13,7 @@ use crate::placement::Placement;
 use crate::resp::{Protocol, Request, Value};
 use crate::scan::{Scan, ScanKind};
 use crate::scripts::{Program, ScriptCache};
-use crate::users::{Caller, Client, Login, Rights, Session, User};
+use crate::users::{Caller, Client, Login, Permissions, Session, User};
 use crate::waits::Awaited;
 use quorate::{Command as _, GroupId, Index};
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, KEYS, OPERATIONS};
@@ -210,17 +210,21 @@ impl ConnectionState {
         self.session.caller()
     }
 
-    /// Takes over changes of the user's rights.
-    pub(crate) fn refresh_rights(&mut self) -> Rights {
-        let rights = self.session.refresh();
-        if rights == Rights::Changed
+    /// Takes over changes of the user's permissions.
+    pub(crate) fn refresh_permissions(&mut self) -> Permissions {
+        let permissions = self.session.refresh();
+        if permissions == Permissions::Changed
             && let Some(transaction) = &mut self.transaction
         {
-            // The rights to its commands were checked before.
+            // The permissions to its commands were checked before.
             transaction.abort();
         }
         // It may have lost the right to a channel.
-        if rights == Rights::Changed && self.subscriber.is_subscribed() { Rights::Withdrawn } else { rights }
+        if permissions == Permissions::Changed && self.subscriber.is_subscribed() {
+            Permissions::Withdrawn
+        } else {
+            permissions
+        }
     }
 
     /// Completes an `AUTH` or `HELLO`.

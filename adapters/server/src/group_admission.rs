@@ -14,7 +14,7 @@ use quorate_kv::service::{self, LockCommand, Service};
 /// control queues requests before the machine refuses them.
 const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
 /// Part of them for commands that add nothing: see [`GroupAdmission::of`].
-const MAX_UPKEEP: usize = MAX_COMMANDS / 4;
+const MAX_PRIORITY: usize = MAX_COMMANDS / 4;
 const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
 /// Maximum size of client commands in flight in a group, and of transactions in flight on a node. Together
 /// they are the three quarters that the machine allows in the smallest log window. Large transactions
@@ -26,15 +26,15 @@ pub(crate) const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
 #[derive(Debug)]
 pub(crate) struct GroupAdmission {
     pub(crate) commands: Admission,
-    pub(crate) upkeep: Admission,
+    pub(crate) priority: Admission,
     pub(crate) queries: Admission,
 }
 
 impl Default for GroupAdmission {
     fn default() -> Self {
         Self {
-            commands: Admission::new(MAX_COMMANDS - MAX_UPKEEP, COMMANDS_BYTES / 4 * 3),
-            upkeep: Admission::new(MAX_UPKEEP, COMMANDS_BYTES / 4),
+            commands: Admission::new(MAX_COMMANDS - MAX_PRIORITY, COMMANDS_BYTES / 4 * 3),
+            priority: Admission::new(MAX_PRIORITY, COMMANDS_BYTES / 4),
             queries: Admission::new(MAX_QUERIES, MAX_QUERIES),
         }
     }
@@ -44,7 +44,7 @@ impl GroupAdmission {
     /// The permits for a command. Those that renew or release something have their own, so that a flood of others does not
     /// delay them.
     pub(crate) fn of(&self, command: &service::Command) -> &Admission {
-        let is_upkeep = match command {
+        let has_priority = match command {
             service::Command::Keyspace(command) | service::Command::Pipelined(_, command) => {
                 !command.adds_data()
             }
@@ -53,7 +53,7 @@ impl GroupAdmission {
             }
             service::Command::Saga(command) => !matches!(**command, saga::Command::Start { .. }),
         };
-        if is_upkeep { &self.upkeep } else { &self.commands }
+        if has_priority { &self.priority } else { &self.commands }
     }
 }
 

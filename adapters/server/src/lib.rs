@@ -71,7 +71,7 @@ pub use disk::{create_node, open_disk};
 pub use exported_key::ExportedKey;
 pub use http::MAX_HTTP_CONNECTIONS;
 pub use machine::MAX_MEMBERS;
-pub use members::{ClusterContacts, NodeMembership};
+pub use members::{NodeMembership, SeedNodes};
 pub use memory_store::MemoryStore;
 pub use metrics::METRICS;
 pub use observation::DiskStatus;

@@ -1,14 +1,14 @@
 //! Queries about the sessions that hold locks or wait for them.
 
 use crate::command::error_reply;
-use crate::command::lock::{LockQuery, circle_error, lock_value, observation_value};
+use crate::command::lock::{LockQuery, cycle_error, lock_value, observation_value};
 use crate::resp::Value;
 use crate::server::Server;
 use crate::store::{Store, Unavailable};
 use crate::users::Caller;
 use crate::waits::RECHECK_INTERVAL;
 use futures_util::future::try_join_all;
-use quorate::lock_service::{Name, Revision, SessionId, Terms, Token};
+use quorate::lock_service::{LockOptions, Name, Revision, SessionId, Token};
 use quorate::{GroupId, Timestamp};
 use quorate_kv::lock_sessions::{client_session, is_reserved};
 use quorate_kv::service::{LockCommand, LockTable};
@@ -38,17 +38,17 @@ pub(crate) struct Participant {
     pub(crate) session: Option<SessionId>,
     /// Token of a holder.
     pub(crate) token: Option<Token>,
-    pub(crate) terms: Terms,
+    pub(crate) options: LockOptions,
     /// Time since the grant or the request, if it is known.
     pub(crate) age: Option<Duration>,
 }
 
 impl ListedLock {
     fn new(table: &LockTable, now: Timestamp, group: (GroupId, u64), name: &Name, max: usize) -> Self {
-        let participant = |session, token, since, terms: &Option<Box<Terms>>| Participant {
+        let participant = |session, token, since, options: &Option<Box<LockOptions>>| Participant {
             session: table.client(session).map(|client| client_session(group, session, client)),
             token,
-            terms: terms.as_deref().cloned().unwrap_or_default(),
+            options: options.as_deref().cloned().unwrap_or_default(),
             age: (since > Timestamp::default()).then(|| now.since(since)),
         };
         let (holders, waiters) = (table.holders(name), table.waiters(name));
@@ -58,11 +58,11 @@ impl ListedLock {
             name: name.clone(),
             holder_count: holders.len(),
             holders: held
-                .map(|held| participant(held.session, Some(held.token), held.since, &held.terms))
+                .map(|held| participant(held.session, Some(held.token), held.since, &held.options))
                 .collect(),
             waiter_count: waiters.len(),
             waiters: waiting
-                .map(|waiter| participant(waiter.session, None, waiter.since, &waiter.terms))
+                .map(|waiter| participant(waiter.session, None, waiter.since, &waiter.options))
                 .collect(),
         }
     }
@@ -133,25 +133,25 @@ async fn observe<S: Store>(
 
 /// Names the sessions that wait for each other, after the lock table has refused a request.
 pub(crate) async fn explain_deadlock<S: Store>(server: &Server<S>, refused: LockCommand) -> Value {
-    let (session, name, terms) = match refused {
-        LockCommand::AcquireWith { terms, session, name, .. } => (session, name, terms),
+    let (session, name, options) = match refused {
+        LockCommand::AcquireWith { options, session, name, .. } => (session, name, options),
         LockCommand::Acquire { session, name, .. } => (session, name, Box::default()),
-        _ => return circle_error(Vec::new()),
+        _ => return cycle_error(Vec::new()),
     };
     let group = (server.store.placement().group(&name), server.store.placement().count());
-    let circle = async {
+    let cycle = async {
         let Some(session) = server.lock_sessions().session_in(group.0, session).await? else {
             return Ok(Vec::new());
         };
         let read = move |table: &LockTable, _| {
-            let circle = table.circle(session, &name, &terms);
-            let circle = circle.iter().filter_map(|waiter| {
+            let cycle = table.cycle(session, &name, &options);
+            let cycle = cycle.iter().filter_map(|waiter| {
                 let client = table.client(waiter.session)?;
                 Some((client_session(group, waiter.session, client), waiter.name.clone()))
             });
-            circle.collect()
+            cycle.collect()
         };
         server.store.read_locks(group.0, read).await
     };
-    circle.await.map_or_else(error_reply, circle_error)
+    cycle.await.map_or_else(error_reply, cycle_error)
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a new node has to know before it asks a cluster for an ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterContacts {
+pub struct SeedNodes {
     /// The cluster.
     pub cluster: ClusterId,
     /// Its number of groups.
@@ -82,7 +82,7 @@ pub(crate) fn contacts(status: &Status) -> Value {
         return no_member(status);
     };
     let peers = present(status).map(|node| node.row.node.address.clone()).collect();
-    json(&ClusterContacts { cluster, groups: status.groups, peers })
+    json(&SeedNodes { cluster, groups: status.groups, peers })
 }
 
 /// `QUORATE.NODES`.

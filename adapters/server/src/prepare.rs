@@ -7,7 +7,7 @@ use crate::endpoint::is_loopback;
 use crate::settings::{JoinSettings, NodeSettings};
 use quorate::cluster::{Identity, IdentityFile};
 use quorate::{ClusterId, NodeId};
-use quorate_server::{ClusterContacts, create_node};
+use quorate_server::{SeedNodes, create_node};
 use quorate_tokio::read_identity;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
@@ -44,7 +44,7 @@ pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Resu
 pub(crate) async fn look_up(
     join: &JoinSettings,
     settings: &NodeSettings,
-) -> Result<Result<ClusterContacts, String>, BoxError> {
+) -> Result<Result<SeedNodes, String>, BoxError> {
     let NodeSettings { peer_address, security, insecure, .. } = settings;
     if let Some(contact) =
         join.contacts.iter().find(|contact| is_loopback(peer_address) && !is_loopback(contact))

@@ -253,7 +253,7 @@ impl Store for Replica {
     }
 
     async fn settle(&self) -> Result<(), Unavailable> {
-        let admissions = self.admission.iter().flat_map(|group| [&group.commands, &group.upkeep]);
+        let admissions = self.admission.iter().flat_map(|group| [&group.commands, &group.priority]);
         let admissions: Vec<_> = admissions.chain([&self.transactions]).collect();
         for admission in admissions {
             admission.finish_overdue().await;
@@ -412,7 +412,7 @@ impl Store for Replica {
         let mut commits = self.transactions.times();
         for group in &self.admission {
             commits += group.commands.times();
-            commits += group.upkeep.times();
+            commits += group.priority.times();
         }
         let counters = NodeCounters {
             driver: metrics.read(),

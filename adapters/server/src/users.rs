@@ -1,4 +1,4 @@
-//! Users and their rights, as Redis clients know them from its access control lists.
+//! Users and their permissions, as Redis clients know them from its access control lists.
 //!
 //! The list is the value of a key, as that of the nodes, so all nodes have the same. Each node follows it: a change takes
 //! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a majority, it
@@ -15,7 +15,7 @@ mod user;
 
 pub(crate) use client::{Client, ClientList};
 pub(crate) use command::AclCommand;
-pub(crate) use session::{Caller, Rights, Session};
+pub(crate) use session::{Caller, Permissions, Session};
 pub(crate) use user::User;
 
 use crate::reserved_key;
@@ -38,7 +38,7 @@ pub(crate) const USERS_KEY: &str = "quorate:users";
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 /// A login waits so long for the latest list.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The user of clients that name none. It has all rights and no password until that is changed.
+/// The user of clients that name none. It has all permissions and no password until that is changed.
 const DEFAULT_USER: &str = "default";
 const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
 /// The login of nodes by their certificates. No user can have this name. It joins the cluster and shows its state.

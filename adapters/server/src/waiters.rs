@@ -130,8 +130,8 @@ impl Waiters {
                 // Another request of the session has more time. If it is an earlier one, it ends, too: after this one has
                 // failed, its client does not expect the lock.
                 if ends_at.is_some_and(|end| Instant::now() >= end + REPORT_TIME) {
-                    if let LockCommand::AcquireWith { terms, .. } = &command
-                        && let Some(Attempt { id: attempt, .. }) = terms.attempt
+                    if let LockCommand::AcquireWith { options, .. } = &command
+                        && let Some(Attempt { id: attempt, .. }) = options.attempt
                     {
                         table.execute(LockCommand::Abandon { session, name: name.clone(), attempt }).await?;
                     }

@@ -57,12 +57,12 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
     }
 }
 
-/// Quota that never falls below zero. Each actor has rights, and spends them without asking others.
+/// Quota that never falls below zero. Each actor has permissions, and spends them without asking others.
 ///
-/// An actor takes two of the `TOTALS`, and one for each other that it has given rights to.
+/// An actor takes two of the `TOTALS`, and one for each other that it has given permissions to.
 ///
-/// If its store is lost, nobody can spend its rights. One other node may then transfer them to itself, after all others have
-/// exchanged their changes: `transfer(lost, own, rights(lost))`. What the lost actor has spent without telling anyone counts as
+/// If its store is lost, nobody can spend its permissions. One other node may then transfer them to itself, after all others have
+/// exchanged their changes: `transfer(lost, own, permissions(lost))`. What the lost actor has spent without telling anyone counts as
 /// unspent.
 ///
 /// ```
@@ -73,16 +73,16 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
 /// let mut quota = BoundedCounter::<Fixed<2, 1>, 8>::default();
 /// quota.increment(a, 10)?;
 /// quota.transfer(a, b, 4)?;
-/// assert_eq!(quota.decrement(b, 5), Err(SpendError::InsufficientRights { available: 4 }));
+/// assert_eq!(quota.decrement(b, 5), Err(SpendError::InsufficientPermissions { available: 4 }));
 /// quota.decrement(b, 4)?;
-/// assert_eq!((quota.value(), quota.rights(a), quota.rights(b)), (6, 6, 0));
+/// assert_eq!((quota.value(), quota.permissions(a), quota.permissions(b)), (6, 6, 0));
 /// # Ok::<(), SpendError>(())
 /// ```
-pub type BoundedCounter<S, const TOTALS: usize> = Totals<Rights, S, TOTALS>;
+pub type BoundedCounter<S, const TOTALS: usize> = Totals<Permissions, S, TOTALS>;
 
 /// Names the totals of a [`BoundedCounter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rights {
+pub enum Permissions {
     /// Created by increments.
     Created,
     /// Spent by decrements.
@@ -91,12 +91,12 @@ pub enum Rights {
     GivenTo(Actor),
 }
 
-/// The reason why rights were not spent or transferred.
+/// The reason why permissions were not spent or transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpendError {
-    /// The actor has fewer rights. Others may have some to transfer.
-    InsufficientRights {
-        /// The rights of the actor.
+    /// The actor has fewer permissions. Others may have some to transfer.
+    InsufficientPermissions {
+        /// The permissions of the actor.
         available: u64,
     },
     /// There is no room for another actor.
@@ -112,8 +112,8 @@ impl From<Full> for SpendError {
 impl fmt::Display for SpendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::InsufficientRights { available } => {
-                write!(f, "this node can spend {available} at most, until others transfer rights to it")
+            Self::InsufficientPermissions { available } => {
+                write!(f, "this node can spend {available} at most, until others transfer permissions to it")
             }
             Self::Full => Full.fmt(f),
         }
@@ -123,49 +123,50 @@ impl fmt::Display for SpendError {
 impl core::error::Error for SpendError {}
 
 impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
-    /// Adds to the value, and gives the rights to the actor.
+    /// Adds to the value, and gives the permissions to the actor.
     ///
     /// # Errors
     /// There is no room for another actor.
     pub fn increment(&mut self, actor: Actor, amount: u32) -> Result<(), Full> {
-        self.add(actor, Rights::Created, amount.into())
+        self.add(actor, Permissions::Created, amount.into())
     }
 
     /// Subtracts from the value.
     ///
     /// # Errors
-    /// The actor has too few rights, or there is no room for it.
+    /// The actor has too few permissions, or there is no room for it.
     pub fn decrement(&mut self, actor: Actor, amount: u32) -> Result<(), SpendError> {
-        self.spend(actor, Rights::Spent, amount.into())
+        self.spend(actor, Permissions::Spent, amount.into())
     }
 
-    /// Gives rights to another actor.
+    /// Gives permissions to another actor.
     ///
     /// # Errors
-    /// The actor has too few rights, or there is no room for another transfer.
+    /// The actor has too few permissions, or there is no room for another transfer.
     pub fn transfer(&mut self, from: Actor, to: Actor, amount: u32) -> Result<(), SpendError> {
-        self.spend(from, Rights::GivenTo(to), amount.into())
+        self.spend(from, Permissions::GivenTo(to), amount.into())
     }
 
-    fn spend(&mut self, actor: Actor, on: Rights, amount: u64) -> Result<(), SpendError> {
-        let available = self.rights(actor);
-        // Rule crdt.rights: An actor spends only rights that it has.
+    fn spend(&mut self, actor: Actor, on: Permissions, amount: u64) -> Result<(), SpendError> {
+        let available = self.permissions(actor);
+        // Rule crdt.permissions: An actor spends only permissions that it has.
         if amount > available {
-            return Err(SpendError::InsufficientRights { available });
+            return Err(SpendError::InsufficientPermissions { available });
         }
         Ok(self.add(actor, on, amount)?)
     }
 
-    /// The rights that an actor can spend. For another actor than that of this node, it may be outdated.
-    pub fn rights(&self, actor: Actor) -> u64 {
-        let gained =
-            self.sum(|other, on| on == Rights::GivenTo(actor) || other == actor && on == Rights::Created);
-        gained.saturating_sub(self.sum(|other, on| other == actor && on != Rights::Created))
+    /// The permissions that an actor can spend. For another actor than that of this node, it may be outdated.
+    pub fn permissions(&self, actor: Actor) -> u64 {
+        let gained = self.sum(|other, on| {
+            on == Permissions::GivenTo(actor) || other == actor && on == Permissions::Created
+        });
+        gained.saturating_sub(self.sum(|other, on| other == actor && on != Permissions::Created))
     }
 
-    /// The sum of all rights that are known to be left.
+    /// The sum of all permissions that are known to be left.
     pub fn value(&self) -> u64 {
         let total = |wanted| self.sum(|_, on| on == wanted);
-        total(Rights::Created).saturating_sub(total(Rights::Spent))
+        total(Permissions::Created).saturating_sub(total(Permissions::Spent))
     }
 }

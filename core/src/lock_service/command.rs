@@ -1,13 +1,13 @@
 //! Commands, replies and notifications.
 
-use super::terms::{Terms, TermsStorage};
-use super::{Name, NoTerms, SessionId, Token, Ttl};
+use super::options::{LockOptions, TermsStorage};
+use super::{Name, NoOptions, SessionId, Token, Ttl};
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Command to the lock table. A client may repeat it if the reply was lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command<const NAME: usize = 64, T = NoTerms> {
+pub enum Command<const NAME: usize = 64, T = NoOptions> {
     /// Opens a session, or renews the one that this client has open: [`Reply::Opened`].
     Open {
         /// Random number chosen by the client, so that a retry finds the same session.
@@ -52,13 +52,13 @@ pub enum Command<const NAME: usize = 64, T = NoTerms> {
         /// Name of the lock.
         name: Name<NAME>,
     },
-    /// Acquires a lock on these terms: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
+    /// Acquires a lock on these options: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
     ///
     /// If the session holds the lock and now tolerates fewer others, it waits ahead of all other waiters, and
     /// gets a new token. Meanwhile, and if the wait ends without success, it holds the lock as before.
     AcquireWith {
-        /// Terms of the request.
-        terms: T,
+        /// Options of the request.
+        options: T,
         /// The session that requests the lock.
         session: SessionId,
         /// Name of the lock.
@@ -66,12 +66,12 @@ pub enum Command<const NAME: usize = 64, T = NoTerms> {
         /// Behaviour if the lock is not available.
         wait: Wait,
     },
-    /// Changes the terms of a grant: [`Reply::Updated`]. The session then tolerates at least as many holders as
+    /// Changes the options of a grant: [`Reply::Updated`]. The session then tolerates at least as many holders as
     /// before, which can admit waiters. It keeps its value and its delay unless there are new ones. Its token
     /// stays valid.
     Update {
-        /// The new terms.
-        terms: T,
+        /// The new options.
+        options: T,
         /// The session that holds the lock.
         session: SessionId,
         /// Name of the lock.
@@ -122,18 +122,18 @@ impl<const NAME: usize, T: TermsStorage> crate::Command for Command<NAME, T> {
         /// Upper bound without the name: variant, session (10 bytes), kind of wait (1) and its duration (10 +
         /// 5).
         const NUMBERS: usize = 27;
-        /// Upper bound for terms without the value: holders (5), delay (11), attempt (12), flags and the length of the
+        /// Upper bound for options without the value: holders (5), delay (11), attempt (12), flags and the length of the
         /// value.
-        const TERMS: usize = 32;
+        const OPTIONS: usize = 32;
         match self {
             Self::Open { .. } | Self::Renew { .. } | Self::Close { .. } => NUMBERS,
             Self::Acquire { name, .. }
             | Self::Release { name, .. }
             | Self::Cancel { name, .. }
             | Self::Abandon { name, .. } => NUMBERS + 1 + name.len(),
-            Self::AcquireWith { terms, name, .. } | Self::Update { terms, name, .. } => {
-                let terms: &Terms = terms.borrow();
-                NUMBERS + 1 + name.len() + TERMS + terms.value.as_ref().map_or(0, |value| value.len())
+            Self::AcquireWith { options, name, .. } | Self::Update { options, name, .. } => {
+                let options: &LockOptions = options.borrow();
+                NUMBERS + 1 + name.len() + OPTIONS + options.value.as_ref().map_or(0, |value| value.len())
             }
         }
     }
@@ -185,9 +185,9 @@ pub enum Reply {
     /// A limit is reached. The command had no effect.
     Full(Limit),
     /// The wait would never end: the request waits for sessions that wait for this one. The command had no
-    /// effect. [`LockTable::circle`](super::LockTable::circle) returns them.
+    /// effect. [`LockTable::cycle`](super::LockTable::cycle) returns them.
     Deadlock,
-    /// The session holds the lock on the new terms.
+    /// The session holds the lock on the new options.
     Updated,
 }
 
@@ -245,7 +245,7 @@ pub enum Notification<const NAME: usize = 64> {
         /// The session.
         session: SessionId,
     },
-    /// The holders of a lock changed, or their values. Only tables whose requests have terms report it.
+    /// The holders of a lock changed, or their values. Only tables whose requests have options report it.
     Changed {
         /// Name of the lock; `None` if the entry changed several.
         name: Option<Name<NAME>>,

@@ -1,14 +1,14 @@
-//! Detection of deadlocks: sessions that wait for each other in a circle.
+//! Detection of deadlocks: sessions that wait for each other in a cycle.
 
+use super::options::TermsStorage;
 use super::queues::{LockQueues, Waiter};
-use super::terms::TermsStorage;
 use super::{Name, SessionId};
 use crate::Space;
 use heapless::Vec;
 
-/// Maximum number of waits that a search visits, and so the length of the longest circle that it finds. It looks at
+/// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. It looks at
 /// as many holders of each lock.
-pub const MAX_CIRCLE: usize = 16;
+pub const MAX_CYCLE: usize = 16;
 
 /// Wait that others depend on.
 struct Visited {
@@ -21,22 +21,22 @@ struct Visited {
 impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
-    /// Returns the waits that would wait for a new request of a session, in a circle: the first one blocks the
-    /// request, and the last one waits for a lock of the session. Returns none if there is no circle, or only
+    /// Returns the waits that would wait for a new request of a session, in a cycle: the first one blocks the
+    /// request, and the last one waits for a lock of the session. Returns none if there is no cycle, or only
     /// a longer one.
     ///
     /// A request depends on the waiter before it. It also depends on each holder that has to leave, if that
     /// does nothing else while it waits itself. A semaphore with several permits depends on none of its holders.
-    pub(super) fn circle(
+    pub(super) fn cycle(
         &self,
         session: SessionId,
         name: &Name<NAME>,
         max_holders: u32,
-    ) -> Vec<&Waiter<NAME, T>, MAX_CIRCLE> {
+    ) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
         let (first, queue) = self.waiters_of(name);
         let is_upgrade = self.holders.find(name, session).is_some();
         let position = if is_upgrade { first } else { first + queue.len() };
-        let mut visited: Vec<Visited, MAX_CIRCLE> = Vec::new();
+        let mut visited: Vec<Visited, MAX_CYCLE> = Vec::new();
         let (mut request, mut dependent) = ((session, name, max_holders, position), None);
         // Each turn handles another visited wait.
         loop {
@@ -44,7 +44,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
             let holders = self.holders.of(name).1.iter();
             let leaving = holders
                 .filter(|holder| holder.session != waiting && max_holders.min(holder.max_holders()) == 1)
-                .take(MAX_CIRCLE);
+                .take(MAX_CYCLE);
             // Rule lock.deadlock: A request does not wait for its own session.
             if dependent.is_some() && leaving.clone().any(|holder| holder.session == session) {
                 return self.path(&visited, dependent);
@@ -73,10 +73,10 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     }
 
     /// The visited waits from the first one to `last`.
-    fn path(&self, visited: &[Visited], last: Option<usize>) -> Vec<&Waiter<NAME, T>, MAX_CIRCLE> {
+    fn path(&self, visited: &[Visited], last: Option<usize>) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
         let dependents = core::iter::successors(last, |&at| visited.get(at)?.dependent);
         let waits = dependents.filter_map(|at| self.waiters.get(visited.get(at)?.at));
-        let mut path: Vec<_, MAX_CIRCLE> = waits.collect();
+        let mut path: Vec<_, MAX_CYCLE> = waits.collect();
         path.reverse();
         path
     }

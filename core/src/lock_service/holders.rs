@@ -1,8 +1,8 @@
 //! Sessions that hold locks.
 
 use super::attempt::repeat_grant;
-use super::terms::{Terms, TermsStorage, has_terms, max_holders};
-use super::{Attempt, Name, NoTerms, SessionId, Token, Ttl};
+use super::options::{LockOptions, TermsStorage, has_options, max_holders};
+use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
 use crate::{EntryMeta, Index, Space, Timestamp};
@@ -10,25 +10,25 @@ use core::borrow::Borrow;
 
 /// Session that holds a lock.
 #[derive(Debug)]
-pub struct Holder<const NAME: usize = 64, T = NoTerms> {
+pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     /// Name of the lock.
     pub name: Name<NAME>,
     /// The session; [`SessionId::NONE`] while the lock is unavailable, because the session has expired and its
-    /// [delay](Terms::delay) is not over.
+    /// [delay](LockOptions::delay) is not over.
     pub session: SessionId,
     /// Fencing token of the grant.
     pub token: Token,
-    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots have it for requests with terms.
+    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots have it for requests with options.
     pub since: Timestamp,
-    /// Terms of the request; `None` for an exclusive lock without others.
-    pub terms: Option<T>,
+    /// Options of the request; `None` for an exclusive lock without others.
+    pub options: Option<T>,
     /// The last entry that changed the holders of the lock, or an earlier one if another holder has that.
     pub(super) changed_by: Index,
 }
 
 impl<const NAME: usize, T: TermsStorage> Holder<NAME, T> {
     pub(super) fn max_holders(&self) -> u32 {
-        max_holders(self.terms.as_ref())
+        max_holders(self.options.as_ref())
     }
 
     /// Returns true if the session has expired, and the delay of the lock is not over.
@@ -37,7 +37,7 @@ impl<const NAME: usize, T: TermsStorage> Holder<NAME, T> {
     }
 
     fn delay(&self) -> Option<Ttl> {
-        self.terms.as_ref().and_then(|terms| Borrow::<Terms>::borrow(terms).delay)
+        self.options.as_ref().and_then(|options| Borrow::<LockOptions>::borrow(options).delay)
     }
 
     /// End of the delay after the expiry of the session.
@@ -59,7 +59,7 @@ where
         let (name, [session, token]) = (decode(input)?, decode_numbers(input)?);
         let (session, token) = (SessionId::new(session), Token::new(token));
         let (since, changed_by) = (Timestamp::default(), token.entry());
-        Ok(Self { name, session, token, since, terms: None, changed_by })
+        Ok(Self { name, session, token, since, options: None, changed_by })
     }
 }
 
@@ -101,36 +101,36 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
         now: EntryMeta,
         name: Name<NAME>,
         session: SessionId,
-        mut terms: Option<T>,
+        mut options: Option<T>,
     ) -> Option<Token> {
-        if has_terms::<T>()
+        if has_options::<T>()
             && let Some((at, _)) = self.find(&name, session)
         {
             let _ = self.holders.remove(at);
             // Rule lock.attempt.upgrade: No attempt gives back a lock that the session held before.
-            repeat_grant(&mut terms, None);
+            repeat_grant(&mut options, None);
         }
         let token = Token::granted_by(now.index);
         let (first, others) = self.of(&name);
         let at = first + others.len();
-        let holder = Holder { name, session, token, since: now.time, terms, changed_by: now.index };
+        let holder = Holder { name, session, token, since: now.time, options, changed_by: now.index };
         self.holders.insert(at, holder).ok().map(|()| token)
     }
 
     /// Notes that a session may learn the token of its lock again, if it holds the lock.
     pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
-        if has_terms::<T>()
+        if has_options::<T>()
             && let Some((at, _)) = self.find(name, session)
             && let Some(holder) = self.holders.get_mut(at)
         {
-            repeat_grant(&mut holder.terms, attempt);
+            repeat_grant(&mut holder.options, attempt);
         }
     }
 
     /// Removes a holder.
     pub(super) fn remove(&mut self, now: EntryMeta, at: usize) {
         let removed = self.holders.remove(at);
-        if let Some(Holder { name, .. }) = removed.filter(|_| has_terms::<T>()) {
+        if let Some(Holder { name, .. }) = removed.filter(|_| has_options::<T>()) {
             let (first, others) = self.of(&name);
             let others = first..first + others.len();
             let others = self.holders.get_mut(others);
@@ -139,25 +139,25 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
         }
     }
 
-    /// Changes the terms of a holder, which cannot tolerate fewer others than before.
+    /// Changes the options of a holder, which cannot tolerate fewer others than before.
     pub(super) fn update(&mut self, now: EntryMeta, at: usize, new: &T) {
         let Some(holder) = self.holders.get_mut(at) else { return };
         holder.changed_by = now.index;
-        if holder.terms.is_none() {
+        if holder.options.is_none() {
             holder.since = now.time;
         }
         let limit = holder.max_holders();
-        let terms: &mut Terms = holder.terms.get_or_insert_with(|| new.clone()).borrow_mut();
-        let new: &Terms = new.borrow();
+        let options: &mut LockOptions = holder.options.get_or_insert_with(|| new.clone()).borrow_mut();
+        let new: &LockOptions = new.borrow();
         // Rule lock.update: A holder cannot exclude others that have the lock already.
         if limit < new.max_holders.get() {
-            terms.max_holders = new.max_holders;
+            options.max_holders = new.max_holders;
         }
         if new.value.is_some() {
-            terms.value.clone_from(&new.value);
+            options.value.clone_from(&new.value);
         }
-        terms.delay = new.delay.or(terms.delay);
-        terms.attempt = None;
+        options.delay = new.delay.or(options.delay);
+        options.attempt = None;
     }
 
     /// Removes the holders whose session has ended. Those with a delay stay until it is over. Reports each
@@ -171,7 +171,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
         // Rule lock.delay: A lock is not available before its delay is over.
         let is_over =
             |holder: &Holder<NAME, T>| !is_open(holder.session) && holder.available_at() <= now.time;
-        if has_terms::<T>() {
+        if has_options::<T>() {
             for holder in self.holders.iter_mut().filter(|holder| !is_open(holder.session)) {
                 if holder.session != SessionId::NONE && holder.delay().is_some() {
                     (holder.session, holder.since, holder.changed_by) =
@@ -198,9 +198,9 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
     /// Removes the delays of a session that is closed.
     pub(super) fn waive_delays(&mut self, session: SessionId) {
         for holder in self.holders.iter_mut().filter(|holder| holder.session == session) {
-            if let Some(terms) = &mut holder.terms {
-                let terms: &mut Terms = terms.borrow_mut();
-                terms.delay = None;
+            if let Some(options) = &mut holder.options {
+                let options: &mut LockOptions = options.borrow_mut();
+                options.delay = None;
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Invariants of locks and wait queues.
 
 use super::SessionId;
+use super::options::{TermsStorage, has_options};
 use super::queues::LockQueues;
-use super::terms::{TermsStorage, has_terms};
 use crate::Space;
 
 impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage>
@@ -13,7 +13,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         if !self
             .holders
             .holders
-            .is_sorted_by(|one, next| one.name < next.name || has_terms::<T>() && one.name == next.name)
+            .is_sorted_by(|one, next| one.name < next.name || has_options::<T>() && one.name == next.name)
         {
             return Err("holders are sorted by lock");
         }
@@ -30,7 +30,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
             if holder.token.entry() <= holder.session.entry() {
                 return Err("a lock is granted after the holder's session was opened");
             }
-            if !has_terms::<T>() {
+            if !has_options::<T>() {
                 return Ok(());
             }
             if !self.holders.admits(&holder.name, holder.session, holder.max_holders()) {

@@ -1,6 +1,6 @@
 //! Notifications that the application has not received yet.
 
-use super::terms::has_terms;
+use super::options::has_options;
 use super::{Name, Notification, SessionId, Token};
 use crate::space::List;
 use crate::{Index, Space};
@@ -61,9 +61,9 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         }
     }
 
-    /// The holders of a lock changed, or their terms. Locks without terms are not observed.
+    /// The holders of a lock changed, or their options. Locks without options are not observed.
     pub(super) fn on_changed<T>(&mut self, entry: Index, name: &Name<NAME>) {
-        if !has_terms::<T>() {
+        if !has_options::<T>() {
             return;
         }
         self.begin_entry(entry);
@@ -80,7 +80,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
             SessionEnd::Closed(session) => Notification::Closed { session },
         });
         let ended = ended.or_else(|| self.wait_ends.next());
-        if ended.is_some() || !has_terms::<T>() {
+        if ended.is_some() || !has_options::<T>() {
             return ended;
         }
         match core::mem::take(&mut self.changes) {

@@ -3,10 +3,10 @@
 use super::attempt::{attempt_of, repeat_wait};
 use super::holders::{Holder, Holders};
 use super::notifications::Notifications;
+use super::options::{LockOptions, TermsStorage, has_options, max_holders};
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
-use super::terms::{Terms, TermsStorage, has_terms, max_holders};
-use super::{Grant, Limit, Name, NoTerms, Notification, Reply, SessionId, Token, Wait};
+use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
 use crate::{EntryMeta, Index, Space, Timestamp};
@@ -14,15 +14,15 @@ use core::borrow::Borrow;
 
 /// Session that waits for a lock.
 #[derive(Debug)]
-pub struct Waiter<const NAME: usize = 64, T = NoTerms> {
+pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
     /// Name of the lock.
     pub name: Name<NAME>,
     /// The session.
     pub session: SessionId,
-    /// Start of the wait. Zero if it is not known: snapshots have it for requests with terms.
+    /// Start of the wait. Zero if it is not known: snapshots have it for requests with options.
     pub since: Timestamp,
-    /// Terms of the request; `None` for an exclusive lock without others.
-    pub terms: Option<T>,
+    /// Options of the request; `None` for an exclusive lock without others.
+    pub options: Option<T>,
     /// The entry that queued the request, or [`UPGRADE`].
     pub(super) queued_by: Index,
     deadline: Option<Timestamp>,
@@ -39,12 +39,12 @@ impl<const NAME: usize, T: TermsStorage> Waiter<NAME, T> {
     }
 
     pub(super) fn max_holders(&self) -> u32 {
-        max_holders(self.terms.as_ref())
+        max_holders(self.options.as_ref())
     }
 
     /// Returns true if the session does nothing else while it waits.
     pub(super) fn blocks_session(&self) -> bool {
-        self.terms.as_ref().is_some_and(detects_deadlock)
+        self.options.as_ref().is_some_and(detects_deadlock)
     }
 
     pub(super) fn is_upgrade(&self) -> bool {
@@ -62,7 +62,7 @@ impl<const NAME: usize, T: TermsStorage> SnapshotRow for Waiter<NAME, T> {
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let (name, [queued_by, session]) = (decode(input)?, decode_numbers(input)?);
         let (queued_by, session, deadline) = (Index::new(queued_by), SessionId::new(session), decode(input)?);
-        Ok(Self { name, session, since: Timestamp::default(), terms: None, queued_by, deadline })
+        Ok(Self { name, session, since: Timestamp::default(), options: None, queued_by, deadline })
     }
 }
 
@@ -93,14 +93,14 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         session: SessionId,
         name: &Name<NAME>,
         wait: Wait,
-        terms: Option<&T>,
+        options: Option<&T>,
     ) -> Reply {
-        let limit = max_holders(terms);
-        self.holders.repeat_grant(name, session, attempt_of(terms));
+        let limit = max_holders(options);
+        self.holders.repeat_grant(name, session, attempt_of(options));
         let (first, queue) = self.waiters_of(name);
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
             if let Some(waiter) = self.waiters.get_mut(first + ahead) {
-                repeat_wait(&mut waiter.terms, attempt_of(terms));
+                repeat_wait(&mut waiter.options, attempt_of(options));
             }
             return Reply::Queued { ahead: saturating_u32(ahead) };
         }
@@ -115,7 +115,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
             if !is_upgrade && self.holder_count() >= LOCKS {
                 return Reply::Full(Limit::Locks);
             }
-            let granted = self.holders.grant(now, name.clone(), session, terms.cloned());
+            let granted = self.holders.grant(now, name.clone(), session, options.cloned());
             return granted.map_or(Reply::Full(Limit::Locks), |token| Reply::Granted { token });
         }
         let deadline = match wait {
@@ -127,7 +127,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         if is_upgrade && queue.first().is_some_and(Waiter::is_upgrade) {
             return Reply::Deadlock;
         }
-        if terms.is_some_and(detects_deadlock) && !self.circle(session, name, limit).is_empty() {
+        if options.is_some_and(detects_deadlock) && !self.cycle(session, name, limit).is_empty() {
             return Reply::Deadlock;
         }
         // Rule lock.room: A session that waits for a shared lock has room to hold it.
@@ -139,7 +139,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
             name: name.clone(),
             session,
             since: now.time,
-            terms: terms.cloned(),
+            options: options.cloned(),
             queued_by: if is_upgrade { UPGRADE } else { now.index },
             deadline,
         };
@@ -162,18 +162,18 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         Reply::Released
     }
 
-    /// Changes the terms of a grant: the session tolerates more holders, or has another value.
+    /// Changes the options of a grant: the session tolerates more holders, or has another value.
     pub(super) fn update<const SESSIONS: usize>(
         &mut self,
         now: EntryMeta,
         session: SessionId,
         name: &Name<NAME>,
         token: Token,
-        terms: &T,
+        options: &T,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
         let Some(at) = self.find_grant(now, session, name, token) else { return Reply::NotHeld };
-        self.holders.update(now, at, terms);
+        self.holders.update(now, at, options);
         self.grant_next(now, name, notifications);
         Reply::Updated
     }
@@ -223,15 +223,15 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
         // Rule lock.attempt: An attempt abandons only a wait or a grant that still belongs to it.
-        let own = |terms: &Option<T>| attempt_of(terms.as_ref()).filter(|attempt| attempt.id == id);
+        let own = |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
         let (first, queue) = self.waiters_of(name);
-        let is_own = |waiter: &Waiter<NAME, T>| waiter.session == session && own(&waiter.terms).is_some();
+        let is_own = |waiter: &Waiter<NAME, T>| waiter.session == session && own(&waiter.options).is_some();
         if let Some(ahead) = queue.iter().position(is_own) {
             let _ = self.waiters.remove(first + ahead);
             notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
             self.grant_next(now, name, notifications);
         }
-        match self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.terms))) {
+        match self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.options))) {
             Some((token, Some(attempt))) if attempt.grant != Grant::Final => {
                 let reply = self.release(now, session, name, token, notifications);
                 if reply == Reply::Released { reply } else { Reply::Granted { token } }
@@ -250,9 +250,9 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         // Each turn removes a waiter.
         while let (first, [next, ..]) = self.waiters_of(name)
             && self.holders.admits(name, next.session, next.max_holders())
-            && let Some(Waiter { name, session, terms, .. }) = self.waiters.remove(first)
+            && let Some(Waiter { name, session, options, .. }) = self.waiters.remove(first)
         {
-            let token = self.holders.grant(now, name.clone(), session, terms);
+            let token = self.holders.grant(now, name.clone(), session, options);
             notifications.on_granted::<T>(now.index, name, session, token);
         }
     }
@@ -286,7 +286,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
                 blocked = Some(name.clone());
                 return true;
             }
-            let token = holders.grant(now, name.clone(), session, waiter.terms.take());
+            let token = holders.grant(now, name.clone(), session, waiter.options.take());
             notifications.on_granted::<T>(now.index, name.clone(), session, token);
             false
         });
@@ -294,7 +294,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
 
     /// Prepares the end of a session: its locks are available at once.
     pub(super) fn waive_delays(&mut self, session: SessionId) {
-        if has_terms::<T>() {
+        if has_options::<T>() {
             self.holders.waive_delays(session);
         }
     }
@@ -302,7 +302,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     /// Earliest timeout of a request, or end of a delay.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let timeouts = self.waiters.iter().filter_map(|waiter| waiter.deadline);
-        timeouts.chain(if has_terms::<T>() { self.holders.deadline() } else { None }).min()
+        timeouts.chain(if has_options::<T>() { self.holders.deadline() } else { None }).min()
     }
 
     /// Returns whether this entry granted a lock to the session.
@@ -331,8 +331,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         let first = after.map_or(0, |after| holders.partition_point(|holder| holder.name <= *after));
         let mut last = None;
         let locks = holders.iter().skip(first).filter(|holder| {
-            // Only a lock with terms has several holders.
-            !has_terms::<T>() || last.replace(&holder.name) != Some(&holder.name)
+            // Only a lock with options has several holders.
+            !has_options::<T>() || last.replace(&holder.name) != Some(&holder.name)
         });
         let page = locks.take(PAGE_LEN).map(|Holder { name, session, token, .. }| HeldLock {
             name: name.clone(),
@@ -342,37 +342,39 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
         page.collect()
     }
 
-    /// Encodes whether any request has terms, and if so, those of each holder and waiter.
-    pub(super) fn encode_terms(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let any_terms = self.holders.holders.iter().any(|holder| holder.terms.is_some())
-            || self.waiters.iter().any(|waiter| waiter.terms.is_some());
-        encode(&any_terms, sink)?;
-        if !any_terms {
+    /// Encodes whether any request has options, and if so, those of each holder and waiter.
+    pub(super) fn encode_options(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        let any_options = self.holders.holders.iter().any(|holder| holder.options.is_some())
+            || self.waiters.iter().any(|waiter| waiter.options.is_some());
+        encode(&any_options, sink)?;
+        if !any_options {
             return Ok(());
         }
         self.holders.holders.iter().try_for_each(|holder| {
-            encode(&holder.terms.as_ref().map(|terms| (holder.changed_by, holder.since, terms)), sink)
+            encode(&holder.options.as_ref().map(|options| (holder.changed_by, holder.since, options)), sink)
         })?;
         let mut waiters = self.waiters.iter();
-        waiters.try_for_each(|waiter| encode(&waiter.terms.as_ref().map(|terms| (waiter.since, terms)), sink))
+        waiters.try_for_each(|waiter| {
+            encode(&waiter.options.as_ref().map(|options| (waiter.since, options)), sink)
+        })
     }
 
-    pub(super) fn decode_terms(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
-        let any_terms: bool = decode(input)?;
-        if !any_terms {
+    pub(super) fn decode_options(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
+        let any_options: bool = decode(input)?;
+        if !any_options {
             return Ok(());
         }
-        if !has_terms::<T>() {
+        if !has_options::<T>() {
             return Err(Malformed::Content);
         }
         for holder in self.holders.holders.iter_mut() {
-            if let Some((changed_by, since, terms)) = decode(input)? {
-                (holder.changed_by, holder.since, holder.terms) = (changed_by, since, Some(terms));
+            if let Some((changed_by, since, options)) = decode(input)? {
+                (holder.changed_by, holder.since, holder.options) = (changed_by, since, Some(options));
             }
         }
         for waiter in self.waiters.iter_mut() {
-            if let Some((since, terms)) = decode(input)? {
-                (waiter.since, waiter.terms) = (since, Some(terms));
+            if let Some((since, options)) = decode(input)? {
+                (waiter.since, waiter.options) = (since, Some(options));
             }
         }
         Ok(())
@@ -401,8 +403,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     }
 }
 
-fn detects_deadlock<T: TermsStorage>(terms: &T) -> bool {
-    Borrow::<Terms>::borrow(terms).detect_deadlock
+fn detects_deadlock<T: TermsStorage>(options: &T) -> bool {
+    Borrow::<LockOptions>::borrow(options).detect_deadlock
 }
 
 /// Length for a reply.

@@ -1,14 +1,14 @@
 //! Lock table: commands, queries, time and invariants.
 
-use super::deadlock::MAX_CIRCLE;
+use super::deadlock::MAX_CYCLE;
 use super::holders::Holder;
 use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
+use super::options::{TermsStorage, max_holders};
 use super::query::{HeldLock, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32};
 use super::snapshot::{decode_rows, encode_rows};
-use super::terms::{TermsStorage, max_holders};
-use super::{Command, Limit, Name, NoTerms, Notification, Owner, Reply, SessionId, Ttl, Wait};
+use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::space::Fixed;
 use crate::{Application, EntryMeta, Space, Timestamp};
@@ -17,7 +17,7 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 ///
 /// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting requests.
 /// Names have at most `NAME` bytes. These limits must be the same on every replica. `S` selects inline or heap
-/// storage, and may differ. `T` stores the [`Terms`](super::Terms) of requests; by default, they have none.
+/// storage, and may differ. `T` stores the [`LockOptions`](super::LockOptions) of requests; by default, they have none.
 ///
 /// ```
 /// use core::time::Duration;
@@ -63,7 +63,7 @@ pub struct LockTable<
     const LOCKS: usize = 16,
     const WAITERS: usize = 16,
     const NAME: usize = 64,
-    T: TermsStorage = NoTerms,
+    T: TermsStorage = NoOptions,
 > {
     sessions: Sessions<S, SESSIONS>,
     queues: LockQueues<S, LOCKS, WAITERS, NAME, T>,
@@ -113,13 +113,13 @@ impl<
 
     /// The waits that cause [`Reply::Deadlock`]: the first one blocks the request, each blocks the one before
     /// it, and the last one waits for the session of the request.
-    pub fn circle(
+    pub fn cycle(
         &self,
         session: SessionId,
         name: &Name<NAME>,
-        terms: &T,
-    ) -> heapless::Vec<&Waiter<NAME, T>, MAX_CIRCLE> {
-        self.queues.circle(session, name, max_holders(Some(terms)))
+        options: &T,
+    ) -> heapless::Vec<&Waiter<NAME, T>, MAX_CYCLE> {
+        self.queues.cycle(session, name, max_holders(Some(options)))
     }
 
     /// The session that a client has open.
@@ -194,12 +194,12 @@ impl<
         session: SessionId,
         name: &Name<NAME>,
         wait: Wait,
-        terms: Option<&T>,
+        options: Option<&T>,
     ) -> Reply {
         if !self.sessions.contains(session) {
             return Reply::SessionExpired;
         }
-        let reply = self.queues.acquire(now, session, name, wait, terms);
+        let reply = self.queues.acquire(now, session, name, wait, options);
         if let (Wait::AtMost(timeout), Reply::Queued { .. }) = (wait, &reply) {
             self.schedule_tick(now.time.after(timeout));
         }
@@ -260,11 +260,11 @@ impl<
             Command::Renew { .. } => Reply::SessionExpired,
             Command::Close { session } => self.close(now, session),
             Command::Acquire { session, ref name, wait } => self.acquire(now, session, name, wait, None),
-            Command::AcquireWith { ref terms, session, ref name, wait } => {
-                self.acquire(now, session, name, wait, Some(terms))
+            Command::AcquireWith { ref options, session, ref name, wait } => {
+                self.acquire(now, session, name, wait, Some(options))
             }
-            Command::Update { ref terms, session, ref name, token } => {
-                self.queues.update(now, session, name, token, terms, &mut self.notifications)
+            Command::Update { ref options, session, ref name, token } => {
+                self.queues.update(now, session, name, token, options, &mut self.notifications)
             }
             Command::Release { session, ref name, token } => {
                 self.queues.release(now, session, name, token, &mut self.notifications)
@@ -309,14 +309,14 @@ impl<
     /// ```text
     /// version u8 | next deadline or none
     /// | sessions | holders | waiters      each a count and its items, as postcard
-    /// | whether any request has terms | if so, those of each holder and waiter
+    /// | whether any request has options | if so, those of each holder and waiter
     /// ```
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(VERSION, self.next_deadline), sink)?;
         encode_rows(self.sessions.sessions(), sink)?;
         encode_rows(&self.queues.holders.holders, sink)?;
         encode_rows(&self.queues.waiters, sink)?;
-        self.queues.encode_terms(sink)
+        self.queues.encode_options(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
@@ -330,7 +330,7 @@ impl<
         decode_rows(input, self.sessions.sessions_mut())?;
         decode_rows(input, &mut self.queues.holders.holders)?;
         decode_rows(input, &mut self.queues.waiters)?;
-        self.queues.decode_terms(input)?;
+        self.queues.decode_options(input)?;
         if !input.is_empty() {
             return Err(Malformed::Trailing);
         }

@@ -3,12 +3,12 @@
 use crate::script::{Script, name};
 use core::num::NonZeroU32;
 use quorate::lock_service::Grant::{Confirmed, Final, Tentative};
-use quorate::lock_service::{Attempt, Command, Grant, Notification, Reply, SessionId, Terms, Wait};
+use quorate::lock_service::{Attempt, Command, Grant, LockOptions, Notification, Reply, SessionId, Wait};
 
 impl Script {
     fn attempt(&mut self, session: SessionId, id: u64, grant: Grant) -> Reply {
-        let terms = Terms { attempt: Some(Attempt { id, grant }), ..Terms::default() };
-        self.apply(Command::AcquireWith { terms, session, name: name("a"), wait: Wait::Unlimited }).0
+        let options = LockOptions { attempt: Some(Attempt { id, grant }), ..LockOptions::default() };
+        self.apply(Command::AcquireWith { options, session, name: name("a"), wait: Wait::Unlimited }).0
     }
 
     fn abandon(&mut self, session: SessionId, attempt: u64) -> (Reply, Vec<Notification>) {
@@ -54,7 +54,7 @@ fn grant_is_final_once_any_command_has_shown_its_token() {
         let commands = [
             Command::Acquire { session, name: name("a"), wait: Wait::No },
             Command::Cancel { session, name: name("a") },
-            Command::Update { terms: Terms::default(), session, name: name("a"), token },
+            Command::Update { options: LockOptions::default(), session, name: name("a"), token },
         ];
         script.apply(commands[at].clone());
         script.abandon(session, 1);
@@ -92,8 +92,8 @@ fn grant_is_final_if_any_waiting_request_returns_it() {
 fn abandoned_upgrade_keeps_the_lock() {
     let mut script = Script::new();
     let session = script.open(7);
-    let terms = Terms { max_holders: NonZeroU32::MAX, ..Terms::default() };
-    script.apply(Command::AcquireWith { terms, session, name: name("a"), wait: Wait::No });
+    let options = LockOptions { max_holders: NonZeroU32::MAX, ..LockOptions::default() };
+    script.apply(Command::AcquireWith { options, session, name: name("a"), wait: Wait::No });
     script.attempt(session, 1, Tentative);
     script.abandon(session, 1);
     assert_eq!(script.holder("a"), Some(session));

@@ -5,7 +5,7 @@ use core::num::NonZeroU32;
 use core::time::Duration;
 use quorate::codec::{self, Malformed};
 use quorate::lock_service::{
-    Attempt, Command, Grant, Limit, LockTable, Name, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
+    Attempt, Command, Grant, Limit, LockOptions, LockTable, Name, Reply, SessionId, Token, Ttl, Value, Wait,
 };
 use quorate::{Application, Command as _};
 
@@ -15,14 +15,14 @@ fn encoded<T: serde::Serialize>(item: &T) -> Vec<u8> {
     bytes
 }
 
-fn commands() -> [(Command<64, Terms>, &'static [u8]); 11] {
+fn commands() -> [(Command<64, LockOptions>, &'static [u8]); 11] {
     let (session, name, token) = (SessionId::new(300), name("ab"), Token::new(5));
     let acquire = |wait| Command::Acquire { session, name: name.clone(), wait };
     let ttl = Ttl::new(Duration::from_millis(1)).expect("within the limits");
     let max_holders = NonZeroU32::new(2).expect("not zero");
     let attempt = Some(Attempt { id: 9, grant: Grant::Confirmed });
-    let terms =
-        Terms { max_holders, value: Value::new("x"), delay: Some(ttl), detect_deadlock: true, attempt };
+    let options =
+        LockOptions { max_holders, value: Value::new("x"), delay: Some(ttl), detect_deadlock: true, attempt };
     [
         (Command::Open { client: 9, ttl }, &[0, 9, 0xE8, 7]),
         (Command::Renew { session }, &[1, 0xAC, 2]),
@@ -38,12 +38,12 @@ fn commands() -> [(Command<64, Terms>, &'static [u8]); 11] {
         (Command::Release { session, name: name.clone(), token }, &[4, 0xAC, 2, 2, b'a', b'b', 5]),
         (Command::Cancel { session, name: name.clone() }, &[5, 0xAC, 2, 2, b'a', b'b']),
         (
-            Command::AcquireWith { terms, session, name: name.clone(), wait: Wait::No },
+            Command::AcquireWith { options, session, name: name.clone(), wait: Wait::No },
             &[6, 2, 1, 1, b'x', 1, 0xE8, 7, 1, 1, 9, 1, 0xAC, 2, 2, b'a', b'b', 0],
         ),
         (Command::Abandon { session, name: name.clone(), attempt: 9 }, &[8, 0xAC, 2, 2, b'a', b'b', 9]),
         (
-            Command::Update { terms: Terms::default(), session, name, token },
+            Command::Update { options: LockOptions::default(), session, name, token },
             &[7, 1, 0, 0, 0, 0, 0xAC, 2, 2, b'a', b'b', 5],
         ),
     ]
@@ -85,7 +85,7 @@ fn command_fits_its_size_bytes() {
     let widest = SessionId::new(u64::MAX);
     let (session, name, token) = (widest, Name::new([9; 64]).expect("it fits"), Token::new(u64::MAX));
     let wait = Wait::AtMost(Duration::MAX);
-    let terms = Terms {
+    let options = LockOptions {
         max_holders: NonZeroU32::MAX,
         value: Value::new([9; 128]),
         delay: Some(Ttl::MAX),
@@ -93,7 +93,7 @@ fn command_fits_its_size_bytes() {
         attempt: Some(Attempt { id: u64::MAX, grant: Grant::Final }),
     };
     let wide = [
-        Command::AcquireWith { terms, session, name: name.clone(), wait },
+        Command::AcquireWith { options, session, name: name.clone(), wait },
         Command::Open { client: u64::MAX, ttl: Ttl::MAX },
         Command::Acquire { session, name: name.clone(), wait },
         Command::Release { session, name, token },
@@ -135,7 +135,7 @@ const STATE: &[u8] = &[
     2, // waiters: name, since, session, until
     1, b'a', 6, 2, 0, //
     1, b'a', 7, 3, 1, 0x80, 0x9B, 0xEE, 2, //
-    0, // no terms
+    0, // no options
 ];
 
 #[test]
@@ -148,21 +148,21 @@ fn snapshot_bytes_are_stable() {
 }
 
 #[test]
-fn snapshot_with_terms_has_them_after_the_same_rows() {
+fn snapshot_with_options_has_them_after_the_same_rows() {
     let mut script = script_with_waiters();
     let (session, token) = (SessionId::new(1), Token::new(5));
-    let terms = Terms { value: Value::new("x"), ..Terms::default() };
-    script.apply(Command::Update { terms, session, name: name("a"), token });
-    let terms: &[u8] = &[
-        1, 8, 0xC0, 0x84, 0x3D, 1, 1, 1, b'x', 0, 0, 0, // holders: changed by, since, terms
+    let options = LockOptions { value: Value::new("x"), ..LockOptions::default() };
+    script.apply(Command::Update { options, session, name: name("a"), token });
+    let options: &[u8] = &[
+        1, 8, 0xC0, 0x84, 0x3D, 1, 1, 1, b'x', 0, 0, 0, // holders: changed by, since, options
         0, //
-        0, 0, // waiters: since, terms
+        0, 0, // waiters: since, options
     ];
-    let state = [&STATE[..STATE.len() - 1], &[1], terms].concat();
+    let state = [&STATE[..STATE.len() - 1], &[1], options].concat();
     assert_eq!(script.snapshot(), state);
     script.restart();
     assert_eq!(script.snapshot(), state);
-    assert_eq!(<LockTable>::restore(&state).err(), Some(Malformed::Content), "a table without terms");
+    assert_eq!(<LockTable>::restore(&state).err(), Some(Malformed::Content), "a table without options");
 }
 
 #[test]

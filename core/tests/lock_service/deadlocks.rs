@@ -2,15 +2,15 @@
 
 use crate::model::{Model, Request};
 use quorate::EntryMeta;
-use quorate::lock_service::{Command, Name, SessionId, Terms};
+use quorate::lock_service::{Command, LockOptions, Name, SessionId};
 use std::collections::BTreeSet;
 
 impl Model {
     /// Returns false if the session has a wait during which it does nothing else.
-    pub(crate) fn can_request(&self, command: &Command<64, Terms>) -> bool {
+    pub(crate) fn can_request(&self, command: &Command<64, LockOptions>) -> bool {
         let (session, detects) = match command {
             Command::Open { .. } | Command::Renew { .. } | Command::Close { .. } => return true,
-            Command::AcquireWith { terms, session, .. } => (session, terms.detect_deadlock),
+            Command::AcquireWith { options, session, .. } => (session, options.detect_deadlock),
             Command::Acquire { session, .. }
             | Command::Release { session, .. }
             | Command::Cancel { session, .. }
@@ -18,7 +18,7 @@ impl Model {
             | Command::Update { session, .. } => (session, false),
         };
         let mut waits = self.locks.values().flatten().filter(|request| request.token.is_none());
-        !waits.any(|wait| wait.session == *session && (wait.terms.detect_deadlock || detects))
+        !waits.any(|wait| wait.session == *session && (wait.options.detect_deadlock || detects))
     }
 
     /// Returns true if the session still waits after all others have released what they can.
@@ -27,18 +27,19 @@ impl Model {
         now: EntryMeta,
         session: SessionId,
         name: &Name,
-        terms: &Terms,
+        options: &LockOptions,
     ) -> bool {
         let mut future = self.clone();
         let is_upgrade = self.holders(name).any(|held| held.session == session);
         let requests = future.locks.entry(name.clone()).or_default();
         let at = if is_upgrade { self.holders(name).count() } else { requests.len() };
-        requests.insert(at, Request { session, token: None, terms: terms.clone(), is_upgrade, until: None });
+        requests
+            .insert(at, Request { session, token: None, options: options.clone(), is_upgrade, until: None });
         loop {
             future.grant(now);
             let waits = future.locks.values().flatten().filter(|request| request.token.is_none());
             let blocked =
-                waits.filter(|request| request.terms.detect_deadlock).map(|request| request.session);
+                waits.filter(|request| request.options.detect_deadlock).map(|request| request.session);
             let blocked: BTreeSet<_> = blocked.collect();
             let releases =
                 |request: &mut Request| request.token.is_some() && !blocked.contains(&request.session);

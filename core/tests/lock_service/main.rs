@@ -6,10 +6,10 @@ mod bytes;
 mod deadlocks;
 #[path = "../../../adapters/sim/src/workloads/lock_service/model.rs"]
 mod model;
+mod options;
 mod properties;
 mod queues;
 mod rare_cases;
 mod script;
 mod sessions;
-mod terms;
 mod tokens;

@@ -7,7 +7,7 @@ use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;
 use quickcheck::{Arbitrary, Gen, QuickCheck, TestResult, Testable};
 use quorate::lock_service::{
-    Command, LockTable, Name, Notification, Reply, SessionId, Terms, Token, Ttl, Value, Wait,
+    Command, LockOptions, LockTable, Name, Notification, Reply, SessionId, Token, Ttl, Value, Wait,
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, EntryMeta, Index, Space, Timestamp};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// Limits for the sessions, the holders and the waiters.
 const LIMITS: [usize; 3] = [3, 3, 3];
 
-type SmallTable<S> = LockTable<S, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Terms>;
+type SmallTable<S> = LockTable<S, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, LockOptions>;
 type OnHeap = SmallTable<Heap<4, 64>>;
 type Inline = SmallTable<Fixed<4, 64>>;
 
@@ -41,17 +41,17 @@ impl Arbitrary for RandomCommand {
     }
 }
 
-/// Terms of requests that detect deadlocks, or not. They share a lock without a limit, or not at all.
-fn detecting_terms(number: u8) -> Terms {
+/// Options of requests that detect deadlocks, or not. They share a lock without a limit, or not at all.
+fn detecting_options(number: u8) -> LockOptions {
     let max_holders = if number.is_multiple_of(3) { NonZeroU32::MAX } else { NonZeroU32::MIN };
-    Terms { max_holders, detect_deadlock: !number.is_multiple_of(4), ..Terms::default() }
+    LockOptions { max_holders, detect_deadlock: !number.is_multiple_of(4), ..LockOptions::default() }
 }
 
-/// Terms that differ in all other fields.
-fn random_terms(number: u8) -> Terms {
+/// Options that differ in all other fields.
+fn random_options(number: u8) -> LockOptions {
     let max_holders = [1, 2, u32::MAX][usize::from(number % 3)].try_into().expect("not zero");
     let delay = Ttl::new(Duration::from_secs(2)).filter(|_| number.is_multiple_of(4));
-    Terms { max_holders, value: Value::new([number]), delay, ..Terms::default() }
+    LockOptions { max_holders, value: Value::new([number]), delay, ..LockOptions::default() }
 }
 
 /// Entries and their results.
@@ -60,8 +60,8 @@ struct ModelLog {
     entry: u64,
     time: Timestamp,
     opened: [SessionId; 4],
-    /// Terms of some requests, made from a random number.
-    terms: Option<fn(u8) -> Terms>,
+    /// Options of some requests, made from a random number.
+    options: Option<fn(u8) -> LockOptions>,
 }
 
 impl ModelLog {
@@ -71,12 +71,12 @@ impl ModelLog {
             entry: 0,
             time: Timestamp::default(),
             opened: [SessionId::new(0); 4],
-            terms: Some(random_terms),
+            options: Some(random_options),
         }
     }
 
     /// Turns random numbers into the next entry.
-    fn next(&mut self, step: RandomCommand) -> (EntryMeta, Option<Command<64, Terms>>) {
+    fn next(&mut self, step: RandomCommand) -> (EntryMeta, Option<Command<64, LockOptions>>) {
         self.entry += 1 + u64::from(step.variant == 3);
         self.time = self.time.after(Duration::from_secs(step.seconds.into()));
         let index = Index::new(self.entry);
@@ -97,9 +97,9 @@ impl ModelLog {
                     1 => Wait::AtMost(Duration::from_secs(2)),
                     _ => Wait::Unlimited,
                 };
-                match self.terms.filter(|_| step.kind > 12) {
-                    Some(terms) => {
-                        Some(Command::AcquireWith { terms: terms(step.kind), session, name, wait })
+                match self.options.filter(|_| step.kind > 12) {
+                    Some(options) => {
+                        Some(Command::AcquireWith { options: options(step.kind), session, name, wait })
                     }
                     None => Some(Command::Acquire { session, name, wait }),
                 }
@@ -109,9 +109,9 @@ impl ModelLog {
                 let guess = Token::new(index.get());
                 let token = holder.as_ref().and_then(|holder| holder.token).unwrap_or(guess);
                 let whose = holder.map_or(session, |holder| holder.session);
-                Some(match (step.variant, self.terms) {
-                    (3, Some(terms)) => {
-                        Command::Update { terms: terms(step.kind), session: whose, name, token }
+                Some(match (step.variant, self.options) {
+                    (3, Some(options)) => {
+                        Command::Update { options: options(step.kind), session: whose, name, token }
                     }
                     (0, _) => Command::Release { session, name, token },
                     (1, _) => Command::Release { session, name, token: guess },
@@ -128,7 +128,7 @@ impl ModelLog {
     fn expect(
         &mut self,
         now: EntryMeta,
-        command: Option<&Command<64, Terms>>,
+        command: Option<&Command<64, LockOptions>>,
     ) -> (Option<Reply>, Vec<Notification>) {
         let (reply, notifications) = self.model.step(now, command);
         if let (Some(Command::Open { client, .. }), Some(Reply::Opened { session })) = (command, &reply) {
@@ -141,7 +141,7 @@ impl ModelLog {
 fn carry_out<S: Space>(
     table: &mut SmallTable<S>,
     now: EntryMeta,
-    command: Option<&Command<64, Terms>>,
+    command: Option<&Command<64, LockOptions>>,
 ) -> (Option<Reply>, Vec<Notification>) {
     table.tick(now);
     let reply = command.map(|command| table.apply(now, command));
@@ -181,10 +181,10 @@ fn lock_table_matches_the_naive_model() {
             );
             for name in log.model.locks.keys() {
                 let held = table.holders(name).iter();
-                let held =
-                    held.map(|held| (held.session, Some(held.token), held.terms.clone().unwrap_or_default()));
+                let held = held
+                    .map(|held| (held.session, Some(held.token), held.options.clone().unwrap_or_default()));
                 let expected = log.model.holders(name).cloned();
-                assert!(held.eq(expected.map(|held| (held.session, held.token, held.terms))));
+                assert!(held.eq(expected.map(|held| (held.session, held.token, held.options))));
                 let waiting = table.waiters(name).iter().map(|waiter| waiter.session);
                 assert!(waiting.eq(log.model.waiters(name).map(|waiter| waiter.session)));
             }
@@ -217,7 +217,7 @@ fn exactly_the_waits_that_would_never_end_are_refused() {
     static REFUSALS: AtomicU32 = AtomicU32::new(0);
     fn property(commands: Vec<RandomCommand>) {
         let (mut log, mut table) = (ModelLog::new(), OnHeap::default());
-        log.terms = Some(detecting_terms);
+        log.options = Some(detecting_options);
         for step in commands {
             let (now, command) = log.next(step);
             let command = command.filter(|command| log.model.can_request(command));
@@ -274,7 +274,7 @@ fn restored_table_behaves_alike() {
 fn tokens_increase_and_waits_end_once_in_fifo_order() {
     fn property(commands: Vec<RandomCommand>) {
         let (mut log, mut table) = (ModelLog::new(), Inline::default());
-        log.terms = None;
+        log.options = None;
         let mut highest = BTreeMap::<Name, Token>::new();
         let mut queues = BTreeMap::<Name, Vec<SessionId>>::new();
         let mut grant = |name: &Name, token| {

@@ -3,7 +3,7 @@
 use crate::model::Model;
 use core::sync::atomic::{AtomicU32, Ordering};
 use quorate::EntryMeta;
-use quorate::lock_service::{Command, Limit, Notification, Reply, SessionId, Terms, Token};
+use quorate::lock_service::{Command, Limit, LockOptions, Notification, Reply, SessionId, Token};
 
 static COUNTS: [AtomicU32; 13] = [const { AtomicU32::new(0) }; 13];
 
@@ -27,7 +27,7 @@ const CASES: [&str; 13] = [
 pub(crate) fn record_cases(
     before: &Model,
     now: EntryMeta,
-    command: Option<&Command<64, Terms>>,
+    command: Option<&Command<64, LockOptions>>,
     reply: Option<&Reply>,
     notifications: &[Notification],
 ) {

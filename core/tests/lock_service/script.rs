@@ -2,12 +2,12 @@
 
 use core::time::Duration;
 use quorate::lock_service::{
-    Command, LockTable, Name, Notification, Owner, Reply, SessionId, Terms, Token, Ttl, Wait,
+    Command, LockOptions, LockTable, Name, Notification, Owner, Reply, SessionId, Token, Ttl, Wait,
 };
 use quorate::space::Heap;
 use quorate::{Application, EntryMeta, Index, Timestamp};
 
-pub(crate) type SmallTable = LockTable<Heap<4, 64>, 3, 3, 4, 64, Terms>;
+pub(crate) type SmallTable = LockTable<Heap<4, 64>, 3, 3, 4, 64, LockOptions>;
 
 /// Lease of each session in a script.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ impl Script {
     }
 
     /// Applies an entry, and returns its reply and notifications.
-    pub(crate) fn apply(&mut self, command: Command<64, Terms>) -> (Reply, Vec<Notification>) {
+    pub(crate) fn apply(&mut self, command: Command<64, LockOptions>) -> (Reply, Vec<Notification>) {
         let now = self.next_entry();
         self.table.tick(now);
         let reply = self.table.apply(now, &command);

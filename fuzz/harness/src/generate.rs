@@ -1,7 +1,7 @@
 //! Generates commands and queries for applications.
 
 use crate::Tape;
-use quorate::lock_service::{self, Name, NoTerms, SessionId, Terms, TermsStorage, Token, Ttl, Wait};
+use quorate::lock_service::{self, LockOptions, Name, NoOptions, SessionId, TermsStorage, Token, Ttl, Wait};
 use quorate::replicated::{self, LogOperation, Request, Sequence, StampedOperation};
 use quorate::{Application, Timestamp};
 use quorate_kv::keyspace::{
@@ -38,22 +38,22 @@ fn ttl(tape: &mut Tape<'_>) -> Ttl {
     Ttl::new(Duration::from_millis(millis)).expect("it is within the limits")
 }
 
-/// Terms that some of the requests have.
-trait FuzzTerms: TermsStorage {
+/// Options that some of the requests have.
+trait FuzzOptions: TermsStorage {
     fn generate(tape: &mut Tape<'_>) -> Option<Self>;
 }
 
-impl FuzzTerms for NoTerms {
+impl FuzzOptions for NoOptions {
     fn generate(_: &mut Tape<'_>) -> Option<Self> {
         None
     }
 }
 
-impl FuzzTerms for Box<Terms> {
+impl FuzzOptions for Box<LockOptions> {
     fn generate(tape: &mut Tape<'_>) -> Option<Self> {
         use lock_service::Grant;
         let max_holders = tape.choose(&[0, 1, 2, 3, u32::MAX]);
-        Some(Box::new(Terms {
+        Some(Box::new(LockOptions {
             max_holders: NonZeroU32::new(max_holders)?,
             value: tape.flag().then(|| lock_service::Value::new(b"v")).flatten(),
             delay: tape.flag().then(|| ttl(tape)),
@@ -66,7 +66,7 @@ impl FuzzTerms for Box<Terms> {
     }
 }
 
-impl<S: quorate::Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, T: FuzzTerms>
+impl<S: quorate::Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, T: FuzzOptions>
     FuzzApplication for lock_service::LockTable<S, SESSIONS, LOCKS, WAITERS, 64, T>
 {
     fn generate_command(tape: &mut Tape<'_>) -> lock_service::Command<64, T> {
@@ -84,14 +84,14 @@ impl<S: quorate::Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS
                 };
                 let name = name(tape);
                 match T::generate(tape) {
-                    Some(terms) => Command::AcquireWith { terms, session, name, wait },
+                    Some(options) => Command::AcquireWith { options, session, name, wait },
                     None => Command::Acquire { session, name, wait },
                 }
             }
             6 => {
                 let (name, token) = (name(tape), Token::new(index(tape)));
                 match T::generate(tape) {
-                    Some(terms) => Command::Update { terms, session, name, token },
+                    Some(options) => Command::Update { options, session, name, token },
                     None => Command::Release { session, name, token },
                 }
             }

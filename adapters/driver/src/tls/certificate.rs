@@ -25,7 +25,7 @@ pub enum Role {
     Authority,
     /// Takes part in the cluster.
     Node,
-    /// Sends commands with the rights of this user.
+    /// Sends commands with the permissions of this user.
     User(String),
 }
 

@@ -197,8 +197,8 @@ fn lock_of_an_expired_session_is_delayed_although_its_client_returns() {
         let groups = Groups::default();
         let session = session(&groups);
         groups.pass(600);
-        let terms = Box::new(Terms { delay: Some(ttl(5_000)), ..Terms::default() });
-        let delayed = Command::AcquireWith { terms, session, name: name(), wait: Wait::No };
+        let options = Box::new(LockOptions { delay: Some(ttl(5_000)), ..LockOptions::default() });
+        let delayed = Command::AcquireWith { options, session, name: name(), wait: Wait::No };
         assert!(is_granted(&groups.execute(delayed)));
         // The primary session expires before the subsession that has the lock.
         groups.pass(600);

@@ -122,7 +122,7 @@ fn snapshot_restores_all_parts() {
 #[test]
 fn snapshot_bytes_are_stable() {
     // Each part begins with its version. The keyspace has two counts. The lock table has no deadline, three
-    // counts, and no terms. The saga table has one count.
+    // counts, and no options. The saga table has one count.
     let parts: [&[u8]; 5] =
         [&[1, 0, 0], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());

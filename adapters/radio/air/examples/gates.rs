@@ -66,7 +66,7 @@ impl Document for Hall {
             Command::Admit if self.free_places.decrement(gate, 1).is_ok() => return Reply::Admitted,
             Command::Admit => return Reply::TurnedAway,
             Command::Share => {
-                let places = |gate: &Actor| self.free_places.rights(*gate);
+                let places = |gate: &Actor| self.free_places.permissions(*gate);
                 let poorest = self.gates.iter().copied().min_by_key(places).unwrap_or(gate);
                 let surplus = places(&gate).saturating_sub(places(&poorest)) / 2;
                 self.free_places.transfer(gate, poorest, surplus as u32)

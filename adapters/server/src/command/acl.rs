@@ -1,4 +1,4 @@
-//! `ACL`: users and their rights.
+//! `ACL`: users and their permissions.
 
 use super::{ConnectionCommand, NodeCommand, ParsedCommand, not_an_integer, unknown_subcommand, wrong_arity};
 use crate::resp::{Request, Value};

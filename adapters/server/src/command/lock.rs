@@ -5,7 +5,7 @@ use crate::lock_queries::{ListedLock, Participant};
 use crate::resp::{Request, Value};
 use crate::scripts::ScriptCache;
 use quorate::lock_service::{
-    Limit, Name, Reply, Revision, SessionId, Terms, Token, Ttl, Value as HolderValue, Wait,
+    Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
 };
 use quorate_kv::lock_sessions::is_reserved;
 use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
@@ -65,15 +65,15 @@ pub(super) fn acquire(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
     Ok(ParsedCommand::Lock(if request.len() == options {
         Command::Acquire { session, name, wait }
     } else {
-        Command::AcquireWith { terms: terms(request, options)?.into(), session, name, wait }
+        Command::AcquireWith { options: options(request, options)?.into(), session, name, wait }
     }))
 }
 
 /// `LOCK.UPDATE session name token [SHARED | LIMIT n] [VALUE value] [DELAY ms]`
 pub(super) fn update(request: &Request<'_>, _: &ScriptCache) -> ParseResult {
     let (session, name) = (session(request)?, name(request, 2)?);
-    let (token, terms) = (Token::new(number(request, 3, "token")?), terms(request, 4)?.into());
-    Ok(ParsedCommand::Lock(Command::Update { terms, session, name, token }))
+    let (token, options) = (Token::new(number(request, 3, "token")?), options(request, 4)?.into());
+    Ok(ParsedCommand::Lock(Command::Update { options, session, name, token }))
 }
 
 /// `LOCK.OBSERVE name revision [wait-ms]`
@@ -121,14 +121,14 @@ pub(crate) fn reply_value(reply: &Reply) -> Value {
             "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN",
         ),
         Reply::Full(limit) => limit_error(*limit),
-        Reply::Deadlock => circle_error(Vec::new()),
+        Reply::Deadlock => cycle_error(Vec::new()),
     }
 }
 
 /// The error reply when a request would wait for sessions that wait for it. It names them and their locks, unless
 /// they have stopped waiting meanwhile.
-pub(crate) fn circle_error(circle: Vec<(SessionId, Name)>) -> Value {
-    let waits = circle.iter().map(|(session, name)| format!("session {} waits for '{name}'", session.get()));
+pub(crate) fn cycle_error(cycle: Vec<(SessionId, Name)>) -> Value {
+    let waits = cycle.iter().map(|(session, name)| format!("session {} waits for '{name}'", session.get()));
     let waits = waits.collect::<Vec<_>>().join(", ");
     let colon = if waits.is_empty() { "" } else { ": " };
     Value::error(format!(
@@ -153,13 +153,13 @@ pub(crate) fn lock_value(lock: ListedLock) -> Value {
 }
 
 fn participants_value(participants: Vec<Participant>) -> Value {
-    let value = |Participant { session, token, terms, age }| {
-        let limit = Some(terms.max_holders).filter(|limit| *limit != NonZeroU32::MAX);
+    let value = |Participant { session, token, options, age }| {
+        let limit = Some(options.max_holders).filter(|limit| *limit != NonZeroU32::MAX);
         Value::Array(vec![
             session.map_or(Value::Null, |session: SessionId| Value::integer(session.get())),
             token.map_or(Value::Null, |token: Token| Value::integer(token.get())),
             limit.map_or(Value::Null, |limit| Value::integer(limit.get().into())),
-            Value::Bulk(terms.value.as_deref().unwrap_or_default().into()),
+            Value::Bulk(options.value.as_deref().unwrap_or_default().into()),
             age.map_or(Value::Null, |age: Duration| {
                 Value::integer(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
             }),
@@ -194,26 +194,26 @@ fn name(request: &Request<'_>, index: usize) -> Result<Name, Value> {
 }
 
 /// The options from this part on.
-fn terms(request: &Request<'_>, first: usize) -> Result<Terms, Value> {
-    let (mut terms, mut parts) = (Terms::default(), first..request.len());
+fn options(request: &Request<'_>, first: usize) -> Result<LockOptions, Value> {
+    let (mut options, mut parts) = (LockOptions::default(), first..request.len());
     while let Some(option) = parts.next() {
         let mut argument = || parts.next().ok_or_else(syntax_error);
         if request.is(option, "shared") {
-            terms.max_holders = NonZeroU32::MAX;
+            options.max_holders = NonZeroU32::MAX;
         } else if request.is(option, "limit") {
             let limit =
                 request.integer(argument()?).and_then(|limit| NonZeroU32::new(limit.try_into().ok()?));
             let invalid = || Value::error(format!("ERR LIMIT must be an integer from 1 to {}", u32::MAX));
-            terms.max_holders = limit.ok_or_else(invalid)?;
+            options.max_holders = limit.ok_or_else(invalid)?;
         } else if request.is(option, "value") {
             let too_long =
                 || Value::error(format!("ERR VALUE is longer than {} bytes", HolderValue::LONGEST));
-            terms.value = Some(HolderValue::new(request.part(argument()?)).ok_or_else(too_long)?);
+            options.value = Some(HolderValue::new(request.part(argument()?)).ok_or_else(too_long)?);
         } else if request.is(option, "delay") {
             let invalid = || Value::error("ERR DELAY must be between 1 and 86400000 milliseconds");
-            terms.delay = Some(Ttl::new(millis(request, argument()?, "DELAY")?).ok_or_else(invalid)?);
+            options.delay = Some(Ttl::new(millis(request, argument()?, "DELAY")?).ok_or_else(invalid)?);
         } else if request.is(option, "detect") {
-            terms.detect_deadlock = true;
+            options.detect_deadlock = true;
         } else {
             let unknown = escaped_excerpt(request.part(option));
             return Err(Value::error(format!(
@@ -221,7 +221,7 @@ fn terms(request: &Request<'_>, first: usize) -> Result<Terms, Value> {
             )));
         }
     }
-    Ok(terms)
+    Ok(options)
 }
 
 pub(super) fn millis(request: &Request<'_>, index: usize, what: &str) -> Result<Duration, Value> {

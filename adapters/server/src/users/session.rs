@@ -37,7 +37,7 @@ pub(crate) struct Caller {
     log: Arc<AccessLog>,
 }
 
-/// The login of a connection. It follows changes of the user's rights.
+/// The login of a connection. It follows changes of the user's permissions.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     users: watch::Receiver<UserList>,
@@ -50,9 +50,9 @@ pub(crate) struct Session {
     is_provisional: bool,
 }
 
-/// What has become of the rights of a connection.
+/// What has become of the permissions of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rights {
+pub(crate) enum Permissions {
     Same,
     Changed,
     /// The user was removed or switched off.
@@ -110,30 +110,30 @@ impl Session {
         self.is_confirmed
     }
 
-    /// Takes over changes of the rights. A client whose rights are withdrawn is logged out.
-    pub(crate) fn refresh(&mut self) -> Rights {
+    /// Takes over changes of the permissions. A client whose permissions are withdrawn is logged out.
+    pub(crate) fn refresh(&mut self) -> Permissions {
         if !self.users.has_changed().unwrap_or(false) {
-            return Rights::Same;
+            return Permissions::Same;
         }
         if self.is_provisional {
             self.reset();
-            return Rights::Same;
+            return Permissions::Same;
         }
         let users = self.users.borrow_and_update();
         let was_confirmed = std::mem::replace(&mut self.is_confirmed, users.is_confirmed);
-        let Some(caller) = &mut self.caller else { return Rights::Same };
+        let Some(caller) = &mut self.caller else { return Permissions::Same };
         let user = if caller.name == NODE_USER { Some(users.node_user()) } else { users.find(&caller.name) };
         // Before this node knew the users, it may have accepted any password.
         let was_checked = |user: &Arc<User>| was_confirmed || user.is_open || !caller.user.is_open;
         match user.filter(was_checked) {
             None => {
                 self.caller = None;
-                Rights::Withdrawn
+                Permissions::Withdrawn
             }
-            Some(user) if user == caller.user => Rights::Same,
+            Some(user) if user == caller.user => Permissions::Same,
             Some(user) => {
                 Arc::make_mut(caller).user = user;
-                Rights::Changed
+                Permissions::Changed
             }
         }
     }
@@ -141,7 +141,7 @@ impl Session {
 
 impl Caller {
     /// Checks the right to use a command, before its arguments are looked at. Together with
-    /// [`check_keys`](Self::check_keys), this is the only place that checks rights: connections, `MULTI` and scripts pass
+    /// [`check_keys`](Self::check_keys), this is the only place that checks permissions: connections, `MULTI` and scripts pass
     /// each command through it. Without a login, only the commands for that are allowed.
     ///
     /// # Errors
@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn login_before_the_users_are_known_ends_if_its_password_was_not_checked() {
-        for (stored, rights) in [("off ~* +@all", Rights::Withdrawn), ("on nopass ~* +@all", Rights::Changed)]
+        for (stored, permissions) in
+            [("off ~* +@all", Permissions::Withdrawn), ("on nopass ~* +@all", Permissions::Changed)]
         {
             let users = Users::default();
             let mut session = Session::new(&users, Arc::new(Client::new(1, None, None)));
@@ -390,19 +391,19 @@ mod tests {
             session.log_in(DEFAULT_USER.to_owned(), default);
             let list = format!("{{\"default\": \"{stored}\"}}");
             users.publish(OperationReply::Value(Some(list.as_str().into())));
-            assert_eq!(session.refresh(), rights);
-            assert_eq!(session.caller().is_some(), rights == Rights::Changed);
+            assert_eq!(session.refresh(), permissions);
+            assert_eq!(session.caller().is_some(), permissions == Permissions::Changed);
         }
     }
 
     #[test]
     fn login_ends_if_its_user_was_changed_while_the_password_was_checked() {
-        for (later, rights) in [
-            ("{}", Rights::Withdrawn),
-            (r#"{"ann": "off nopass"}"#, Rights::Withdrawn),
-            (r#"{"ann": "on"}"#, Rights::Withdrawn),
-            (r#"{"ann": "on nopass +get"}"#, Rights::Changed),
-            (r#"{"ann": "on nopass"}"#, Rights::Same),
+        for (later, permissions) in [
+            ("{}", Permissions::Withdrawn),
+            (r#"{"ann": "off nopass"}"#, Permissions::Withdrawn),
+            (r#"{"ann": "on"}"#, Permissions::Withdrawn),
+            (r#"{"ann": "on nopass +get"}"#, Permissions::Changed),
+            (r#"{"ann": "on nopass"}"#, Permissions::Same),
         ] {
             let users = Users::default();
             users.publish(OperationReply::Value(Some(r#"{"ann": "on nopass"}"#.into())));
@@ -411,7 +412,7 @@ mod tests {
             users.publish(OperationReply::Value(Some(later.into())));
             session.refresh();
             session.log_in("ann".to_owned(), ann);
-            assert_eq!(session.refresh(), rights, "{later}");
+            assert_eq!(session.refresh(), permissions, "{later}");
         }
     }
 }

@@ -30,7 +30,7 @@ impl Access {
     }
 }
 
-/// A user and its rights.
+/// A user and its permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) is_on: bool,

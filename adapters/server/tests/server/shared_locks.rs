@@ -104,8 +104,8 @@ async fn upgrade_that_fails_keeps_the_shared_lock() {
     ann.send_words(&format!("LOCK.ACQUIRE {one} x 1")).await;
     wait_for_waiter(&mut bob, "x").await;
     let refused = bob.request(&format!("LOCK.ACQUIRE {two} x")).await;
-    let circle = format!("DEADLOCK sessions would wait for each other: session {one} waits for 'x'; ");
-    assert!(refused.starts_with(&circle), "{refused}");
+    let cycle = format!("DEADLOCK sessions would wait for each other: session {one} waits for 'x'; ");
+    assert!(refused.starts_with(&cycle), "{refused}");
     store.advance_clock(Duration::from_secs(1));
     bob.assert_replies(&[(&format!("LOCK.UPDATE {two} x {other}"), "1")]).await;
     assert_eq!(ann.next_reply().await, "nil");
@@ -117,7 +117,7 @@ async fn upgrade_that_fails_keeps_the_shared_lock() {
 }
 
 #[tokio::test]
-async fn circle_is_named_with_the_sessions_of_the_clients() {
+async fn cycle_is_named_with_the_sessions_of_the_clients() {
     let (_, _served, [(mut ann, one), (mut bob, two), _]) = start().await;
     for (client, session, name) in [(&mut ann, &one, "{t}a"), (&mut bob, &two, "{t}b")] {
         client.request(&format!("LOCK.ACQUIRE {session} {name}")).await;

@@ -1,4 +1,4 @@
-//! Logins, and the rights of users.
+//! Logins, and the permissions of users.
 
 use super::support::{TestClient, TestServer, serve};
 use quorate_server::MemoryStore;
@@ -218,7 +218,7 @@ async fn withdrawn_right_holds_for_open_connections() {
     admin.request(&format!("LOCK.ACQUIRE {holder} job 0")).await;
     waiting.send_words(&format!("LOCK.ACQUIRE {waiter} job")).await;
     assert_eq!(admin.request("ACL SETUSER ann -set").await, "OK");
-    assert_eq!(waiting.next_reply().await, "closed", "its rights to the lock may be withdrawn");
+    assert_eq!(waiting.next_reply().await, "closed", "its permissions to the lock may be withdrawn");
     assert_eq!(ann.request("EXEC").await, "EXECABORT Transaction discarded because of previous errors.");
     ann.assert_replies(&[("SET x 1", &no_command("set")), ("GET x", "nil")]).await;
     assert_eq!(admin.request("ACL DELUSER ann nobody").await, "1");

@@ -25,10 +25,10 @@ pub type Machine = Replica<Stock, Space>;
 paths! {
     /// Rare paths that the tests must reach.
     pub enum Path {
-        /// A node could not spend, although others had rights.
-        Insufficient = "counters: a node had too few rights",
-        /// Rights went to another node.
-        Transferred = "counters: rights were transferred",
+        /// A node could not spend, although others had permissions.
+        Insufficient = "counters: a node had too few permissions",
+        /// Permissions went to another node.
+        Transferred = "counters: permissions were transferred",
         /// A command found the queue full.
         Busy = "counters: a command was refused",
         /// A node crashed before the outcome of a command.
@@ -173,14 +173,14 @@ impl Clients {
                 || format!("{element} is missing after {addition:?}"),
             )?;
         }
-        let rights: u64 = self
+        let permissions: u64 = self
             .nodes
             .values()
             .filter_map(|history| history.actor)
-            .map(|actor| document.quota.rights(actor))
+            .map(|actor| document.quota.permissions(actor))
             .sum();
-        ensure(rights == document.quota.value(), "the rights add up to the quota", || {
-            format!("{rights} rights for {}", document.quota.value())
+        ensure(permissions == document.quota.value(), "the permissions add up to the quota", || {
+            format!("{permissions} permissions for {}", document.quota.value())
         })?;
         ensure(count.contains(document.count.value()), "each change is counted once", || {
             format!("{} is not within {count:?}", document.count.value())
@@ -301,7 +301,7 @@ impl Workload<Machine> for Clients {
             (Ok(()), Command::Decrement(amount)) => self.greatest_quota -= i64::from(amount),
             (Ok(()), Command::Share(_)) => self.hit(Path::Transferred),
             (Ok(()), Command::Count(_) | Command::Increment(_) | Command::SetOnline { .. }) => {}
-            (Err(SpendError::InsufficientRights { .. }), _) => {
+            (Err(SpendError::InsufficientPermissions { .. }), _) => {
                 self.hit(Path::Insufficient);
                 return Ok(());
             }

@@ -28,7 +28,7 @@ pub enum Command {
     Increment(u8),
     /// Spends a part of the quota.
     Decrement(u8),
-    /// Gives half of the own rights to another node.
+    /// Gives half of the own permissions to another node.
     Share(Actor),
     /// Adds the node to the set, or removes it.
     SetOnline {
@@ -50,7 +50,7 @@ impl Document for Stock {
             Command::Count(change) => self.count.decrement(actor, u32::from(change.unsigned_abs()))?,
             Command::Increment(amount) => self.quota.increment(actor, amount.into())?,
             Command::Decrement(amount) => self.quota.decrement(actor, amount.into())?,
-            Command::Share(to) => self.quota.transfer(actor, to, self.quota.rights(actor) as u32 / 2)?,
+            Command::Share(to) => self.quota.transfer(actor, to, self.quota.permissions(actor) as u32 / 2)?,
             Command::SetOnline { node, is_online: true } => self.online.insert(actor, node)?,
             Command::SetOnline { node, is_online: false } => _ = self.online.remove(actor, &node)?,
         }

@@ -213,7 +213,7 @@ impl Clients {
             Notification::Granted { session, name, token } => {
                 self.hit(Path::PassedOn);
                 let lock = self.lock_index(name);
-                // A slow node reports old grants, so the terms are not known.
+                // A slow node reports old grants, so the options are not known.
                 self.on_granted(*session, lock, *token, u32::MAX, at.now.as_micros())
             }
             Notification::Expired { session } => {

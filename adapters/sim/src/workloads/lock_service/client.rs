@@ -2,7 +2,7 @@
 //! a reply.
 
 use crate::world::rng::SimRng;
-use quorate::lock_service::{Name, SessionId, Terms, Token, Ttl, Value, Wait};
+use quorate::lock_service::{LockOptions, Name, SessionId, Token, Ttl, Value, Wait};
 use quorate::replicated;
 use quorate_kv::service::LockCommand as Command;
 use std::num::NonZeroU32;
@@ -93,7 +93,7 @@ impl LockClient {
                 Some(self.submit(if rng.below(4) == 0 {
                     Command::Acquire { session, name, wait }
                 } else {
-                    Command::AcquireWith { terms: random_terms(rng), session, name, wait }
+                    Command::AcquireWith { options: random_options(rng), session, name, wait }
                 }))
             }
             LockState::Waiting { lock, .. } => Some(ClientAction::CheckWait { lock }),
@@ -103,14 +103,14 @@ impl LockClient {
                 let command = match rng.below(4) {
                     // The session upgrades its lock, and holds it meanwhile.
                     0 if max_holders > 1 => {
-                        Command::AcquireWith { terms: Box::default(), session, name, wait: Wait::Unlimited }
+                        Command::AcquireWith { options: Box::default(), session, name, wait: Wait::Unlimited }
                     }
                     1 => {
-                        let terms = random_terms(rng);
-                        let max_holders = max_holders.max(terms.max_holders.get());
+                        let options = random_options(rng);
+                        let max_holders = max_holders.max(options.max_holders.get());
                         let until_micros = now_micros + rng.below(200_000);
                         self.lock_state = LockState::Holding { lock, token, until_micros, max_holders };
-                        Command::Update { terms, session, name, token }
+                        Command::Update { options, session, name, token }
                     }
                     _ => {
                         self.lock_state = LockState::Idle;
@@ -150,12 +150,12 @@ impl LockClient {
 
 /// The number of holders that an acquire command tolerates.
 pub(super) fn max_holders(command: &Command) -> u32 {
-    if let Command::AcquireWith { terms, .. } = command { terms.max_holders.get() } else { 1 }
+    if let Command::AcquireWith { options, .. } = command { options.max_holders.get() } else { 1 }
 }
 
-pub(super) fn random_terms(rng: &mut SimRng) -> Box<Terms> {
+pub(super) fn random_options(rng: &mut SimRng) -> Box<LockOptions> {
     let max_holders = [NonZeroU32::MIN, NonZeroU32::MAX, NonZeroU32::MAX, NonZeroU32::MIN.saturating_add(1)];
-    Box::new(Terms {
+    Box::new(LockOptions {
         max_holders: max_holders[rng.below(4) as usize],
         value: Value::new([rng.below(256) as u8]).filter(|_| rng.below(4) > 0),
         delay: Ttl::new(Duration::from_micros(rng.below(1_000_000))).filter(|_| rng.below(4) == 0),

@@ -6,15 +6,15 @@ use crate::checks::replicated::{self, agree};
 use crate::trace::Trace;
 use crate::world::workload::{Check, ensure};
 use quorate::lock_service::{
-    HeldLock, Lease, LockStatus, Name, Notification, Owner, PAGE_LEN, Query, QueryReply, Reply, Revision,
-    SessionId, Terms, Token, Totals,
+    HeldLock, Lease, LockOptions, LockStatus, Name, Notification, Owner, PAGE_LEN, Query, QueryReply, Reply,
+    Revision, SessionId, Token, Totals,
 };
 use quorate::{Application, EntryMeta};
 use quorate_kv::service::LockCommand as Command;
 use std::collections::BTreeSet;
 
 /// The holders of a lock, as an observer sees them.
-type Holders = Vec<(SessionId, Option<Token>, Terms)>;
+type Holders = Vec<(SessionId, Option<Token>, LockOptions)>;
 
 /// The model, and an observer of each lock.
 #[derive(Debug)]
@@ -26,22 +26,27 @@ pub(crate) struct Comparison {
 impl Comparison {
     pub(super) fn new() -> Self {
         let observed = lock_names().into_iter().map(|name| (name, Revision::default(), Vec::new()));
-        Self { model: Model::new(LIMITS, closes_circle), observed: observed.collect() }
+        Self { model: Model::new(LIMITS, closes_cycle), observed: observed.collect() }
     }
 
     /// Compares the holders and waiters of each lock. Observers must learn of each change of the holders.
     fn check_locks(&mut self, now: EntryMeta, notifications: &[Notification], table: &Table) -> Check {
         for (name, seen, before) in &mut self.observed {
             // Whether a request detects deadlocks matters only while it waits.
-            let held = |session, token, terms| (session, token, Terms { detect_deadlock: false, ..terms });
+            let held =
+                |session, token, options| (session, token, LockOptions { detect_deadlock: false, ..options });
             let holders = table.holders(name).iter().map(|holder| {
-                held(holder.session, Some(holder.token), holder.terms.as_deref().cloned().unwrap_or_default())
+                held(
+                    holder.session,
+                    Some(holder.token),
+                    holder.options.as_deref().cloned().unwrap_or_default(),
+                )
             });
             let holders: Holders = holders.collect();
             let expected = self
                 .model
                 .holders(name)
-                .map(|holder| held(holder.session, holder.token, holder.terms.clone()));
+                .map(|holder| held(holder.session, holder.token, holder.options.clone()));
             agree("the holders", now, &holders, &expected.collect())?;
             let waiters: Vec<_> = table.waiters(name).iter().map(|waiter| waiter.session).collect();
             agree(
@@ -155,19 +160,19 @@ impl replicated::Model<Table> for Comparison {
 
 /// What observers can read of the holders.
 fn visible(holders: &Holders) -> impl Iterator<Item = impl PartialEq> {
-    holders.iter().map(|(session, token, terms)| (session, token, terms.max_holders, &terms.value))
+    holders.iter().map(|(session, token, options)| (session, token, options.max_holders, &options.value))
 }
 
 /// Returns true if a new wait would depend on a lock of its own session. A wait depends on the one before it. It
 /// also depends on the waits of each holder that has to leave, if they keep this holder from releasing the lock.
-fn closes_circle(model: &Model, _: EntryMeta, session: SessionId, name: &Name, terms: &Terms) -> bool {
+fn closes_cycle(model: &Model, _: EntryMeta, session: SessionId, name: &Name, options: &LockOptions) -> bool {
     let is_upgrade = model.holders(name).any(|held| held.session == session);
     let position = if is_upgrade { 0 } else { model.waiters(name).count() };
-    let mut waits = vec![(name, position, session, terms)];
+    let mut waits = vec![(name, position, session, options)];
     let mut visited = BTreeSet::new();
-    while let Some((name, position, waiter, terms)) = waits.pop() {
+    while let Some((name, position, waiter, options)) = waits.pop() {
         let must_leave = |held: &&Request| {
-            held.session != waiter && held.terms.max_holders.min(terms.max_holders).get() == 1
+            held.session != waiter && held.options.max_holders.min(options.max_holders).get() == 1
         };
         let leaving: Vec<_> = model.holders(name).filter(must_leave).map(|held| held.session).collect();
         if leaving.contains(&session) {
@@ -176,9 +181,9 @@ fn closes_circle(model: &Model, _: EntryMeta, session: SessionId, name: &Name, t
         for lock in model.locks.keys() {
             for (at, other) in model.waiters(lock).enumerate() {
                 let is_before = lock == name && at + 1 == position;
-                let blocks = other.terms.detect_deadlock || lock == name && other.is_upgrade;
+                let blocks = other.options.detect_deadlock || lock == name && other.is_upgrade;
                 if (is_before || blocks && leaving.contains(&other.session)) && visited.insert((lock, at)) {
-                    waits.push((lock, at, other.session, &other.terms));
+                    waits.push((lock, at, other.session, &other.options));
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, cancels and repeats
 //! its requests, and skips sequence numbers. The reference checks each reply.
 
-use super::client::random_terms;
+use super::client::random_options;
 use super::model::Model;
 use super::workload::{LockReference, Table};
 use crate::world::rng::SimRng;
@@ -85,9 +85,9 @@ impl ErraticClient {
             1 => Command::Close { session },
             2..5 => Command::Renew { session },
             5..8 | 16 => Command::Acquire { session, name, wait },
-            8..16 | 17..20 => Command::AcquireWith { terms: random_terms(rng), session, name, wait },
+            8..16 | 17..20 => Command::AcquireWith { options: random_options(rng), session, name, wait },
             20..23 => Command::Cancel { session, name },
-            23..26 => Command::Update { terms: random_terms(rng), session, name, token },
+            23..26 => Command::Update { options: random_options(rng), session, name, token },
             _ => Command::Release { session, name, token },
         }
     }

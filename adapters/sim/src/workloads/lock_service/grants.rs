@@ -2,7 +2,7 @@
 
 use crate::world::workload::{Check, ensure};
 use quorate::Index;
-use quorate::lock_service::{Holder, SessionId, Terms, Token, Value};
+use quorate::lock_service::{Holder, LockOptions, SessionId, Token, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session that holds a lock in the state of a replica.
@@ -16,12 +16,12 @@ pub(crate) struct Held {
 
 impl Held {
     /// All holders of a lock.
-    pub(crate) fn all(holders: &[Holder<64, Box<Terms>>]) -> Vec<Self> {
-        let held = |Holder { session, token, terms, .. }: &Holder<64, Box<Terms>>| Self {
+    pub(crate) fn all(holders: &[Holder<64, Box<LockOptions>>]) -> Vec<Self> {
+        let held = |Holder { session, token, options, .. }: &Holder<64, Box<LockOptions>>| Self {
             session: *session,
             token: *token,
-            max_holders: terms.as_ref().map_or(1, |terms| terms.max_holders.get()),
-            value: terms.as_ref().and_then(|terms| terms.value.clone()),
+            max_holders: options.as_ref().map_or(1, |options| options.max_holders.get()),
+            value: options.as_ref().and_then(|options| options.value.clone()),
         };
         holders.iter().map(held).collect()
     }

@@ -3,7 +3,7 @@
 //! The tests of the lock table in `core` use this file too.
 
 use quorate::lock_service::{
-    Command, Limit, Name, Notification, Reply, SessionId, Terms, TermsStorage, Token, Wait,
+    Command, Limit, LockOptions, Name, Notification, Reply, SessionId, TermsStorage, Token, Wait,
 };
 use quorate::{EntryMeta, Timestamp};
 use std::borrow::Borrow;
@@ -23,14 +23,14 @@ pub(crate) struct Request {
     pub(crate) session: SessionId,
     /// Fencing token of a holder.
     pub(crate) token: Option<Token>,
-    pub(crate) terms: Terms,
+    pub(crate) options: LockOptions,
     pub(crate) is_upgrade: bool,
     /// End of the wait, or of the delay.
     pub(crate) until: Option<Timestamp>,
 }
 
-/// Returns true if a session that waits for a lock on these terms is in a deadlock.
-type DeadlockRule = fn(&Model, EntryMeta, SessionId, &Name, &Terms) -> bool;
+/// Returns true if a session that waits for a lock on these options is in a deadlock.
+type DeadlockRule = fn(&Model, EntryMeta, SessionId, &Name, &LockOptions) -> bool;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
@@ -87,7 +87,7 @@ impl Model {
         for (name, requests) in &mut self.locks {
             for request in requests.iter_mut().filter(|request| request.token.is_some()) {
                 if let (false, Some(delay)) =
-                    (self.sessions.contains_key(&request.session), request.terms.delay)
+                    (self.sessions.contains_key(&request.session), request.options.delay)
                     && request.session != SessionId::NONE
                 {
                     request.session = SessionId::NONE;
@@ -114,7 +114,7 @@ impl Model {
         self.locks.retain(|_, requests| !requests.is_empty());
         for (name, requests) in &mut self.locks {
             while let Some(next) = requests.iter().position(|request| request.token.is_none())
-                && is_tolerated(requests, requests[next].session, &requests[next].terms)
+                && is_tolerated(requests, requests[next].session, &requests[next].options)
             {
                 let mut request = requests.remove(next);
                 let session = request.session;
@@ -143,10 +143,10 @@ impl Model {
                 Reply::Closed
             }
             Command::Acquire { session, name, wait } => {
-                self.acquire(now, session, name, wait, Terms::default())
+                self.acquire(now, session, name, wait, LockOptions::default())
             }
-            Command::AcquireWith { terms, session, name, wait } => {
-                self.acquire(now, session, name, wait, Borrow::<Terms>::borrow(&terms).clone())
+            Command::AcquireWith { options, session, name, wait } => {
+                self.acquire(now, session, name, wait, Borrow::<LockOptions>::borrow(&options).clone())
             }
             Command::Release { session, name, token } => match self.find_grant(now, session, &name, token) {
                 Some((requests, at)) => {
@@ -155,13 +155,14 @@ impl Model {
                 }
                 None => Reply::NotHeld,
             },
-            Command::Update { terms, session, name, token } => {
+            Command::Update { options, session, name, token } => {
                 match self.find_grant(now, session, &name, token) {
                     Some((requests, at)) => {
-                        let (held, terms) = (&mut requests[at].terms, Borrow::<Terms>::borrow(&terms));
-                        held.max_holders = held.max_holders.max(terms.max_holders);
-                        held.value = terms.value.clone().or(held.value.take());
-                        held.delay = terms.delay.or(held.delay);
+                        let (held, options) =
+                            (&mut requests[at].options, Borrow::<LockOptions>::borrow(&options));
+                        held.max_holders = held.max_holders.max(options.max_holders);
+                        held.value = options.value.clone().or(held.value.take());
+                        held.delay = options.delay.or(held.delay);
                         Reply::Updated
                     }
                     None => Reply::NotHeld,
@@ -217,7 +218,7 @@ impl Model {
         let mut is_fresh = false;
         held.by_ref().for_each(|request| {
             is_fresh |= request.token == token_now;
-            request.terms.delay = None;
+            request.options.delay = None;
         });
         if is_fresh {
             row.expires_at = now.time;
@@ -228,7 +229,14 @@ impl Model {
         self.locks.values_mut().for_each(|requests| requests.retain(|request| request.session != session));
     }
 
-    fn acquire(&mut self, now: EntryMeta, session: SessionId, name: Name, wait: Wait, terms: Terms) -> Reply {
+    fn acquire(
+        &mut self,
+        now: EntryMeta,
+        session: SessionId,
+        name: Name,
+        wait: Wait,
+        options: LockOptions,
+    ) -> Reply {
         if !self.sessions.contains_key(&session) {
             return Reply::SessionExpired;
         }
@@ -236,29 +244,29 @@ impl Model {
             return Reply::Queued { ahead: ahead as u32 };
         }
         let held = self.holders(&name).find(|request| request.session == session);
-        if let Some(held) = held.filter(|held| held.terms.max_holders <= terms.max_holders) {
+        if let Some(held) = held.filter(|held| held.options.max_holders <= options.max_holders) {
             return Reply::Granted { token: held.token.expect("it is held") };
         }
         let is_upgrade = held.is_some();
         let all = || self.locks.values().flatten();
         // A holder, or a session that will hold the lock together with others.
-        let holds = |request: &&Request| request.token.is_some() || request.terms.max_holders.get() > 1;
+        let holds = |request: &&Request| request.token.is_some() || request.options.max_holders.get() > 1;
         let has_no_room = all().filter(holds).count() >= self.limits[1];
         let waiting = all().filter(|request| request.token.is_none()).count();
         let is_first = is_upgrade || self.waiters(&name).next().is_none();
         let other_upgrades = self.waiters(&name).any(|request| request.is_upgrade);
-        let is_deadlock = terms.detect_deadlock && (self.is_deadlock)(self, now, session, &name, &terms);
+        let is_deadlock = options.detect_deadlock && (self.is_deadlock)(self, now, session, &name, &options);
 
         let requests = self.locks.entry(name).or_default();
         let until = match wait {
-            _ if is_first && is_tolerated(requests, session, &terms) => {
+            _ if is_first && is_tolerated(requests, session, &options) => {
                 if has_no_room && !is_upgrade {
                     return Reply::Full(Limit::Locks);
                 }
                 requests.retain(|request| request.session != session);
                 let token = Token::new(now.index.get());
                 let at = requests.iter().take_while(|request| request.token.is_some()).count();
-                let held = Request { session, token: Some(token), terms, is_upgrade, until: None };
+                let held = Request { session, token: Some(token), options, is_upgrade, until: None };
                 requests.insert(at, held);
                 return Reply::Granted { token };
             }
@@ -270,7 +278,7 @@ impl Model {
         if is_deadlock {
             return Reply::Deadlock;
         }
-        if has_no_room && terms.max_holders.get() > 1 {
+        if has_no_room && options.max_holders.get() > 1 {
             return Reply::Full(Limit::Locks);
         }
         if waiting == self.limits[2] {
@@ -278,14 +286,14 @@ impl Model {
         }
         let holders = requests.iter().take_while(|request| request.token.is_some()).count();
         let at = if is_upgrade { holders } else { requests.len() };
-        requests.insert(at, Request { session, token: None, terms, is_upgrade, until });
+        requests.insert(at, Request { session, token: None, options, is_upgrade, until });
         Reply::Queued { ahead: (at - holders) as u32 }
     }
 }
 
-/// Returns true if the session can hold the lock on these terms, together with the others that hold it.
-fn is_tolerated(requests: &[Request], session: SessionId, terms: &Terms) -> bool {
+/// Returns true if the session can hold the lock on these options, together with the others that hold it.
+fn is_tolerated(requests: &[Request], session: SessionId, options: &LockOptions) -> bool {
     let others = || requests.iter().filter(|other| other.token.is_some() && other.session != session);
-    let limits = others().map(|other| other.terms.max_holders).chain([terms.max_holders]);
+    let limits = others().map(|other| other.options.max_holders).chain([options.max_holders]);
     limits.into_iter().all(|limit| others().count() < limit.get() as usize)
 }

@@ -9,7 +9,7 @@ use crate::checks::replicated::{Milestone, Node, NodeSpace, Reference, Replicas,
 use crate::trace::hash_snapshot;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext};
-use quorate::lock_service::{self, Name, Query, Reply, SessionId, Terms};
+use quorate::lock_service::{self, LockOptions, Name, Query, Reply, SessionId};
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Sequence};
 use quorate::{Application, EntryMeta, NodeId};
@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(super) const LIMITS: [usize; 3] = [9, 5, 4];
 /// A small lock table, so that runs reach its limits.
 pub type Table =
-    lock_service::LockTable<NodeSpace, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Box<Terms>>;
+    lock_service::LockTable<NodeSpace, { LIMITS[0] }, { LIMITS[1] }, { LIMITS[2] }, 64, Box<LockOptions>>;
 /// The lock service.
 pub type Machine = Node<Table, 8>;
 pub(super) type LockReference = Reference<Table, Comparison, 10, 8>;

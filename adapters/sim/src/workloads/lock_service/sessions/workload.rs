@@ -10,7 +10,7 @@ use crate::workloads::lock_service::{GrantChecker, Held, LeaseChecker};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext};
-use quorate::lock_service::{self, Name, Notification, Reply, SessionId, Terms};
+use quorate::lock_service::{self, LockOptions, Name, Notification, Reply, SessionId};
 use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{Config, Record, Role};
 use quorate::replicated::{self, Event, Outcome, StampedOperation, Ticket};
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 type Space = Heap<16, 64, 64>;
 /// The lock table of a group. It is small, so that runs reach its limits.
-pub type Table = lock_service::LockTable<Space, 9, 16, 4, 64, Box<Terms>>;
+pub type Table = lock_service::LockTable<Space, 9, 16, 4, 64, Box<LockOptions>>;
 /// A node with several lock tables.
 pub type Machine = MultiRaft<Replicated<Table, Space, 10, 16>>;
 

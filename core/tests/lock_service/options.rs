@@ -3,34 +3,34 @@
 use crate::script::{Script, granted_notification, name};
 use core::time::Duration;
 use quorate::lock_service::{
-    Command, Limit, Name, Notification, Reply, Revision, SessionId, Terms, Token, Ttl, Value, Wait,
+    Command, Limit, LockOptions, Name, Notification, Reply, Revision, SessionId, Token, Ttl, Value, Wait,
 };
 
 const EXCLUSIVE: u32 = 1;
 const SHARED: u32 = u32::MAX;
 
-fn terms(max_holders: u32) -> Terms {
-    Terms { max_holders: max_holders.try_into().expect("not zero"), ..Terms::default() }
+fn options(max_holders: u32) -> LockOptions {
+    LockOptions { max_holders: max_holders.try_into().expect("not zero"), ..LockOptions::default() }
 }
 
 impl Script {
-    fn acquire_with(&mut self, terms: Terms, session: SessionId, lock: &str) -> Reply {
-        self.apply(Command::AcquireWith { terms, session, name: name(lock), wait: Wait::Unlimited }).0
+    fn acquire_with(&mut self, options: LockOptions, session: SessionId, lock: &str) -> Reply {
+        self.apply(Command::AcquireWith { options, session, name: name(lock), wait: Wait::Unlimited }).0
     }
 
     /// Requests a lock that at most `max_holders` sessions can hold.
     fn limited(&mut self, max_holders: u32, session: SessionId, lock: &str) -> Reply {
-        self.acquire_with(terms(max_holders), session, lock)
+        self.acquire_with(options(max_holders), session, lock)
     }
 
     fn update(
         &mut self,
-        terms: Terms,
+        options: LockOptions,
         session: SessionId,
         lock: &str,
         token: Token,
     ) -> (Reply, Vec<Notification>) {
-        self.apply(Command::Update { terms, session, name: name(lock), token })
+        self.apply(Command::Update { options, session, name: name(lock), token })
     }
 
     fn holders(&self, lock: &str) -> Vec<SessionId> {
@@ -38,9 +38,9 @@ impl Script {
     }
 
     /// Sessions that wait for each other and for an exclusive request, and the locks that they wait for.
-    fn circle(&self, session: SessionId, lock: &str) -> Vec<(SessionId, Name)> {
-        let circle = self.table.circle(session, &name(lock), &terms(EXCLUSIVE));
-        circle.iter().map(|waiter| (waiter.session, waiter.name.clone())).collect()
+    fn cycle(&self, session: SessionId, lock: &str) -> Vec<(SessionId, Name)> {
+        let cycle = self.table.cycle(session, &name(lock), &options(EXCLUSIVE));
+        cycle.iter().map(|waiter| (waiter.session, waiter.name.clone())).collect()
     }
 
     const fn granted_now(&self) -> Reply {
@@ -141,7 +141,7 @@ fn second_upgrade_is_refused() {
     script.limited(EXCLUSIVE, ann, "a");
     assert_eq!(script.limited(EXCLUSIVE, bob, "a"), Reply::Deadlock);
     assert_eq!(script.acquire_within(bob, "a", Wait::No), Reply::Held, "who does not wait is in no deadlock");
-    assert_eq!(script.circle(bob, "a"), [(ann, name("a"))]);
+    assert_eq!(script.cycle(bob, "a"), [(ann, name("a"))]);
     assert_eq!(script.holders("a"), [ann, bob], "the refusal changed nothing");
     script.release(bob, "a", Token::new(5));
     assert_eq!(script.table.owner(&name("a")).map(|owner| owner.token), Some(script.last_token()));
@@ -174,14 +174,14 @@ fn downgrade_admits_readers_and_keeps_the_token() {
     let token = script.granted(ann, "a");
     script.limited(SHARED, bob, "a");
     script.limited(SHARED, cid, "a");
-    let (reply, notifications) = script.update(terms(SHARED), ann, "a", token);
+    let (reply, notifications) = script.update(options(SHARED), ann, "a", token);
     let shared = script.last_token();
     assert_eq!(reply, Reply::Updated);
     assert_eq!(notifications, [bob, cid].map(|reader| granted_notification(reader, "a", shared)));
 
-    assert_eq!(script.update(terms(EXCLUSIVE), ann, "a", token).0, Reply::Updated);
+    assert_eq!(script.update(options(EXCLUSIVE), ann, "a", token).0, Reply::Updated);
     assert_eq!(script.holders("a"), [ann, bob, cid], "an update does not exclude anybody");
-    assert_eq!(script.update(terms(SHARED), ann, "a", shared).0, Reply::NotHeld, "a token of others");
+    assert_eq!(script.update(options(SHARED), ann, "a", shared).0, Reply::NotHeld, "a token of others");
     assert_eq!(script.release(ann, "a", token).0, Reply::Released);
 }
 
@@ -202,7 +202,7 @@ fn queued_readers_have_room_to_hold_the_lock_together() {
 #[test]
 fn lock_of_an_expired_session_is_available_after_its_delay() {
     let (mut script, [ann, bob, _]) = three_sessions();
-    let delayed = || Terms { delay: Ttl::new(Duration::from_secs(60)), ..Terms::default() };
+    let delayed = || LockOptions { delay: Ttl::new(Duration::from_secs(60)), ..LockOptions::default() };
     let held = script.acquire_with(delayed(), ann, "a");
     assert_eq!(held, script.granted_now());
     let long = Ttl::new(Duration::from_secs(1_000)).expect("within the limits");
@@ -229,10 +229,11 @@ fn observer_sees_each_lasting_state_once() {
         seen = script.table.observe(&name("a"), seen)?;
         assert!(seen > before);
         assert_eq!(script.table.observe(&name("a"), seen), None);
-        let value = |terms: &Option<Terms>| terms.as_ref().and_then(|terms| terms.value.clone());
-        Some(script.table.holders(&name("a")).iter().map(|holder| value(&holder.terms)).collect::<Vec<_>>())
+        let value =
+            |options: &Option<LockOptions>| options.as_ref().and_then(|options| options.value.clone());
+        Some(script.table.holders(&name("a")).iter().map(|holder| value(&holder.options)).collect::<Vec<_>>())
     };
-    let value = |text: &str| Terms { value: Value::new(text), ..terms(SHARED) };
+    let value = |text: &str| LockOptions { value: Value::new(text), ..options(SHARED) };
     let values = |texts: &[&str]| Some(texts.iter().map(Value::new).collect::<Vec<_>>());
 
     assert_eq!(observe(&script), values(&[]), "the present first");
@@ -257,12 +258,12 @@ fn observer_sees_each_lasting_state_once() {
     assert_eq!(observe(&script), None, "free, as before");
 }
 
-fn detecting(max_holders: u32) -> Terms {
-    Terms { detect_deadlock: true, ..terms(max_holders) }
+fn detecting(max_holders: u32) -> LockOptions {
+    LockOptions { detect_deadlock: true, ..options(max_holders) }
 }
 
 #[test]
-fn wait_that_closes_a_circle_is_refused() {
+fn wait_that_closes_a_cycle_is_refused() {
     let (mut script, sessions @ [ann, bob, cid]) = three_sessions();
     for (session, lock) in sessions.into_iter().zip(["a", "b", "c"]) {
         script.granted(session, lock);
@@ -270,13 +271,13 @@ fn wait_that_closes_a_circle_is_refused() {
     assert_eq!(script.acquire_with(detecting(EXCLUSIVE), ann, "b"), Reply::Queued { ahead: 0 });
     assert_eq!(script.acquire_with(detecting(EXCLUSIVE), bob, "c"), Reply::Queued { ahead: 0 });
     assert_eq!(script.acquire_with(detecting(EXCLUSIVE), cid, "a"), Reply::Deadlock);
-    assert_eq!(script.circle(cid, "a"), [(ann, name("b")), (bob, name("c"))]);
+    assert_eq!(script.cycle(cid, "a"), [(ann, name("b")), (bob, name("c"))]);
     assert_eq!(script.acquire(cid, "a"), Reply::Queued { ahead: 0 }, "unless nobody asks for detection");
 }
 
 /// The reader tolerates the holder, but waits behind a writer that does not.
 #[test]
-fn circle_through_the_order_of_a_queue_is_detected() {
+fn cycle_through_the_order_of_a_queue_is_detected() {
     let (mut script, [ann, bob, cid]) = three_sessions();
     script.limited(SHARED, ann, "a");
     script.granted(cid, "b");
@@ -286,7 +287,7 @@ fn circle_through_the_order_of_a_queue_is_detected() {
 }
 
 #[test]
-fn session_that_can_release_while_it_waits_is_no_part_of_a_circle() {
+fn session_that_can_release_while_it_waits_is_no_part_of_a_cycle() {
     let (mut script, [ann, bob, _]) = three_sessions();
     script.granted(ann, "a");
     script.granted(bob, "b");

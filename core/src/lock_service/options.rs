@@ -1,4 +1,4 @@
-//! Terms of a request for a lock, beyond those of an exclusive one.
+//! Options of a request for a lock, beyond those of an exclusive one.
 
 use super::{Attempt, Name, Ttl};
 use core::borrow::{Borrow, BorrowMut};
@@ -10,22 +10,22 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// Value of a holder, such as the address of an elected leader.
 pub type Value = Name<128>;
 
-/// Terms of a request for a lock.
+/// Options of a request for a lock.
 ///
 /// One number makes a lock exclusive, shared or a semaphore, and requests of all kinds can compete for the same
 /// lock: a request is granted when neither it nor a holder tolerates fewer holders than there would be.
 ///
 /// ```
 /// use core::num::NonZeroU32;
-/// use quorate::lock_service::Terms;
+/// use quorate::lock_service::LockOptions;
 ///
-/// let exclusive = Terms::default();
+/// let exclusive = LockOptions::default();
 /// assert_eq!(exclusive.max_holders, NonZeroU32::MIN);
-/// let shared = Terms { max_holders: NonZeroU32::MAX, ..Terms::default() };
+/// let shared = LockOptions { max_holders: NonZeroU32::MAX, ..LockOptions::default() };
 /// assert!(shared.max_holders > exclusive.max_holders);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct LockOptions {
     /// Largest number of holders at a time, this one included: 1 for an exclusive lock, `MAX` for a shared
     /// one, and else the number of permits of a semaphore.
     pub max_holders: NonZeroU32,
@@ -35,57 +35,57 @@ pub struct Terms {
     /// protects resources that cannot check tokens from late requests of the holder.
     pub delay: Option<Ttl>,
     /// The session neither requests nor releases another lock while it waits. The request is refused if it would
-    /// close a circle of such waits.
+    /// close a cycle of such waits.
     pub detect_deadlock: bool,
     /// The attempt that may abandon the wait or the grant.
     pub attempt: Option<Attempt>,
 }
 
-impl Default for Terms {
+impl Default for LockOptions {
     fn default() -> Self {
         Self { max_holders: NonZeroU32::MIN, value: None, delay: None, detect_deadlock: false, attempt: None }
     }
 }
 
-/// Storage for [`Terms`]: inline, in a box, or [`NoTerms`].
+/// Storage for [`LockOptions`]: inline, in a box, or [`NoOptions`].
 pub trait TermsStorage:
-    BorrowMut<Terms> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static
+    BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static
 {
 }
 
-impl<T: BorrowMut<Terms> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static>
+impl<T: BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static>
     TermsStorage for T
 {
 }
 
-/// Terms that no request can have. All locks are exclusive, and firmware contains no code for the others.
+/// Options that no request can have. All locks are exclusive, and firmware contains no code for the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub enum NoTerms {}
+pub enum NoOptions {}
 
-impl<'de> Deserialize<'de> for NoTerms {
+impl<'de> Deserialize<'de> for NoOptions {
     fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
         Err(D::Error::custom("this table has exclusive locks only"))
     }
 }
 
-impl Borrow<Terms> for NoTerms {
-    fn borrow(&self) -> &Terms {
+impl Borrow<LockOptions> for NoOptions {
+    fn borrow(&self) -> &LockOptions {
         match *self {}
     }
 }
 
-impl BorrowMut<Terms> for NoTerms {
-    fn borrow_mut(&mut self) -> &mut Terms {
+impl BorrowMut<LockOptions> for NoOptions {
+    fn borrow_mut(&mut self) -> &mut LockOptions {
         match *self {}
     }
 }
 
-/// False if requests have no terms. Then a lock has one holder.
-pub(super) const fn has_terms<T>() -> bool {
+/// False if requests have no options. Then a lock has one holder.
+pub(super) const fn has_options<T>() -> bool {
     size_of::<Option<T>>() > 0
 }
 
 /// Largest number of holders that a request tolerates.
-pub(super) fn max_holders<T: TermsStorage>(terms: Option<&T>) -> u32 {
-    terms.map_or(1, |terms| Borrow::<Terms>::borrow(terms).max_holders.get())
+pub(super) fn max_holders<T: TermsStorage>(options: Option<&T>) -> u32 {
+    options.map_or(1, |options| Borrow::<LockOptions>::borrow(options).max_holders.get())
 }

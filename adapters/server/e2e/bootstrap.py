@@ -26,7 +26,7 @@ def empty_all(nodes):
         shutil.rmtree(node.data)
 
 
-def founding(claims, binary, directory):
+def bootstrap(claims, binary, directory):
     claim = claims.claim
     with Cluster(binary, directory / "majority") as cluster:
         cluster.leader()
