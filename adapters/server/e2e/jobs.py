@@ -13,7 +13,7 @@ from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster
 
 ROOT = pathlib.Path(__file__).parents[3]
-PYTHON = ROOT / "adapters" / "python"
+PYTHON = ROOT / "adapters" / "server" / "clients" / "python"
 sys.path.append(str(PYTHON))
 from quorate import Job
 

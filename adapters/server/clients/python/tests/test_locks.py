@@ -1,6 +1,6 @@
 """The lock client at nodes that fail, which are sockets of this process.
 
-`PYTHONPATH=adapters/python python3 -m unittest discover adapters/python/tests` runs these tests.
+`PYTHONPATH=adapters/server/clients/python python3 -m unittest discover adapters/server/clients/python/tests` runs these tests.
 """
 
 import contextlib

@@ -1,8 +1,8 @@
 """Example: counts the words of files with map and reduce, while workers and quorate nodes die.
 
-    pip install ./adapters/python             # and `distributed` for --dask
+    pip install ./adapters/server/clients/python             # and `distributed` for --dask
     quorate dev
-    python3 adapters/python/examples/word_count.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413 docs/*.md
+    python3 adapters/server/clients/python/examples/word_count.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413 docs/*.md
 
 Each file is a part of the first job: it sorts the words into as many files as there are reducers. Each reducer is a part of the
 second job. Attempts may be killed, paused or repeated: each part counts once. The result is compared with a plain count, and
