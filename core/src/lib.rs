@@ -115,8 +115,8 @@
 //!
 //! # Features
 //!
-//! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the machines that
-//! depend on them. It does not change the behaviour of existing items.
+//! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the machines
+//! that depend on them. It does not change the behaviour of existing items.
 #![no_std]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]

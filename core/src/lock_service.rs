@@ -6,17 +6,19 @@
 //!
 //! # Guarantees
 //!
-//! - At most one session holds a lock after any log entry, unless all its holders have [`LockOptions`] that tolerate
-//!   more.
-//! - The token of a grant is the index of its log entry. Tokens of a lock increase and are never reused, across
-//!   leader changes, snapshots, releases and expiries. Only sessions that share a lock can have the same one.
+//! - At most one session holds a lock after any log entry, unless all its holders have [`LockOptions`] that
+//!   tolerate more.
+//! - The token of a grant is the index of its log entry. Tokens of a lock increase and are never reused,
+//!   across leader changes, snapshots, releases and expiries. Only sessions that share a lock can have the
+//!   same one.
 //! - Locks are granted in the order of the requests, so nobody starves. The entry that releases or expires a
 //!   lock also grants it to the next waiters, so a free lock has no waiters.
 //! - A session ends only when it is closed, or in an entry whose time is at least one lease after its last
 //!   renewal.
-//! - A repeated command has no further effect. It returns the same result, except that a repeated release returns
-//!   [`Reply::NotHeld`].
-//! - An [`Attempt`] that is abandoned, however late, releases no lock whose token another request has returned.
+//! - A repeated command has no further effect. It returns the same result, except that a repeated release
+//!   returns [`Reply::NotHeld`].
+//! - An [`Attempt`] that is abandoned, however late, releases no lock whose token another request has
+//!   returned.
 //!
 //! # Assumptions
 //!
@@ -38,8 +40,8 @@
 //!
 //! # Limits
 //!
-//! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks of
-//! the session.
+//! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks
+//! of the session.
 
 mod attempt;
 mod command;

@@ -1,6 +1,6 @@
 //! Code that works with a machine on its thread, in the place of clients and of an observer.
 
-use quorate::cluster::Cluster;
+use quorate::cluster::{Cluster, Event};
 use quorate::{Instant, SnapshotId};
 
 use crate::control::Control;
@@ -27,27 +27,59 @@ impl std::fmt::Debug for Host {
 }
 
 /// Makes all requests to a machine, and gets all its events. No method blocks.
-pub(crate) trait Companion<M: Driven>: Send {
-    fn start(&mut self, host: Host, snapshots: SnapshotSource, local: Arc<LocalNode>);
+///
+/// A companion needs no channel to the machine, and sees outcomes and other events in their order. The
+/// requests of a handle get no outcome while there is one.
+pub trait Companion<M: Driven>: Send {
+    /// Called once, before the first step.
+    fn start(&mut self, host: Host);
 
     /// Called in each step before the machine is polled. Returns requests for the driver.
+    ///
+    /// # Errors
+    /// The node has to stop for this reason.
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<M>) -> Result<Vec<Control<M>>, StopReason>;
 
+    /// Gets an event of the machine, unless it is a request for a snapshot.
     fn on_event(&mut self, event: M::Event<'_>);
 
-    /// The machine loads the head of this snapshot.
-    fn on_load(&mut self, snapshot: SnapshotId);
+    /// Gets an event of the cluster around the machine.
+    fn on_cluster_event(&mut self, event: &Event<'_, M::Event<'_>, M::Ticket>) {
+        let _ = event;
+    }
 
-    /// The body for the snapshot that the machine writes at this moment.
-    fn body(&mut self, needs_state: bool) -> Body;
-
+    /// Called in each step after the machine was polled.
     fn after_poll(&mut self, machine: &Cluster<M>, drained: Drained);
 
+    /// The time at which it needs the next step.
     fn deadline(&self) -> Option<Instant>;
-
-    /// Returns `true` while another thread works for it.
-    fn is_busy(&self) -> bool;
 
     /// The machine has ended. Another one follows, unless the companion is dropped.
     fn on_stop(&mut self, reason: &StopReason);
+
+    /// Returns `true` if it applies the entries itself, on another thread. Then the methods below matter.
+    #[doc(hidden)]
+    fn has_applier(&self) -> bool {
+        false
+    }
+
+    /// Called after [`start`](Self::start).
+    #[doc(hidden)]
+    fn attach(&mut self, _: SnapshotSource, _: Arc<LocalNode>) {}
+
+    /// The machine loads the head of this snapshot.
+    #[doc(hidden)]
+    fn on_load(&mut self, _: SnapshotId) {}
+
+    /// The body for the snapshot that the machine writes at this moment.
+    #[doc(hidden)]
+    fn body(&mut self, _needs_state: bool) -> Option<Body> {
+        None
+    }
+
+    /// Returns `true` while another thread works for it.
+    #[doc(hidden)]
+    fn is_busy(&self) -> bool {
+        false
+    }
 }

@@ -34,8 +34,8 @@ const APPLY_TIME: Duration = Duration::from_millis(2);
 /// A machine inside its [`Cluster`], with the destinations of their outputs.
 ///
 /// The engine has no thread or task. The driver fills [`Inputs`] up to the [`budget`](Self::budget), calls
-/// [`step`](Self::step), and waits for more inputs or the [`deadline`](Self::deadline). If the node gets a new
-/// identity, the engine replaces the machine, and the driver does not notice.
+/// [`step`](Self::step), and waits for more inputs or the [`deadline`](Self::deadline). If the node gets a
+/// new identity, the engine replaces the machine, and the driver does not notice.
 pub struct Engine<M: Driven, R, D: Dial> {
     machine: Cluster<M>,
     settings: cluster::Settings<M>,
@@ -79,7 +79,8 @@ pub struct Budget {
 }
 
 impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
-    /// Prepares a machine to run, which [`Setup::restorer`] has restored. `on_status` receives each new status.
+    /// Prepares a machine to run, which [`Setup::restorer`] has restored. `on_status` receives each new
+    /// status.
     #[must_use]
     pub fn new(
         (machine, storage): (Cluster<M>, StorageQueue),
@@ -90,7 +91,8 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
         on_status: impl FnMut(&Status) + Send + 'static,
     ) -> Self {
         if let Some(companion) = &mut setup.companion {
-            companion.start(host, storage.snapshot_source(), Arc::clone(&local));
+            companion.start(host);
+            companion.attach(storage.snapshot_source(), Arc::clone(&local));
         }
         let outputs = Outputs {
             local,
@@ -120,7 +122,8 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
         now: Instant,
         inputs: &mut Inputs<M, R, P>,
     ) -> Result<Drained, StopReason> {
-        // First, so that an inspection sees a machine that has reacted to all its inputs, unless it has too many outputs.
+        // First, so that an inspection sees a machine that has reacted to all its inputs, unless it has too
+        // many outputs.
         inputs.control.drain(..).for_each(|control| self.handle_control(now, control));
         if self.is_ready_to_shut_down() {
             return Err(StopReason::Shutdown);
@@ -148,8 +151,8 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Engine<M, R, D> {
         let applies_until = sync::Instant::now().checked_add(APPLY_TIME);
         for _ in 0..MAX_OUTPUTS {
             let Some(output) = self.machine.poll() else {
-                // A companion applies entries on another thread.
-                if self.outputs.companion.is_none() && self.machine.pace() {
+                let has_applier = self.outputs.companion.as_ref().is_some_and(|one| one.has_applier());
+                if !has_applier && self.machine.pace() {
                     // Rule node.apply.pace: A slow application does not hold back the messages of its node.
                     if applies_until.is_some_and(|until| until <= sync::Instant::now()) {
                         break;

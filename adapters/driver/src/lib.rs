@@ -7,8 +7,8 @@
 //! - [`Endpoint`] is a whole node without sockets and timers. Start here for another runtime.
 //! - [`replica`] is the typed interface that all drivers offer. The features `tls`, `prometheus` and `backup`
 //!   add the modules with these names.
-//! - [`Engine`] runs the steps of a machine inside a [`Cluster`](quorate::cluster::Cluster), which decides who the
-//!   peers are. It never blocks. A [`Setup`] starts it.
+//! - [`Engine`] runs the steps of a machine inside a [`Cluster`](quorate::cluster::Cluster), which decides
+//!   who the peers are. It never blocks. A [`Setup`] starts it.
 //! - [`Storage`] keeps records and snapshots. The [`storage_thread`] calls it, and syncs all queued records
 //!   at once.
 //! - A node has a connection to each peer for each [`Lane`]. Connections need the [`handshake`], [`frames`],
@@ -66,7 +66,7 @@ mod write_batch;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, random_seed};
-pub use companion::Host;
+pub use companion::{Companion, Host};
 pub use connections::Connections;
 pub use control::{ClusterReply, Control};
 #[cfg(not(loom))]

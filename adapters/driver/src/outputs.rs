@@ -40,7 +40,8 @@ pub(crate) struct Outputs<M: Driven, R, D: Dial> {
 }
 
 impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
-    /// Carries out an output, or buffers it until [`flush`](Self::flush). Returns the reason if the machine has stopped.
+    /// Carries out an output, or buffers it until [`flush`](Self::flush). Returns the reason if the machine
+    /// has stopped.
     pub(crate) fn carry_out(&mut self, output: OutputOf<'_, Cluster<M>>) -> Result<Option<Stop>, StopReason> {
         match output {
             Output::Save(write) => self.write_batch.add::<Cluster<M>>(write)?,
@@ -79,7 +80,7 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
         let Some(companion) = self.companion.as_mut().filter(|_| is_of_machine) else { return Ok(()) };
         match (request, self.snapshots.ready.get_mut(earlier_tasks)) {
             (SnapshotRequest::Write { snapshot, .. }, Some(task)) => {
-                task.body = Some(companion.body(snapshot.needs_state()));
+                task.body = companion.body(snapshot.needs_state());
             }
             (SnapshotRequest::Load { snapshot }, _) => companion.on_load(snapshot),
             (SnapshotRequest::Write { .. } | SnapshotRequest::Read { .. }, _) => {}
@@ -97,6 +98,9 @@ impl<M: Driven, R: ReplySink<M>, D: Dial> Outputs<M, R, D> {
     }
 
     fn on_event(&mut self, event: Event<'_, M::Event<'_>, M::Ticket>) -> Option<Stop> {
+        if let Some(companion) = self.companion.as_mut().filter(|_| !matches!(event, Event::Machine(_))) {
+            companion.on_cluster_event(&event);
+        }
         match event {
             Event::Machine(event) => self.on_machine_event(event),
             // Only its snapshot requests matter here.

@@ -28,7 +28,8 @@ pub struct Setup<M: Driven> {
     pub limits: Limits,
     /// Receives the events of the machine.
     pub observer: Observer<M>,
-    pub(crate) companion: Option<Box<dyn Companion<M>>>,
+    /// Uses the machine on its thread, in the place of the observer.
+    pub companion: Option<Box<dyn Companion<M>>>,
     /// Managed nodes connect only to those with the same number.
     pub(crate) application: u64,
 }
@@ -94,7 +95,8 @@ impl<M: Driven> Setup<M> {
         })
     }
 
-    /// Returns the function that reads the storage and restores the machine at the start of the node. It blocks.
+    /// Returns the function that reads the storage and restores the machine at the start of the node. It
+    /// blocks.
     pub fn restorer(
         &self,
     ) -> impl FnOnce(&mut dyn Storage) -> Result<Cluster<M>, StartError> + Send + use<M> {

@@ -28,32 +28,32 @@ from redis.exceptions import LockNotOwnedError, NoScriptError, ResponseError, Wa
 from redis.lock import Lock
 from redis.sentinel import Sentinel
 
-from addresses import addresses
-from backup import backup
-from claims import Claims, equal, eventually, until
-from client_libraries import client_libraries
-from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, led_by
-from config import config
-from dev import dev
-from distance import distance
-from elections import elections
-from fencing import fencing
-from formats import formats
-from bootstrap import bootstrap
-from full_disk import full_disk
-from healing import healing
-from jobs import jobs
-from libraries import libraries
-from members import members
-from monitoring import monitoring, page
-from recipes import recipes
-from recover import recover
-from replies import replies
-from sagas import barrier, sagas
-from security import security
-from service import service
-from stores import stores
 
+from claims import Claims, equal, eventually, until
+from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, led_by
+from operation.addresses import addresses
+from operation.backup import backup
+from operation.bootstrap import bootstrap
+from operation.config import config
+from operation.dev import dev
+from operation.distance import distance
+from operation.formats import formats
+from operation.full_disk import full_disk
+from operation.healing import healing
+from operation.members import members
+from operation.monitoring import monitoring, page
+from operation.recover import recover
+from operation.security import security
+from operation.service import service
+from uses.client_libraries import client_libraries
+from uses.elections import elections
+from uses.fencing import fencing
+from uses.jobs import jobs
+from uses.libraries import libraries, redis_py
+from uses.recipes import recipes
+from uses.replies import replies
+from uses.sagas import barrier, sagas
+from uses.stores import stores
 # Time limit of the whole run.
 LIMIT_SECONDS = 900
 # Part of the log that is printed of each node after a failure.
@@ -397,7 +397,7 @@ def status(claims, cluster):
             for source in cluster.nodes:
                 view = cluster.view(source)
                 assert view, "it shows nothing"
-                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters"])
+                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters", "redundancy"])
                 equal([group["group"] for group in view["groups"]], list(range(GROUPS)))
                 equal(led_by(view, 0), leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])
@@ -817,11 +817,12 @@ def main():
         "dask": functools.partial(jobs, options=["--dask"]),
         "late-writes": functools.partial(fencing, holders=1000),
         "client-libraries": client_libraries,
+        "redis-py": redis_py,
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, and `client-libraries` what `.ci/deep` installs"
+    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, and `client-libraries` and `redis-py` what `.ci/deep` installs"
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
@@ -832,7 +833,7 @@ def main():
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
-    long = ("locks", "stores", "distance", "page", "dask", "late-writes", "client-libraries")
+    long = ("locks", "stores", "distance", "page", "dask", "late-writes", "client-libraries", "redis-py")
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):

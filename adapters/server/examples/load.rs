@@ -6,7 +6,7 @@
 //! `set` writes one value of 256 bytes, `exec` two such values in different groups in one transaction, `mget`
 //! reads two. Each client has its own keys; with KEYS, all clients choose from that number of keys.
 
-use quorate_server::Placement;
+use quorate_front::Placement;
 use std::error::Error;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -110,7 +110,7 @@ fn code_and_alert_are_explained_alike() {
 /// All source files in a folder, except those of programs that are clients of a node.
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
-    let is_client = |path: &PathBuf| path.ends_with("src/lock") || path.ends_with("src/dev.rs");
+    let is_client = |path: &PathBuf| path.ends_with("cli/lock") || path.ends_with("node/dev.rs");
     entries
         .filter(|path| !is_client(path))
         .flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] })
@@ -122,7 +122,7 @@ fn each_warning_of_a_node_has_a_code_that_is_explained() {
     let problems = table("explain");
     let codes: BTreeSet<_> = problems.iter().map(|problem| problem["code"].as_str().expect("text")).collect();
     let mut logged = 0;
-    for crate_name in ["server", "tokio", "driver"] {
+    for crate_name in ["server", "server/front", "tokio", "driver"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(crate_name).join("src");
         for file in sources(&folder) {
             let text = fs::read_to_string(&file).expect("text");

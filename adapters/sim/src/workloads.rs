@@ -19,70 +19,88 @@ mod machine;
 pub use machine::SimulatedMachine;
 
 use crate::{Fault, Simulation, explore};
-use machine::machine;
+
 use quorate::election::{Bully, Ring};
 
 /// The protocols of this repository. `quorate-sim`, the fuzz targets, the tests and the checks
 /// run each of them. A new protocol needs its module above and one line here.
 pub const MACHINES: &[SimulatedMachine] = &[
-    machine("raft", "Raft alone: proposals, reads, snapshots", |run| run.workload(raft::Proposals::new))
-        .prepared(Simulation::with_slowness)
-        .explored(explore::search::<raft::Machine, raft::Proposals>),
-    machine("members", "Raft with members that join and leave", |run| {
+    SimulatedMachine::new("raft", "Raft alone: proposals, reads, snapshots", |run| {
+        run.workload(raft::Proposals::new)
+    })
+    .prepared(Simulation::with_slowness)
+    .explored(explore::search::<raft::Machine, raft::Proposals>),
+    SimulatedMachine::new("members", "Raft with members that join and leave", |run| {
         run.with_more_nodes(raft::members::SPARE_NODES)
             .with_slowness()
             .workload(raft::members::Operators::new)
     })
     .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
-    machine("lock", "Lock service: clients with sessions", |run| run.workload(lock_service::Clients::new))
-        .prepared(Simulation::with_slowness),
-    machine("sessions", "Lock sessions that span groups", |run| {
+    SimulatedMachine::new("lock", "Lock service: clients with sessions", |run| {
+        run.workload(lock_service::Clients::new)
+    })
+    .prepared(Simulation::with_slowness),
+    SimulatedMachine::new("sessions", "Lock sessions that span groups", |run| {
         run.workload(lock_service::sessions::Clients::new)
     }),
-    machine("saga", "Sagas: customers, workers and services", |run| run.workload(saga::Clients::new)),
-    machine("bank", "Transactions between Raft groups", |run| run.workload(transaction::Clients::new)),
-    machine("groups", "Many Raft groups on each node", |run| run.workload(multi_raft::BurstClients::new))
-        .prepared(Simulation::with_slowness),
-    machine("cluster", "A cluster of one group, whose operator is a fault", |run| {
+    SimulatedMachine::new("saga", "Sagas: customers, workers and services", |run| {
+        run.workload(saga::Clients::new)
+    }),
+    SimulatedMachine::new("bank", "Transactions between Raft groups", |run| {
+        run.workload(transaction::Clients::new)
+    }),
+    SimulatedMachine::new("groups", "Many Raft groups on each node", |run| {
+        run.workload(multi_raft::BurstClients::new)
+    })
+    .prepared(Simulation::with_slowness),
+    SimulatedMachine::new("cluster", "A cluster of one group, whose operator is a fault", |run| {
         run.workload(cluster::Site::<cluster::OneGroup>::new)
     })
     .prepared(Simulation::for_operator)
     .explored(cluster::search),
-    machine("cluster-groups", "The same with several groups", |run| {
+    SimulatedMachine::new("cluster-groups", "The same with several groups", |run| {
         run.workload(cluster::Site::<cluster::ManyGroups>::new)
     })
     .prepared(Simulation::for_operator),
-    machine("commit", "Two-phase commit between nodes", |run| run.workload(two_phase::Transfers::new))
-        .explored(explore::search::<two_phase::Machine, two_phase::Transactions>),
-    machine("register", "Registers without a leader", |run| run.workload(paxos::register::Clients::new))
-        .explored(explore::search::<paxos::register::ExploredMachine, paxos::register::Changes>),
-    machine("multi-paxos", "Multi-Paxos: a replicated log", |run| {
+    SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
+        run.workload(two_phase::Transfers::new)
+    })
+    .explored(explore::search::<two_phase::Machine, two_phase::Transactions>),
+    SimulatedMachine::new("register", "Registers without a leader", |run| {
+        run.workload(paxos::register::Clients::new)
+    })
+    .explored(explore::search::<paxos::register::ExploredMachine, paxos::register::Changes>),
+    SimulatedMachine::new("multi-paxos", "Multi-Paxos: a replicated log", |run| {
         run.workload::<quorate::paxos::MultiPaxos<u64, paxos::log::Space>, _>(paxos::log::Clients::new)
     }),
-    machine("swim", "Members of a fleet that watch each other", |run| run.workload(swim::Observer::new))
-        .without(ONE_WRITE_PER_START),
-    machine("counters", "Counters, a quota and a set without agreement", |run| {
+    SimulatedMachine::new("swim", "Members of a fleet that watch each other", |run| {
+        run.workload(swim::Observer::new)
+    })
+    .without(ONE_WRITE_PER_START),
+    SimulatedMachine::new("counters", "Counters, a quota and a set without agreement", |run| {
         run.workload(counters::Clients::new)
     })
     .without(ONE_WRITE_AT_A_TIME),
-    machine("register-commit", "Atomic commit in registers", |run| {
+    SimulatedMachine::new("register-commit", "Atomic commit in registers", |run| {
         run.workload(paxos::commit::Applications::new)
     })
     // The workload of "register" checks what acceptors keep.
     .without(&[Fault::RecordsLost]),
-    machine("mutex", "Mutual exclusion without a server", |run| run.workload(mutex::Clients::new))
-        .without(ONE_WRITE_PER_START),
-    machine("three-phase", "Three-phase commit, which partitions split", |run| {
+    SimulatedMachine::new("mutex", "Mutual exclusion without a server", |run| {
+        run.workload(mutex::Clients::new)
+    })
+    .without(ONE_WRITE_PER_START),
+    SimulatedMachine::new("three-phase", "Three-phase commit, which partitions split", |run| {
         run.workload(three_phase::Transactions::new)
     })
     .explored(explore::search::<three_phase::Machine, three_phase::Transactions>)
     .known_to_violate(three_phase::SAME_DECISION),
-    machine("bully", "Elections by the bully algorithm, which partitions split", |run| {
+    SimulatedMachine::new("bully", "Elections by the bully algorithm, which partitions split", |run| {
         run.workload::<election::Machine<Bully>, _>(election::Observers::new)
     })
     .without(NO_WRITES)
     .known_to_violate(election::ONE_LEADER),
-    machine("ring", "Elections on a ring, which partitions split", |run| {
+    SimulatedMachine::new("ring", "Elections on a ring, which partitions split", |run| {
         run.workload::<election::Machine<Ring>, _>(election::Observers::new)
     })
     .without(NO_WRITES)

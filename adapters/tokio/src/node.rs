@@ -8,7 +8,9 @@ use std::sync::Arc;
 use quorate::cluster::{Config, Configure, Settings, Status};
 use quorate::{ClusterId, NodeId};
 use quorate_driver::storage_thread::{self, MAX_COMPLETIONS};
-use quorate_driver::{Control, Engine, Host, Limits, OpenStorage, Setup, StartError, StopReason, Storage};
+use quorate_driver::{
+    Companion, Control, Engine, Host, Limits, OpenStorage, Setup, StartError, StopReason, Storage,
+};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinError, JoinHandle};
@@ -59,8 +61,9 @@ impl<M: Driven> Node<M> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }
 
-    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and gets a new
-    /// ID and the data of the others if it loses its own. The ID and the voters in `settings` do not matter.
+    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and
+    /// gets a new ID and the data of the others if it loses its own. The ID and the voters in `settings` do
+    /// not matter.
     ///
     /// The node starts at once, and refuses requests until it has [joined](Handle::joined).
     ///
@@ -151,7 +154,8 @@ impl<M: Driven> From<Setup<M>> for Builder<M> {
 }
 
 impl<M: Driven> Builder<M> {
-    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the usual ones.
+    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover the
+    /// usual ones.
     pub fn new(settings: Settings<M>) -> Self {
         Setup::new(settings).into()
     }
@@ -163,16 +167,16 @@ impl<M: Driven> Builder<M> {
         self
     }
 
-    /// Sets the function that returns the first version of the application that knows a request. The node refuses the
-    /// request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
+    /// Sets the function that returns the first version of the application that knows a request. The node
+    /// refuses the request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
     #[must_use]
     pub fn version_of(mut self, version_of: fn(&M::Request) -> u8) -> Self {
         self.setup.settings.version_of = version_of;
         self
     }
 
-    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node listens on
-    /// the address in its `Config`, and any other receives no messages.
+    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node
+    /// listens on the address in its `Config`, and any other receives no messages.
     #[must_use]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(Listen::Address(address.into()));
@@ -190,7 +194,8 @@ impl<M: Driven> Builder<M> {
         Self { listen: Some(Listen::Std(listener)), ..self }
     }
 
-    /// Encrypts and authenticates the connections to and from peers. Without this, anyone who can connect can take part.
+    /// Encrypts and authenticates the connections to and from peers. Without this, anyone who can connect can
+    /// take part.
     #[must_use]
     pub fn security(mut self, security: Arc<dyn Security>) -> Self {
         self.security = Some(security);
@@ -208,6 +213,14 @@ impl<M: Driven> Builder<M> {
     #[must_use]
     pub fn observe(mut self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
         self.setup.observer = Box::new(observer);
+        self
+    }
+
+    /// Sets code that uses the machine on its thread. It gets all outcomes and events, so the handle serves
+    /// only for the cluster and for inspections.
+    #[must_use]
+    pub fn companion(mut self, companion: impl Companion<M> + 'static) -> Self {
+        self.setup.companion = Some(Box::new(companion));
         self
     }
 

@@ -61,9 +61,9 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
 ///
 /// An actor takes two of the `TOTALS`, and one for each other that it has given permissions to.
 ///
-/// If its store is lost, nobody can spend its permissions. One other node may then transfer them to itself, after all others have
-/// exchanged their changes: `transfer(lost, own, permissions(lost))`. What the lost actor has spent without telling anyone counts as
-/// unspent.
+/// If its store is lost, nobody can spend its permissions. One other node may then transfer them to itself,
+/// after all others have exchanged their changes: `transfer(lost, own, permissions(lost))`. What the lost
+/// actor has spent without telling anyone counts as unspent.
 ///
 /// ```
 /// use quorate::crdt::{Actor, BoundedCounter, SpendError};

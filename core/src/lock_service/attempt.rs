@@ -1,8 +1,9 @@
 //! Attempts at a request, which can be abandoned without harm to other attempts.
 //!
-//! A client repeats its request at another node if the first one hangs. The first node may wake up at any time, find that
-//! its attempt has failed, and clean up. It must not cancel the wait of the second attempt, or release a lock whose token
-//! the client has got from it. So each wait and each grant names the one attempt that may still abandon it, if any.
+//! A client repeats its request at another node if the first one hangs. The first node may wake up at any
+//! time, find that its attempt has failed, and clean up. It must not cancel the wait of the second attempt,
+//! or release a lock whose token the client has got from it. So each wait and each grant names the one
+//! attempt that may still abandon it, if any.
 
 use super::options::{LockOptions, TermsStorage};
 use serde::{Deserialize, Serialize};
@@ -16,11 +17,12 @@ pub struct Attempt {
     pub grant: Grant,
 }
 
-/// How far the client may rely on a grant. An attempt at several locks acquires each tentatively, and confirms them when it
-/// has all.
+/// How far the client may rely on a grant. An attempt at several locks acquires each tentatively, and
+/// confirms them when it has all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// The client does not get the token. The latest attempt takes the grant over, so it can clean up for one that crashed.
+    /// The client does not get the token. The latest attempt takes the grant over, so it can clean up for one
+    /// that crashed.
     Tentative,
     /// The client gets the token unless this attempt abandons the grant. No other attempt can do that.
     Confirmed,

@@ -44,8 +44,8 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         /// Token of the grant.
         token: Token,
     },
-    /// Cancels a request that waits for a lock: [`Reply::Cancelled`], or [`Reply::Granted`] if the session holds
-    /// the lock.
+    /// Cancels a request that waits for a lock: [`Reply::Cancelled`], or [`Reply::Granted`] if the session
+    /// holds the lock.
     Cancel {
         /// The waiting session.
         session: SessionId,
@@ -66,9 +66,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         /// Behaviour if the lock is not available.
         wait: Wait,
     },
-    /// Changes the options of a grant: [`Reply::Updated`]. The session then tolerates at least as many holders as
-    /// before, which can admit waiters. It keeps its value and its delay unless there are new ones. Its token
-    /// stays valid.
+    /// Changes the options of a grant: [`Reply::Updated`]. The session then tolerates at least as many
+    /// holders as before, which can admit waiters. It keeps its value and its delay unless there are new
+    /// ones. Its token stays valid.
     Update {
         /// The new options.
         options: T,
@@ -79,9 +79,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         /// Token of the grant.
         token: Token,
     },
-    /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it: ends its wait, and releases its grant
-    /// unless that is final. Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns [`Reply::Granted`] if this very
-    /// entry has granted the lock: repeat the command then.
+    /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it: ends its wait, and
+    /// releases its grant unless that is final. Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns
+    /// [`Reply::Granted`] if this very entry has granted the lock: repeat the command then.
     Abandon {
         /// The session of the attempt.
         session: SessionId,
@@ -122,8 +122,8 @@ impl<const NAME: usize, T: TermsStorage> crate::Command for Command<NAME, T> {
         /// Upper bound without the name: variant, session (10 bytes), kind of wait (1) and its duration (10 +
         /// 5).
         const NUMBERS: usize = 27;
-        /// Upper bound for options without the value: holders (5), delay (11), attempt (12), flags and the length of the
-        /// value.
+        /// Upper bound for options without the value: holders (5), delay (11), attempt (12), flags and the
+        /// length of the value.
         const OPTIONS: usize = 32;
         match self {
             Self::Open { .. } | Self::Renew { .. } | Self::Close { .. } => NUMBERS,
@@ -221,7 +221,8 @@ pub enum Notification<const NAME: usize = 64> {
         /// Fencing token, which the client passes to the protected resource.
         token: Token,
     },
-    /// The wait reached its time limit, or its latest attempt was abandoned. A request with time left asks again.
+    /// The wait reached its time limit, or its latest attempt was abandoned. A request with time left asks
+    /// again.
     TimedOut {
         /// The session that waited.
         session: SessionId,

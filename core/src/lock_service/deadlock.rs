@@ -6,8 +6,8 @@ use super::{Name, SessionId};
 use crate::Space;
 use heapless::Vec;
 
-/// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. It looks at
-/// as many holders of each lock.
+/// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. It
+/// looks at as many holders of each lock.
 pub const MAX_CYCLE: usize = 16;
 
 /// Wait that others depend on.
@@ -26,7 +26,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     /// a longer one.
     ///
     /// A request depends on the waiter before it. It also depends on each holder that has to leave, if that
-    /// does nothing else while it waits itself. A semaphore with several permits depends on none of its holders.
+    /// does nothing else while it waits itself. A semaphore with several permits depends on none of its
+    /// holders.
     pub(super) fn cycle(
         &self,
         session: SessionId,

@@ -13,12 +13,13 @@ use core::borrow::Borrow;
 pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     /// Name of the lock.
     pub name: Name<NAME>,
-    /// The session; [`SessionId::NONE`] while the lock is unavailable, because the session has expired and its
-    /// [delay](LockOptions::delay) is not over.
+    /// The session; [`SessionId::NONE`] while the lock is unavailable, because the session has expired and
+    /// its [delay](LockOptions::delay) is not over.
     pub session: SessionId,
     /// Fencing token of the grant.
     pub token: Token,
-    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots have it for requests with options.
+    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots have it for requests with
+    /// options.
     pub since: Timestamp,
     /// Options of the request; `None` for an exclusive lock without others.
     pub options: Option<T>,

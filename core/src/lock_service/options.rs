@@ -12,8 +12,8 @@ pub type Value = Name<128>;
 
 /// Options of a request for a lock.
 ///
-/// One number makes a lock exclusive, shared or a semaphore, and requests of all kinds can compete for the same
-/// lock: a request is granted when neither it nor a holder tolerates fewer holders than there would be.
+/// One number makes a lock exclusive, shared or a semaphore, and requests of all kinds can compete for the
+/// same lock: a request is granted when neither it nor a holder tolerates fewer holders than there would be.
 ///
 /// ```
 /// use core::num::NonZeroU32;
@@ -31,11 +31,11 @@ pub struct LockOptions {
     pub max_holders: NonZeroU32,
     /// Value that others can read while the session holds the lock or waits for it.
     pub value: Option<Value>,
-    /// Time for which nobody gets the lock after the lease of its holder has expired (Chubby's lock-delay). It
-    /// protects resources that cannot check tokens from late requests of the holder.
+    /// Time for which nobody gets the lock after the lease of its holder has expired (Chubby's lock-delay).
+    /// It protects resources that cannot check tokens from late requests of the holder.
     pub delay: Option<Ttl>,
-    /// The session neither requests nor releases another lock while it waits. The request is refused if it would
-    /// close a cycle of such waits.
+    /// The session neither requests nor releases another lock while it waits. The request is refused if it
+    /// would close a cycle of such waits.
     pub detect_deadlock: bool,
     /// The attempt that may abandon the wait or the grant.
     pub attempt: Option<Attempt>,

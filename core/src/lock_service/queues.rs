@@ -28,8 +28,8 @@ pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
     deadline: Option<Timestamp>,
 }
 
-/// Position of a holder that waits to exclude others. It is ahead of all other waiters, which have to wait for
-/// its release anyway.
+/// Position of a holder that waits to exclude others. It is ahead of all other waiters, which have to wait
+/// for its release anyway.
 const UPGRADE: Index = Index::new(0);
 
 impl<const NAME: usize, T: TermsStorage> Waiter<NAME, T> {
@@ -68,8 +68,9 @@ impl<const NAME: usize, T: TermsStorage> SnapshotRow for Waiter<NAME, T> {
 
 /// Locks that are held, and the sessions that wait for them, both sorted by name.
 ///
-/// All sessions here are open. A lock with waiters is held, and the first waiter does not tolerate the holders,
-/// or they do not tolerate it. A session waits for a lock once, and for its own only to exclude others.
+/// All sessions here are open. A lock with waiters is held, and the first waiter does not tolerate the
+/// holders, or they do not tolerate it. A session waits for a lock once, and for its own only to exclude
+/// others.
 #[derive(Debug)]
 pub(super) struct LockQueues<
     S: Space,

@@ -15,9 +15,10 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 
 /// Replicated state of a lock service: sessions with leases, the locks that they hold, and the wait queues.
 ///
-/// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting requests.
-/// Names have at most `NAME` bytes. These limits must be the same on every replica. `S` selects inline or heap
-/// storage, and may differ. `T` stores the [`LockOptions`](super::LockOptions) of requests; by default, they have none.
+/// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting
+/// requests. Names have at most `NAME` bytes. These limits must be the same on every replica. `S` selects
+/// inline or heap storage, and may differ. `T` stores the [`LockOptions`](super::LockOptions) of requests; by
+/// default, they have none.
 ///
 /// ```
 /// use core::time::Duration;

@@ -1,9 +1,9 @@
 //! Two histories: a leader whose log contradicts an entry that this node knows to be committed.
 //!
-//! Every leader has all entries that were committed before its term (Raft 5.4), unless nodes have lost data. A node
-//! that finds such a contradiction keeps its log and takes no further part, so that an operator can choose a history.
-//! For this it also stores how far its log is committed: in each record with entries, and once more when the log is
-//! idle. `docs/protocols/raft.md` lists what a node can notice, and what it cannot.
+//! Every leader has all entries that were committed before its term (Raft 5.4), unless nodes have lost data.
+//! A node that finds such a contradiction keeps its log and takes no further part, so that an operator can
+//! choose a history. For this it also stores how far its log is committed: in each record with entries, and
+//! once more when the log is idle. `docs/protocols/raft.md` lists what a node can notice, and what it cannot.
 
 use super::Raft;
 use crate::{Command, Index, Instant, Position, Space};
@@ -20,12 +20,12 @@ pub(super) struct StoredCommit {
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Returns true if a leader has contradicted an entry that this node knows to be committed. That happens only
-    /// if nodes have lost data.
+    /// Returns true if a leader has contradicted an entry that this node knows to be committed. That happens
+    /// only if nodes have lost data.
     ///
-    /// From then on the node keeps its log, ignores all messages, and knows no leader, so it confirms no read and no
-    /// command. An [`Event::Status`](super::Event::Status) follows the change. After a restart, the node compares the
-    /// histories anew.
+    /// From then on the node keeps its log, ignores all messages, and knows no leader, so it confirms no read
+    /// and no command. An [`Event::Status`](super::Event::Status) follows the change. After a restart, the
+    /// node compares the histories anew.
     pub const fn has_diverged(&self) -> bool {
         self.has_diverged
     }

@@ -18,7 +18,8 @@ impl Script {
 
 #[test]
 fn attempt_releases_only_a_lock_that_no_other_one_relies_on() {
-    // The requests of attempts 1 and 2 in the order of the log, and the attempt that can release the lock then.
+    // The requests of attempts 1 and 2 in the order of the log, and the attempt that can release the lock
+    // then.
     for (requests, releasing) in [
         (&[(1, Tentative)][..], Some(1)),
         (&[(1, Tentative), (1, Confirmed), (1, Confirmed)], Some(1)),

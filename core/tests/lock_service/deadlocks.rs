@@ -1,4 +1,5 @@
-//! Deadlocks in the model: a request is in one if it still waits after all others have released what they can.
+//! Deadlocks in the model: a request is in one if it still waits after all others have released what they
+//! can.
 
 use crate::model::{Model, Request};
 use quorate::EntryMeta;

@@ -166,7 +166,7 @@ fn main() {
     }
     for number in 0..24_u64 {
         for target in quorate_fuzz::TARGETS.iter().map(|target| target.name.as_str()) {
-            let is_world = quorate_sim::workloads::SimulatedMachine::by_name(target).is_some();
+            let is_world = quorate_server_sim::machines().any(|machine| machine.name == target);
             let longest = if is_world { 2_000 } else { 300 };
             let mut input = vec![number as u8];
             input.extend(noise(number, longest * (1 + number as usize % 4) / 4));

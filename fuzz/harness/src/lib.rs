@@ -33,7 +33,7 @@ pub mod two_phase;
 pub use tape::Tape;
 
 use quorate_sim::Simulation;
-use quorate_sim::workloads::{MACHINES, SimulatedMachine};
+use quorate_sim::workloads::SimulatedMachine;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -78,7 +78,8 @@ pub static TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {
         Target::new("script", script::run),
     ];
     targets.extend(
-        MACHINES.iter().map(|machine| Target::new(machine.name, |bytes: &[u8]| simulate(machine, bytes))),
+        quorate_server_sim::machines()
+            .map(|machine| Target::new(machine.name, |bytes: &[u8]| simulate(machine, bytes))),
     );
     targets
 });

@@ -1,27 +1,18 @@
 //! Fuzzes the Redis server with arbitrary requests in pieces of any size. Each request gets one reply, and
 //! memory is bounded.
 
-mod client;
 mod generator;
+mod replies;
 
 use crate::Tape;
-use client::{ClientStream, ReplyCounter};
-use quorate::NodeId;
-use quorate_server::{MemoryStore, Server};
-use std::sync::Arc;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use quorate_server_sim::Standalone;
+use replies::ReplyCounter;
 
-/// Heap limit for a connection and a small store.
+/// Heap limit for a connection and a small state.
 const MAX_HEAP_BYTES: u64 = 4 << 20;
 /// Less than a connection reads ahead while its client waits for a lock, so that it always sees the end of
 /// the input.
 const MAX_INPUT_BYTES: usize = 12 * 1024;
-
-thread_local! {
-    static RUNTIME: Runtime =
-        Builder::new_current_thread().enable_time().build().expect("a runtime without threads");
-}
 
 /// The first byte selects raw bytes or generated commands.
 pub fn run(bytes: &[u8]) {
@@ -47,17 +38,19 @@ pub fn run(bytes: &[u8]) {
 /// Serves a client that sends this input and disconnects. Returns the number of replies.
 fn serve_input(input: &[u8], chunk_bytes: usize) -> usize {
     let mut replies = ReplyCounter::default();
-    // Starts the runtime first, so that its memory does not count.
-    RUNTIME.with(|runtime| runtime.block_on(async {}));
+    let server = Standalone::new(1);
     let used = allocation_counter::measure(|| {
-        let store = Arc::new(MemoryStore::default());
-        store.list_node(NodeId::new(1), "localhost:6379");
-        store.list_node(NodeId::new(2), "");
-        let front = Server::new(store);
-        let (_stop, stopped) = watch::channel(false);
-        let client = ClientStream::new(input, chunk_bytes, &mut replies);
-        let served = RUNTIME.with(|runtime| runtime.block_on(front.serve_stream(client, 1, stopped)));
-        served.expect("this stream does not fail");
+        let socket = server.connect();
+        for chunk in input.chunks(chunk_bytes) {
+            socket.send(chunk);
+            replies.take(&socket.receive());
+        }
+        socket.close_write();
+        let has_ended = || {
+            replies.take(&socket.receive());
+            socket.end()
+        };
+        server.wait_for(has_ended).expect("the connection ends");
     });
     assert!(used.bytes_max < MAX_HEAP_BYTES, "{} bytes of memory", used.bytes_max);
     replies.count()

@@ -1,8 +1,10 @@
-//! Fuzzes the interpreter of scripts, with any text and with programs that aim at its limits. No script may end the
-//! process, take more memory than its limit explains, run on after its limit, or change what the next one sees.
+//! Fuzzes the interpreter of scripts, with any text and with programs that aim at its limits. No script may
+//! end the process, take more memory than its limit explains, run on after its limit, or change what the next
+//! one sees.
 
 use crate::Tape;
-use quorate_server::{ScriptLimits, Value, dry_run_script};
+use quorate_front::{ScriptLimits, Value, Worker, dry_run_script};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Few steps keep the runs short. A step that takes long shows however few there are.
@@ -74,9 +76,10 @@ pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let script = if tape.byte() == b' ' { tape.rest().to_vec() } else { program(&mut tape).into_bytes() };
     let shown = String::from_utf8_lossy(script.strip_prefix(PRELUDE.as_bytes()).unwrap_or(&script));
-    let started = Instant::now();
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let (started, mut worker) = (Instant::now(), Worker::new(|| ORIGIN.elapsed()));
     let memory = allocation_counter::measure(|| {
-        let reply = dry_run_script(&script, &["one", "other"], LIMITS);
+        let reply = dry_run_script(&mut worker, &script, &["one", "other"], LIMITS);
         if std::env::var_os("TRACE").is_some() {
             eprintln!("{shown}\n{:.200} after {:?}", format!("{reply:?}"), started.elapsed());
         }
@@ -84,8 +87,12 @@ pub fn run(bytes: &[u8]) {
     assert!(!cfg!(fuzzing) || started.elapsed() < MAX_TIME, "{:?} for {shown}", started.elapsed());
     assert!(memory.bytes_max <= MAX_BYTES, "{} bytes for {shown}", memory.bytes_max);
     assert!(memory.bytes_current <= MAX_RETAINED_BYTES, "{} bytes remain of {shown}", memory.bytes_current);
-    let next =
-        dry_run_script(NEXT_SCRIPT.as_bytes(), &["one"], ScriptLimits { time: Duration::MAX, ..LIMITS });
+    let next = dry_run_script(
+        &mut worker,
+        NEXT_SCRIPT.as_bytes(),
+        &["one"],
+        ScriptLimits { time: Duration::MAX, ..LIMITS },
+    );
     assert_eq!(next, Value::text("aa[2]nil3"), "after {shown}");
 }
 

@@ -15,7 +15,7 @@ fn run_generated_inputs(target: &Target) {
 
 fn check(target: &Target) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(&target.name);
-    let is_world = quorate_sim::workloads::SimulatedMachine::by_name(&target.name).is_some();
+    let is_world = quorate_server_sim::machines().any(|machine| machine.name == target.name);
     if is_world {
         run_generated_inputs(target);
     }

@@ -28,6 +28,8 @@ use crate::{Control, Drained, Host, LocalNode, StopReason};
 const MAX_QUEUED: usize = 1 << 16;
 
 pub(super) struct Bridge<S: StateMachine> {
+    /// Until the applier starts.
+    host: Option<Host>,
     shared: Arc<Shared<S>>,
     /// The data directory.
     directory: PathBuf,
@@ -57,6 +59,7 @@ pub(super) struct Bridge<S: StateMachine> {
 impl<S: StateMachine> Bridge<S> {
     pub(super) fn new(shared: Arc<Shared<S>>, directory: PathBuf) -> Self {
         Self {
+            host: None,
             shared,
             directory,
             inputs: Vec::new(),
@@ -163,8 +166,16 @@ impl<S: StateMachine> Bridge<S> {
 }
 
 impl<S: StateMachine> Companion<Log> for Bridge<S> {
-    fn start(&mut self, host: Host, snapshots: SnapshotSource, local: Arc<LocalNode>) {
-        self.shared.driver.get_or_init(|| (host, local));
+    fn start(&mut self, host: Host) {
+        self.host = Some(host);
+    }
+
+    fn has_applier(&self) -> bool {
+        true
+    }
+
+    fn attach(&mut self, snapshots: SnapshotSource, local: Arc<LocalNode>) {
+        self.shared.driver.get_or_init(|| (self.host.take().expect("it has started"), local));
         applier::start(Arc::clone(&self.shared), self.directory.clone(), snapshots);
     }
 
@@ -228,12 +239,12 @@ impl<S: StateMachine> Companion<Log> for Bridge<S> {
         self.loading = Some(snapshot);
     }
 
-    fn body(&mut self, needs_state: bool) -> Body {
+    fn body(&mut self, needs_state: bool) -> Option<Body> {
         let ((reply, body), (last, version)) = (crate::oneshot(), self.delivered);
         self.jobs.push(Job::Snapshot { last, version: needs_state.then_some(version), reply });
-        Box::new(move |to| {
+        Some(Box::new(move |to| {
             body.wait().ok_or_else(|| std::io::Error::other("the state cannot be copied now"))?(to)
-        })
+        }))
     }
 
     fn after_poll(&mut self, machine: &Cluster<Log>, drained: Drained) {
@@ -244,7 +255,7 @@ impl<S: StateMachine> Companion<Log> for Bridge<S> {
                     (Vec::new(), Position { term: log.status().term, index: log.applied() });
                 log.snapshot().write(&mut head).expect("a vector has space");
                 // The caller may have given up.
-                let _ = reply.send((last, head, self.body(true)));
+                let _ = self.body(true).map(|body| reply.send((last, head, body)));
             }
         }
         applier::push(&self.shared, &mut self.jobs);

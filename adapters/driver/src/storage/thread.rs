@@ -111,8 +111,8 @@ impl StorageQueue {
         self.0.wake(queue);
     }
 
-    /// Discards the work of a machine that has stopped, resets the storage if there is a new `file`, and loads it. Nothing
-    /// else may be submitted before the result.
+    /// Discards the work of a machine that has stopped, resets the storage if there is a new `file`, and
+    /// loads it. Nothing else may be submitted before the result.
     pub fn reload(&self, file: Option<IdentityFile>) {
         let mut queue = lock(&self.0.queue);
         (queue.writes, queue.tasks) = (WriteBatch::default(), [Task::Reload(file)].into());
@@ -153,7 +153,7 @@ impl StorageQueue {
 }
 
 /// Lets another thread than that of the machine read snapshots.
-pub(crate) struct SnapshotSource(Arc<Channel>);
+pub struct SnapshotSource(Arc<Channel>);
 
 impl SnapshotSource {
     /// Waits for bytes of a snapshot. Returns `None` if it is deleted or damaged, or storage is closed.
@@ -188,7 +188,8 @@ impl Channel {
     /// Waits for work. Moves all writes to `writes` and returns up to one task. Returns `None` when storage
     /// must close.
     ///
-    /// If `writes` still has some that did not fit, they are due again after a while. Storage closes without them.
+    /// If `writes` still has some that did not fit, they are due again after a while. Storage closes without
+    /// them.
     fn recv(&self, writes: &mut WriteBatch) -> Option<Option<Task>> {
         let mut queue = lock(&self.queue);
         queue.waiting_bytes = writes.size_bytes();

@@ -1,8 +1,9 @@
 //! Digests of a replica's state, to compare it with the others.
 //!
-//! All replicas have the same state after the same entry, unless memory failed or a command was not deterministic. Every
-//! [`INTERVAL`] entries, each replica digests a part of its state and its [cluster](quorate::cluster) compares the digests
-//! of all. The parts take turns. A small state is compared as a whole each time.
+//! All replicas have the same state after the same entry, unless memory failed or a command was not
+//! deterministic. Every [`INTERVAL`] entries, each replica digests a part of its state and its
+//! [cluster](quorate::cluster) compares the digests of all. The parts take turns. A small state is compared
+//! as a whole each time.
 
 use quorate::Index;
 use quorate::codec::{BufferFull, Sink};

@@ -42,8 +42,6 @@ mod events;
 mod executor;
 mod footprint;
 pub mod limits;
-#[cfg(test)]
-mod model;
 mod optimistic;
 mod participant;
 mod prepared;
@@ -62,12 +60,12 @@ pub use collection::{
 };
 pub use command::{
     Command, Condition, DeadlineCondition, Expiry, Extension, Item, ListMove, Message, Notification,
-    Operation, OperationReply, Query, Remaining, Reply, ReplyPart, Revision, Stats, Transaction,
+    Operation, OperationReply, Query, Remaining, Reply, ReplyPart, Revision, Stats, TimeOfDay, Transaction,
     WriteOperation,
 };
 pub use events::{EVENTS_KEY, KeyEvent};
 pub use limits::OperationError;
-pub use optimistic::OptimisticTransaction;
+pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
 pub use participant::{AbortReason, WriteSet};
 pub use split::{ReplyMerge, Split};
 pub use value::{Value, ValueKind};
@@ -84,8 +82,11 @@ use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Timestamp};
 use snapshot::FrozenKeyspace;
-use store::{StoreView, ValueStore};
+use store::{StoreView, StoredValue, ValueStore};
 use write_buffer::WriteBuffer;
+
+/// Returns true if a session holds the lock with this name.
+pub(crate) type IsHeld<'l> = &'l dyn Fn(&[u8]) -> bool;
 
 /// Keys and their values, of at most `BYTES` in total, as counted by [`Stats::bytes`].
 #[derive(Clone, Debug, Default)]
@@ -107,34 +108,11 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     type Notification = Notification;
 
     fn tick(&mut self, now: EntryMeta) {
-        self.expire(now);
+        self.expire(now, 0);
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
-        assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
-        if let Err(error) = command.check_limits() {
-            return Reply::Operation(OperationReply::Error(error));
-        }
-        if !self.prepared.is_empty() {
-            // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
-            command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
-        }
-        let observation = Observation::begin(&self.store, |visit| command.keys(&mut |key, _| visit(key)));
-        // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
-        let limit_bytes = BYTES - self.prepared.reserved_bytes();
-        let reply = match command {
-            Command::Write(write) => {
-                let reply = Executor { store: &mut self.store, limit_bytes }.execute_write(now, write);
-                self.notify(write);
-                Reply::Operation(reply)
-            }
-            Command::Transaction(transaction) => self.apply_transaction(now, transaction, limit_bytes),
-        };
-        if let Some(observation) = observation {
-            observation.end(&self.store, events::writes(command), &mut self.notifications);
-        }
-        self.assert_size_limit();
-        reply
+        self.apply_beside(now, command, &|_| false)
     }
 
     fn next_notification(&mut self) -> Option<Self::Notification> {
@@ -169,8 +147,8 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`query`](Application::query), for a read that may be stale: a key whose transaction is in doubt has the value
-    /// from before it.
+    /// Like [`query`](Application::query), for a read that may be stale: a key whose transaction is in doubt
+    /// has the value from before it.
     pub fn query_committed(&self, now: Timestamp, query: &Query) -> OperationReply {
         match query.check_limits() {
             Ok(()) => query_within_limits(&self.store, now, query),
@@ -178,18 +156,82 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
     }
 
+    /// A copy of all keys, which shares them. `now` is the cluster time.
+    #[must_use]
+    pub fn copy(&self, now: Timestamp) -> KeyspaceCopy {
+        KeyspaceCopy { values: self.store.values().clone(), now }
+    }
+
+    /// The earliest deadline that is a time of day, in milliseconds since 1970.
+    #[must_use]
+    pub fn first_time_of_day(&self) -> Option<u64> {
+        self.store.first_time_of_day()
+    }
+
+    /// Returns true if a key is a lock, or becomes one if a prepared transaction commits.
+    #[must_use]
+    pub fn is_lock(&self, key: &[u8]) -> bool {
+        self.store.get(key).is_some_and(StoredValue::is_fenced) || self.prepared.creates_lock(key)
+    }
+
+    /// The locks that expire, among the first `max_keys` keys: each with its fencing token and its deadline.
+    pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::Index, Timestamp)> {
+        let locks = self.store.values().iter().take(max_keys).filter(|(_, stored)| stored.is_fenced());
+        locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
+    }
+
+    /// Like [`apply`](Application::apply), beside a lock table.
+    pub(crate) fn apply_beside(&mut self, now: EntryMeta, command: &Command, is_held: IsHeld<'_>) -> Reply {
+        assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
+        if let Err(error) = command.check_limits() {
+            return Reply::Operation(OperationReply::Error(error));
+        }
+        if !self.prepared.is_empty() {
+            // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
+            command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
+        }
+        let observation = Observation::begin(&self.store, |visit| command.keys(&mut |key, _| visit(key)));
+        // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
+        let limit_bytes = BYTES - self.prepared.reserved_bytes();
+        let reply = match command {
+            Command::Write(write) => {
+                let reply =
+                    Executor { store: &mut self.store, limit_bytes, is_held }.execute_write(now, write);
+                self.notify(write);
+                Reply::Operation(reply)
+            }
+            Command::Transaction(transaction) => {
+                self.apply_transaction(now, transaction, limit_bytes, is_held)
+            }
+        };
+        if let Some(observation) = observation {
+            observation.end(&self.store, events::writes(command), &mut self.notifications);
+        }
+        self.assert_size_limit();
+        reply
+    }
+
     /// The digest of a part of the state. The parts take turns with `round`.
     pub(crate) fn digest(&self, round: u64) -> u64 {
         self.store.digest(round)
     }
 
-    fn apply_transaction(&mut self, now: EntryMeta, transaction: &Transaction, limit_bytes: u64) -> Reply {
+    fn apply_transaction(
+        &mut self,
+        now: EntryMeta,
+        transaction: &Transaction,
+        limit_bytes: u64,
+        is_held: IsHeld<'_>,
+    ) -> Reply {
         if !self.are_watched_unchanged(transaction) {
             return Reply::Conflict;
         }
         let mut buffer = WriteBuffer::of(&self.store);
-        let replies =
-            Executor { store: &mut buffer, limit_bytes }.execute_all(now, &transaction.operations, false);
+        let replies = Executor { store: &mut buffer, limit_bytes, is_held }.execute_all(
+            now,
+            &transaction.operations,
+            false,
+        );
         let mut results = transaction.operations.iter().zip(&replies);
         let refusal = results.find_map(|(operation, reply)| exceeded_limit(operation, reply));
         // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
@@ -206,12 +248,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         Reply::Transaction(replies)
     }
 
-    /// Removes keys whose deadline has passed.
-    fn expire(&mut self, now: EntryMeta) {
-        let is_due = self.store.deadline().is_some_and(|deadline| deadline <= now.time);
+    /// Removes keys whose deadline has passed, in cluster time or at this Unix time.
+    pub(crate) fn expire(&mut self, now: EntryMeta, unix_millis: u64) {
+        let is_due = unix_millis > 0 || self.store.deadline().is_some_and(|deadline| deadline <= now.time);
         let classes = if is_due { Classes::of(&self.store) } else { None };
         let notifications = &mut self.notifications;
-        self.store.expire(now.time, |key| {
+        self.store.expire(now.time, unix_millis, |key| {
             if let Some(classes) = &classes {
                 classes.report((b'x', "expired"), key, notifications);
             }
@@ -266,7 +308,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 }
 
 impl<I: StoreView> Executor<'_, I> {
-    /// The replies are limited in size. Without `limits_writes`, values that are removed are returned nevertheless.
+    /// The replies are limited in size. Without `limits_writes`, values that are removed are returned
+    /// nevertheless.
     fn execute_all(
         &mut self,
         now: EntryMeta,
@@ -286,7 +329,8 @@ impl<I: StoreView> Executor<'_, I> {
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
                 searched_bytes += collection::removal_bytes(*command, &reply);
             }
-            // Rule keyspace.reply: A write that takes effect returns what it has removed, since this exists nowhere else.
+            // Rule keyspace.reply: A write that takes effect returns what it has removed, since this exists
+            // nowhere else.
             if let Operation::Write(write) = operation
                 && !limits_writes
                 && returns_removed(write, &reply)
@@ -315,8 +359,8 @@ impl<I: StoreView> Executor<'_, I> {
     }
 }
 
-/// The limit that has refused a write. Unlike an error such as a wrong type, it fails the whole transaction: the client
-/// could not foresee it.
+/// The limit that has refused a write. Unlike an error such as a wrong type, it fails the whole transaction:
+/// the client could not foresee it.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
     use OperationError::{CollectionTooLarge, Full, StreamTooLong, TooMuchWork, ValueTooLong};
     match (operation, reply) {
@@ -356,9 +400,12 @@ fn query_within_limits(store: &impl StoreView, now: Timestamp, query: &Query) ->
 
 fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> OperationReply {
     let get = |key: &Blob| store.get(key);
+    let remaining = |item: Option<&StoredValue>| item.map_or(Remaining::Absent, |item| item.remaining(now));
     let value = |key: &Blob| get(key).and_then(|item| item.value.string().cloned());
     match query {
-        Query::Get { key } if get(key).is_some_and(|item| item.value.string().is_none()) => {
+        Query::Get { key } | Query::RemainingIfEqual { key, .. }
+            if get(key).is_some_and(|item| item.value.string().is_none()) =>
+        {
             OperationReply::Error(OperationError::WrongType)
         }
         Query::Get { key } => OperationReply::Value(value(key)),
@@ -367,12 +414,10 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
             let exists = keys.iter().filter(|&key| get(key).is_some());
             OperationReply::Integer(executor::saturating_i64(exists.count()))
         }
-        Query::Remaining { key } => {
-            OperationReply::Remaining(remaining(now, get(key).map(|item| item.deadline)))
-        }
+        Query::Remaining { key } => OperationReply::Remaining(remaining(get(key))),
         Query::RemainingIfEqual { key, value } => {
             let matching = get(key).filter(|item| item.value.string() == Some(value));
-            OperationReply::Remaining(remaining(now, matching.map(|item| item.deadline)))
+            OperationReply::Remaining(remaining(matching))
         }
         Query::Revision { key } => OperationReply::Revision(
             get(key).map(|item| Revision { created: item.created, modified: item.modified }),
@@ -388,11 +433,7 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
             }
             OperationReply::Keys { keys, next }
         }
-        Query::Item { key } => OperationReply::Item(get(key).map(|item| Item {
-            value: item.value.clone(),
-            modified: item.modified,
-            remaining: remaining(now, Some(item.deadline)),
-        })),
+        Query::Item { key } => OperationReply::Item(get(key).map(|item| item.item(now))),
         Query::Kind { key } => OperationReply::Value(get(key).map(|item| item.value.kind().name().into())),
         Query::Collection { key, command, arguments } => {
             let stored = get(key).map(|item| &item.value);
@@ -400,16 +441,6 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
                 Ok((_, reply)) => reply,
                 Err(error) => OperationReply::Error(error),
             }
-        }
-    }
-}
-
-fn remaining(now: Timestamp, deadline: Option<Option<Timestamp>>) -> Remaining {
-    match deadline {
-        None => Remaining::Absent,
-        Some(None) => Remaining::Unlimited,
-        Some(Some(deadline)) => {
-            Remaining::Millis(u64::try_from(deadline.since(now).as_millis()).unwrap_or(u64::MAX))
         }
     }
 }

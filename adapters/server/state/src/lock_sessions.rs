@@ -2,10 +2,10 @@
 //!
 //! Each group has a lock table of its own, and only a session of that table can hold its locks. A client's
 //! session is therefore a session in one *primary* group, and a *subsession* in each other group where the
-//! client has acquired a lock. A renewal renews them all. If one has expired, the whole session has ended: every
-//! renewal fails, and the others expire when the client stops renewing them. They are not closed, since that would
-//! waive the delays of their locks. The client's session number is the primary session's ID times the number of groups,
-//! plus the number of the primary group.
+//! client has acquired a lock. A renewal renews them all. If one has expired, the whole session has ended:
+//! every renewal fails, and the others expire when the client stops renewing them. They are not closed, since
+//! that would waive the delays of their locks. The client's session number is the primary session's ID times
+//! the number of groups, plus the number of the primary group.
 //!
 //! Every node finds the subsessions in the primary group, where the primary session holds locks with reserved
 //! names for them. A subsession starts in four steps:
@@ -20,9 +20,9 @@
 //!
 //! An acquire that is in progress while its session is closed can keep the lock for one more lease.
 //!
-//! Operations are async functions over [`LockGroups`]. As state machines they would be longer, since most steps
-//! depend on the reply to the step before, and some send several commands at once. They need no runtime: the
-//! server awaits them, and the simulator polls them whenever a reply arrives.
+//! Operations are async functions over [`LockGroups`]. As state machines they would be longer, since most
+//! steps depend on the reply to the step before, and some send several commands at once. They need no
+//! runtime: the server awaits them, and the simulator polls them whenever a reply arrives.
 
 use crate::service::LockCommand as Command;
 use alloc::boxed::Box;
@@ -115,7 +115,8 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(REGISTRATION_PREFIX)
 }
 
-/// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands stay as they are.
+/// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands
+/// stay as they are.
 #[must_use]
 pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     let (mut options, session, name, wait) = match command {
@@ -127,8 +128,8 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     Command::AcquireWith { options, session, name, wait }
 }
 
-/// The number that a client has for its session, of which this is the one in a group. `client` is the number with
-/// which that was opened. The group comes with the number of groups.
+/// The number that a client has for its session, of which this is the one in a group. `client` is the number
+/// with which that was opened. The group comes with the number of groups.
 #[must_use]
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {
@@ -186,9 +187,9 @@ impl<G: LockGroups> LockSessions<G> {
         self.groups.command(group, command).await
     }
 
-    /// Acquires exclusive locks in any groups, all or none. Returns their tokens in the order of `names`, or the reply that
-    /// refused one. The session then keeps only those that it held before. `wait` returns the time that is left, and `id` is
-    /// that of the [`Attempt`].
+    /// Acquires exclusive locks in any groups, all or none. Returns their tokens in the order of `names`, or
+    /// the reply that refused one. The session then keeps only those that it held before. `wait` returns the
+    /// time that is left, and `id` is that of the [`Attempt`].
     ///
     /// # Errors
     /// A group did not reply. The session may hold some of the locks until another attempt ends.
@@ -225,7 +226,8 @@ impl<G: LockGroups> LockSessions<G> {
         Ok(Err(Reply::Held))
     }
 
-    /// Undoes an attempt at these locks whose client gets no token from it. This is safe however late it happens.
+    /// Undoes an attempt at these locks whose client gets no token from it. This is safe however late it
+    /// happens.
     ///
     /// # Errors
     /// A group did not reply.
@@ -406,7 +408,8 @@ impl<G: LockGroups> LockSessions<G> {
         if let Some(session) = self.find_subsession(session, group).await? {
             return Ok(Reply::Opened { session });
         }
-        // Rule lock-session.announce: A subsession is announced before it is opened, so that renewals include it.
+        // Rule lock-session.announce: A subsession is announced before it is opened, so that renewals include
+        // it.
         let announced = self.acquire_reserved(session, group, ANNOUNCED).await?;
         let Reply::Granted { token } = announced else { return Ok(announced) };
         // Read after the announcement, since a new TTL reaches announced subsessions only.
@@ -443,7 +446,8 @@ impl<G: LockGroups> LockSessions<G> {
                 let Some((group, subsession)) = parse_registration(session, &name) else { return Ok(found) };
                 let registration = Registration { subsession, token: owner.token };
                 let first = found.entry(group).or_insert(registration);
-                // Rule lock-session.first: The first registration counts, since its subsession may have locks.
+                // Rule lock-session.first: The first registration counts, since its subsession may have
+                // locks.
                 if first.subsession == ANNOUNCED || registration.token < first.token {
                     *first = registration;
                 }

@@ -1,8 +1,12 @@
-//! The state that each group of the server replicates: a keyspace, with a lock table and a saga table beside it.
+//! The state that each group of the server replicates: a keyspace, with a lock table and a saga table beside
+//! it.
 //!
-//! All are in one log, so their commands have one order, and cluster time passes for all at once. Transactions
-//! across groups access the keyspace only. Each command of the other tables is atomic by itself and accesses no
-//! key.
+//! All are in one log, so their commands have one order, and cluster time passes for all at once.
+//! Transactions across groups access the keyspace only. Each command of the other tables is atomic by itself
+//! and changes no key.
+//!
+//! A name has one holder. Clients of Redis take a lock by creating a key if it is absent, and others take it
+//! with a session. While a name is held in one way, the other one fails.
 
 use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
@@ -11,10 +15,12 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
-use quorate::lock_service::{LockOptions, Totals};
+use quorate::lock_service::{LockOptions, Name, Totals};
 use quorate::space::Heap;
 use quorate::transaction::Transactional;
-use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
+use quorate::{
+    Application, EntryMeta, FrozenSnapshot, NodeId, Snapshot, Timestamp, TxId, lock_service, saga,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of open lock sessions in a group.
@@ -79,15 +85,16 @@ pub struct Service<
     pub locks: LockTable<SESSIONS, LOCKS, WAITERS>,
     /// Sagas and their steps.
     pub sagas: SagaTable,
-    /// A notification of the last entry. It is no part of the state.
+    /// Notifications of the last entry. They are no part of the state.
     digest: Option<StateDigest>,
+    silent: Option<Vec<NodeId>>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
 ///
-/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. But those of one node that
-/// conflict keep their order. So each command of a pipeline also locks a key that stands for the pipeline. The number is
-/// random: two pipelines with the same one merely wait for each other.
+/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. But
+/// those of one node that conflict keep their order. So each command of a pipeline also locks a key that
+/// stands for the pipeline. The number is random: two pipelines with the same one merely wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pipeline(pub u32);
 
@@ -110,6 +117,11 @@ pub enum Command {
     Saga(Box<SagaCommand>),
     /// Changes keys, but not before the earlier commands of its pipeline.
     Pipelined(Pipeline, keyspace::Command),
+    /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
+    /// milliseconds.
+    TimeOfDay(u64),
+    /// Tells all nodes which ones do not answer the leader of the group. Changes nothing.
+    Silent(Vec<NodeId>),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -121,6 +133,10 @@ pub enum Reply {
     Lock(lock_service::Reply),
     /// Reply of the saga table.
     Saga(Box<saga::Reply<Blob>>),
+    /// A session did not get a lock, and was not queued, because a client holds the name as a key.
+    HeldAsKey,
+    /// Reply to a command of the server itself.
+    Done,
 }
 
 /// Event that a group reports on every node.
@@ -134,6 +150,8 @@ pub enum Notification {
     Saga(saga::Notification<Blob>),
     /// Notification of the keyspace.
     Keyspace(keyspace::Notification),
+    /// The nodes that do not answer the leader of the group.
+    Silent(Vec<NodeId>),
 }
 
 /// Query of a part of the service.
@@ -170,6 +188,8 @@ impl quorate::Command for Command {
             Self::Saga(command) => command.size_bytes(),
             // The number takes up to five bytes.
             Self::Pipelined(_, command) => 5 + command.size_bytes(),
+            Self::TimeOfDay(_) => 10,
+            Self::Silent(nodes) => 10 * (1 + nodes.len()),
         }
     }
 }
@@ -197,6 +217,15 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.sagas.write_snapshot(sink)?;
         sink.put(&length.to_le_bytes())
     }
+}
+
+/// Returns true if a session holds the lock with this name, or its delay has not passed.
+#[must_use]
+pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
+    locks: &LockTable<SESSIONS, LOCKS, WAITERS>,
+    name: &[u8],
+) -> bool {
+    Name::new(name).is_some_and(|name| !locks.holders(&name).is_empty())
 }
 
 /// Rows of the lock table and the saga table for each digest.
@@ -227,10 +256,26 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
             Command::Keyspace(command) | Command::Pipelined(_, command) => {
-                Reply::Keyspace(self.keyspace.apply(now, command))
+                Reply::Keyspace(self.keyspace.apply_beside(now, command, &|name| is_held(&self.locks, name)))
             }
-            Command::Lock(command) => Reply::Lock(self.locks.apply(now, command)),
+            Command::Lock(command) => {
+                // Rule service.name.session: No session gets a lock while its name is held as a key.
+                if command.acquires().is_some_and(|(session, name)| {
+                    self.locks.client(session).is_some() && self.keyspace.is_lock(name)
+                }) {
+                    return Reply::HeldAsKey;
+                }
+                Reply::Lock(self.locks.apply(now, command))
+            }
             Command::Saga(command) => Reply::Saga(Box::new(self.sagas.apply(now, command))),
+            Command::TimeOfDay(unix_millis) => {
+                self.keyspace.expire(now, *unix_millis);
+                Reply::Done
+            }
+            Command::Silent(nodes) => {
+                self.silent = Some(nodes.clone());
+                Reply::Done
+            }
         }
     }
 
@@ -238,6 +283,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let lock = self.locks.next_notification().map(Notification::Lock);
         lock.or_else(|| self.sagas.next_notification().map(Notification::Saga))
             .or_else(|| self.keyspace.next_notification().map(Notification::Keyspace))
+            .or_else(|| self.silent.take().map(Notification::Silent))
             .or_else(|| self.digest.take().map(Notification::Digest))
     }
 
@@ -298,11 +344,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         match command {
             Command::Keyspace(command) => Keyspace::<BYTES>::command_keys(command, visit),
             Command::Pipelined(pipeline, command) => {
-                // Rule service.pipeline: The commands of a pipeline conflict, so none overtakes one that waits.
+                // Rule service.pipeline: The commands of a pipeline conflict, so none overtakes one that
+                // waits.
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(_) | Command::Saga(_) => (),
+            Command::Lock(_) | Command::Saga(_) | Command::TimeOfDay(_) | Command::Silent(_) => (),
         }
     }
 
@@ -322,7 +369,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         tx: TxId,
         write_set: &WriteSet,
     ) -> Result<Vec<OperationReply>, AbortReason> {
-        self.keyspace.prepare(now, tx, write_set)
+        self.keyspace.prepare_beside(now, tx, write_set, &|name| is_held(&self.locks, name))
     }
 
     fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &WriteSet, commit: bool) {

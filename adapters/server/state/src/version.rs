@@ -20,7 +20,7 @@ impl Command {
                 keyspace::Command::Transaction(transaction) => transaction.version(),
             },
             Self::Lock(command) => lock_version(command),
-            Self::Saga(_) => 1,
+            Self::Saga(_) | Self::TimeOfDay(_) | Self::Silent(_) => 1,
         }
     }
 }
@@ -50,6 +50,7 @@ const fn write_version(write: &WriteOperation) -> u8 {
         | WriteOperation::CompareOrCreate { .. }
         | WriteOperation::SetAll { .. }
         | WriteOperation::ExpireIf { .. }
+        | WriteOperation::ExpireAt { .. }
         | WriteOperation::Publish(_)
         | WriteOperation::Restore { .. }
         | WriteOperation::Collection { .. }

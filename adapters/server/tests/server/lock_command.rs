@@ -1,8 +1,8 @@
 //! Tests of the `quorate lock` binary with nodes in this process.
 
-use crate::support::{TIMEOUT, TestClient, TestServer, cluster, serve};
-use quorate::lock_service::{Query, QueryReply};
-use quorate_server::{MemoryStore, Replica, Store};
+use crate::support::{TIMEOUT, TestClient, TestServer, cluster};
+
+use quorate_server::Replica;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::process::{ExitStatus, Output, Stdio};
 use std::sync::Arc;
@@ -44,14 +44,10 @@ impl TestCluster {
 
     /// Waits until a session is queued for a lock.
     async fn wait_for_waiter(&self) {
-        let (replica, start) = (&self.running[0].0, Instant::now());
-        loop {
-            for group in replica.placement().groups() {
-                match replica.lock_query(group, Query::Totals).await {
-                    Ok(QueryReply::Totals(totals)) if totals.waiters > 0 => return,
-                    _ => assert!(start.elapsed() < TIMEOUT, "no session is queued"),
-                }
-            }
+        let (mut client, start) = (TestClient::connect(&self.running[0].1).await, Instant::now());
+        // The holders of a lock are followed by the number of its waiters.
+        while !client.request("LOCK.LIST").await.contains("]] 1 [") {
+            assert!(start.elapsed() < TIMEOUT, "no session is queued");
         }
     }
 
@@ -504,9 +500,9 @@ async fn lock_command_errors_say_what_to_do() {
 
 #[tokio::test]
 async fn unsuitable_stores_are_named_without_their_password() {
-    let [one, two] = [(); 2].map(|()| serve(Arc::new(MemoryStore::default()), 100));
-    let (one, two) = (one.await, two.await);
-    TestClient::connect(&two).await.assert_replies(&[("SET quorate-lock:taken x", "OK")]).await;
+    let stores = [TestCluster::start(1).await, TestCluster::start(1).await];
+    let [one, two] = stores.each_ref().map(|store| &store.running[0].1);
+    TestClient::connect(two).await.assert_replies(&[("SET quorate-lock:taken x", "OK")]).await;
     let (one, two) = (format!("redis://{}", one.address), format!("redis://{}", two.address));
     let with_login = one.replace("//", "//default:secret@");
     let cluster = TestCluster::start(3).await;
@@ -525,4 +521,13 @@ async fn unsuitable_stores_are_named_without_their_password() {
         assert_eq!(status, Some(code), "{options}: {errors}");
         assert!(errors.contains(&why) && !errors.contains("secret"), "{options}: {errors}");
     }
+}
+
+#[tokio::test]
+async fn lock_of_a_short_job_stays_for_its_least_time() {
+    let nodes = TestCluster::start(1).await;
+    let mut first = LockProcess::start(nodes.lock("--hold-at-least 1h", "echo $$"));
+    wait_until_gone(first.line().await.parse().expect("a process")).await;
+    let (status, printed, _) = output(nodes.lock("--wait 0s", "echo ran")).await;
+    assert!(status != Some(0) && printed.is_empty(), "{status:?}: {printed}");
 }

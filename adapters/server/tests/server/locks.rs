@@ -1,8 +1,9 @@
-//! Tests of the lock table's commands.
+//! Locks and sagas on several nodes.
 
-use crate::support::{TestClient, TestServer, cluster, serve};
+use crate::support::{TestClient, TestServer, cluster};
 use quorate::raft::Role;
-use quorate_server::{MemoryStore, Replica, Store};
+use quorate_server::Replica;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -25,109 +26,10 @@ async fn request_on_new_connection(served: &TestServer, line: &str) -> String {
 }
 
 #[tokio::test]
-async fn invalid_lock_requests_get_precise_errors() {
-    let served = serve(Arc::new(MemoryStore::with_groups(4).with_frozen_clock()), 100).await;
-    let (mut client, session) = open_session(&served, 7, 3_600_000).await;
-    let long = "x".repeat(65);
-    let largest = i64::MAX;
-    for (line, error) in [
-        ("LOCK.OPEN 7", "ERR wrong number of arguments for 'lock.open' command".to_owned()),
-        ("LOCK.OPEN x 1000", format!("ERR client number must be an integer from 0 to {largest}")),
-        ("LOCK.OPEN 7 -1", format!("ERR session TTL must be an integer from 0 to {largest}")),
-        ("LOCK.OPEN 7 0", "ERR session TTL must be between 1 and 86400000 milliseconds".to_owned()),
-        ("LOCK.RENEW x", format!("ERR session must be an integer from 0 to {largest}")),
-        ("LOCK.ACQUIRE 1", "ERR wrong number of arguments for 'lock.acquire' command".to_owned()),
-        (&format!("LOCK.ACQUIRE {session} {long}"), "ERR lock name is longer than 64 bytes".to_owned()),
-        (
-            &format!("LOCK.ACQUIRE {session} x soon"),
-            format!("ERR wait time must be an integer from 0 to {largest}"),
-        ),
-        (
-            &format!("LOCK.RELEASE {session} x mine"),
-            format!("ERR token must be an integer from 0 to {largest}"),
-        ),
-        ("LOCK.FIND x", "ERR unknown command 'LOCK.FIND'".to_owned()),
-    ] {
-        assert_eq!(client.request(line).await, error, "{line}");
-    }
-    client
-        .assert_replies(&[
-            ("MULTI", "OK"),
-            ("LOCK.RENEW 1", "ERR Command not allowed inside a transaction"),
-            ("EXEC", "EXECABORT Transaction discarded because of previous errors."),
-        ])
-        .await;
-}
-
-#[tokio::test]
-async fn expired_and_unknown_sessions_get_nosession() {
-    let store = Arc::new(MemoryStore::with_groups(4).with_frozen_clock());
-    let served = serve(Arc::clone(&store), 100).await;
-    let reply =
-        "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN";
-    let (mut client, session) = open_session(&served, 7, 1_000).await;
-    let acquire = format!("LOCK.ACQUIRE {session} x 0");
-    let token = client.request(&acquire).await;
-    client.assert_replies(&[(&format!("LOCK.RENEW {session}"), "OK"), ("LOCK.RENEW 999", reply)]).await;
-    client.assert_replies(&[("LOCK.ACQUIRE 999 x", reply), ("LOCK.CLOSE 999", "OK")]).await;
-    store.advance_clock(Duration::from_secs(1));
-    client.assert_replies(&[(&format!("LOCK.RENEW {session}"), reply), (&acquire, reply)]).await;
-    client.assert_replies(&[(&format!("LOCK.RELEASE {session} x {token}"), "0")]).await;
-}
-
-#[tokio::test]
-async fn retried_acquire_returns_the_same_token() {
-    let served = serve(Arc::new(MemoryStore::with_groups(4).with_frozen_clock()), 100).await;
-    let (mut ann, session) = open_session(&served, 7, 3_600_000).await;
-    let (mut bob, other) = open_session(&served, 8, 3_600_000).await;
-    ann.assert_replies(&[("LOCK.OPEN 7 3600000", &session)]).await;
-    let acquire = format!("LOCK.ACQUIRE {session} x 0");
-    let mut last = 0;
-    for _ in 0..3 {
-        let granted = ann.request(&acquire).await;
-        assert!(parse_token(&granted) > last, "{granted} after {last}");
-        last = parse_token(&granted);
-        ann.assert_replies(&[(&acquire, &granted), (&format!("LOCK.CANCEL {session} x"), &granted)]).await;
-        bob.assert_replies(&[(&format!("LOCK.ACQUIRE {other} x 0"), "nil")]).await;
-        bob.assert_replies(&[(&format!("LOCK.RELEASE {other} x {granted}"), "0")]).await;
-        let release = format!("LOCK.RELEASE {session} x {granted}");
-        ann.assert_replies(&[(&release, "1"), (&release, "0")]).await;
-    }
-}
-
-#[tokio::test]
-async fn disconnected_waiter_leaves_the_wait_queue() {
-    let served = serve(Arc::new(MemoryStore::with_groups(4).with_frozen_clock()), 100).await;
-    let (mut ann, holder) = open_session(&served, 1, 3_600_000).await;
-    let (mut bob, first) = open_session(&served, 2, 3_600_000).await;
-    let (mut eve, second) = open_session(&served, 3, 3_600_000).await;
-    let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
-    bob.send_words(&format!("LOCK.ACQUIRE {first} x")).await;
-    bob.close_write().await;
-    assert_eq!(bob.next_reply().await, "closed", "once its wait is cancelled");
-    eve.send_words(&format!("LOCK.ACQUIRE {second} x")).await;
-    ann.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
-    assert!(parse_token(&eve.next_reply().await) > parse_token(&granted));
-}
-
-#[tokio::test]
-async fn pipelined_requests_wait_behind_a_blocked_acquire() {
-    let served = serve(Arc::new(MemoryStore::with_groups(4).with_frozen_clock()), 100).await;
-    let (mut ann, holder) = open_session(&served, 1, 3_600_000).await;
-    let (mut bob, session) = open_session(&served, 2, 3_600_000).await;
-    let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
-    bob.send_words(&format!("LOCK.ACQUIRE {session} x")).await;
-    bob.send_words("PING").await;
-    let release = format!("LOCK.RELEASE {holder} x {granted}");
-    while ann.request(&release).await == "0" {}
-    assert!(parse_token(&bob.next_reply().await) > parse_token(&granted));
-    assert_eq!(bob.next_reply().await, "PONG");
-}
-
-#[tokio::test]
 async fn shutdown_answers_waiters_but_keeps_their_place() {
-    let store = Arc::new(MemoryStore::with_groups(4).with_frozen_clock());
-    let (one, other) = (serve(Arc::clone(&store), 100).await, serve(store, 100).await);
+    let data = TempDir::new().expect("a directory");
+    let mut nodes = cluster(3, &data).await;
+    let ((_one, one), (_other, other)) = (nodes.remove(0), nodes.remove(0));
     let (mut ann, holder) = open_session(&other, 1, 3_600_000).await;
     let (mut bob, session) = open_session(&one, 2, 3_600_000).await;
     let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
@@ -210,7 +112,7 @@ async fn unrenewed_lock_is_granted_to_the_next_after_its_lease() {
 
 async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
     for at in (0..nodes.len()).cycle().take(60_000) {
-        if nodes[at].0.status().await.is_ok_and(|groups| groups[0].1.role == Role::Leader) {
+        if nodes[at].0.front().groups().await.is_ok_and(|groups| groups[0].1.role == Role::Leader) {
             return at;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -278,4 +180,67 @@ async fn handover_takes_about_one_commit(nodes: &[(Arc<Replica>, TestServer)]) -
     let (commit, handover) = (median(commits), median(handovers));
     println!("a commit takes {commit:?}, handing a lock over {handover:?}");
     handover < 5 * commit + Duration::from_millis(20)
+}
+
+/// The revision in the reply to an observer.
+fn parse_revision(reply: &str) -> &str {
+    reply.strip_prefix('[').and_then(|reply| reply.split(' ').next()).expect("a revision and holders")
+}
+
+#[tokio::test]
+async fn observer_at_another_node_sees_each_leader() {
+    let data = TempDir::new().expect("a directory");
+    let nodes = cluster(3, &data).await;
+    let mut ann = TestClient::connect(&nodes[0].1).await;
+    let mut eve = TestClient::connect(&nodes[2].1).await;
+    let session = ann.request("LOCK.OPEN 1 3600000").await;
+    assert_eq!(eve.request("LOCK.OBSERVE leader 0").await, "[1 []]");
+    let mut revision = "1".to_owned();
+    for number in 0..3 {
+        eve.send_words(&format!("LOCK.OBSERVE leader {revision}")).await;
+        let token = ann.request(&format!("LOCK.ACQUIRE {session} leader VALUE host{number}")).await;
+        let seen = eve.next_reply().await;
+        assert!(seen.contains(&format!("[[{session} {token} 1 \"host{number}\" ")), "{seen}");
+        let listed = eve.request("LOCK.LIST lead").await;
+        assert!(listed.starts_with(&format!("[[\"leader\" 1 [[{session} {token} ")), "{listed}");
+        ann.assert_replies(&[(&format!("LOCK.RELEASE {session} leader {token}"), "1")]).await;
+        let free = eve.request(&format!("LOCK.OBSERVE leader {}", parse_revision(&seen))).await;
+        assert!(free.ends_with(" []]"), "{free}");
+        parse_revision(&free).clone_into(&mut revision);
+    }
+}
+
+/// Claims a step. Returns its saga, operation and token.
+async fn claim(client: &mut TestClient, request: &str) -> (String, String, String) {
+    let reply = client.request(request).await;
+    let fields: Vec<_> = reply.trim_matches(['[', ']']).split(' ').collect();
+    let [saga, _, operation, token, ..] = fields[..] else { panic!("{request}: {reply}") };
+    (saga.trim_matches('"').to_owned(), operation.trim_matches('"').to_owned(), token.to_owned())
+}
+
+#[tokio::test]
+async fn claims_find_the_steps_of_all_groups() {
+    let data = TempDir::new().expect("a directory");
+    let nodes = cluster(3, &data).await;
+    let mut one = TestClient::connect(&nodes[0].1).await;
+    let mut other = TestClient::connect(&nodes[1].1).await;
+    for number in 0..20 {
+        one.send_words(&format!("SAGA.START task:{number} STEP tasks x")).await;
+    }
+    for _ in 0..20 {
+        assert_eq!(one.next_reply().await, "OK");
+    }
+    let mut claimed = BTreeSet::new();
+    for _ in 0..20 {
+        let (saga, _, token) = claim(&mut other, "SAGA.CLAIM tasks w 60000").await;
+        assert_eq!(other.request(&format!("SAGA.DONE {saga} {token}")).await, "1");
+        claimed.insert(saga);
+    }
+    assert_eq!(claimed.len(), 20);
+    assert_eq!(other.request("SAGA.CLAIM tasks w 60000").await, "nil");
+
+    // A claim that waits gets a step that is started through another node.
+    other.send_words("SAGA.CLAIM tasks w 60000 60000").await;
+    assert_eq!(one.request("SAGA.START late STEP tasks x").await, "OK");
+    assert!(other.next_reply().await.starts_with("[\"late\" 0 \"action\""));
 }

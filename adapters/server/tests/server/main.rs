@@ -1,19 +1,11 @@
-//! Tests of the server through its socket.
+//! Tests of nodes with sockets and files.
 
-mod channels;
 mod client;
-mod collections;
-mod commands;
 mod connections;
-mod groups;
+mod contention;
 mod lock_command;
 mod locks;
 mod order;
 mod replicated;
-mod sagas;
-mod script_limits;
-mod scripts;
-mod shared_locks;
-mod streams;
 mod support;
-mod users;
+mod upgrade;

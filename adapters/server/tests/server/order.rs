@@ -1,7 +1,8 @@
-//! The commands of a connection take effect in the order in which they were sent, on nodes with logs and wait queues.
+//! The commands of a connection take effect in the order in which they were sent, on nodes with logs and wait
+//! queues.
 
 use crate::support::{TestClient, TestServer, cluster};
-use quorate_server::Placement;
+use quorate_front::Placement;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;

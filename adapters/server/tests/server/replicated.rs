@@ -1,17 +1,9 @@
 //! Tests of servers on replicated nodes, with files and sockets.
 
 use crate::support::{TestClient, cluster};
-use quorate::GroupId;
-use quorate_kv::keyspace::limits::VALUE_BYTES;
-use quorate_kv::keyspace::{Blob, Command, Split, WriteOperation};
-use quorate_server::Store;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use tokio::task::JoinSet;
 
-/// Time limit of a request, including its time in the queue.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without requests after which all groups are quiescent.
 const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Time in which each node gets the groups that it should lead.
@@ -52,6 +44,15 @@ async fn acknowledged_writes_survive_their_node() {
     for client in &mut clients {
         client.assert_replies(&[("MGET a b c", "[\"mine\" \"mine\" \"mine\"]"), ("DEL none", "0")]).await;
     }
+}
+
+#[tokio::test]
+async fn front_that_is_made_after_the_stop_of_its_node_has_ended() {
+    let data = TempDir::new().expect("a directory");
+    let (replica, _served) = cluster(1, &data).await.remove(0);
+    replica.shutdown().await;
+    replica.renew();
+    assert!(tokio::time::timeout(LEADER_TIMEOUT, replica.ended()).await.expect("it ends").is_some());
 }
 
 #[tokio::test]
@@ -112,66 +113,4 @@ async fn every_node_returns_the_token_of_a_grant_to_its_holder_alone() {
                 .await;
         }
     }
-}
-
-#[tokio::test]
-async fn requests_queue_for_admission_instead_of_failing() {
-    let data = TempDir::new().expect("a directory");
-    let nodes = cluster(1, &data).await;
-    let set = |keys: [String; 2]| {
-        let items = keys.map(|key| (key.as_str().into(), "v".into()));
-        Command::Write(WriteOperation::SetAll { items: items.into() })
-    };
-    let mut clients = JoinSet::new();
-    for client in 0..1000 {
-        let store = Arc::clone(&nodes[0].0);
-        clients.spawn(async move {
-            for number in 0..5 {
-                let keys = ["a", "b"].map(|key| format!("{key}:{client}:{number}"));
-                // The first character is the group.
-                match set(keys.clone()).split(|key| GroupId::new(u64::from(key[0] - b'a'))) {
-                    Ok(Split::MultiGroup(parts, _)) if client % 4 == 0 => {
-                        store.transact(parts).await.expect("not refused");
-                    }
-                    _ => {
-                        let command = store.command(GroupId::new(0), set(keys)).await;
-                        command.expect("not refused").await.expect("not refused");
-                    }
-                }
-            }
-        });
-    }
-    while let Some(ended) = clients.join_next().await {
-        ended.expect("all was carried out");
-    }
-}
-
-#[tokio::test]
-async fn large_requests_queue_for_admission() {
-    let data = TempDir::new().expect("a directory");
-    let nodes = cluster(1, &data).await;
-    let value = Blob::from("v".repeat(VALUE_BYTES).as_str());
-    let mut clients = JoinSet::new();
-    // More than a group allows in flight.
-    for client in 0..48 {
-        let (store, key) = (Arc::clone(&nodes[0].0), format!("{client}"));
-        let items = vec![(key.as_str().into(), value.clone())];
-        clients.spawn(async move {
-            let command = Command::Write(WriteOperation::SetAll { items });
-            let start = Instant::now();
-            let done = match store.command(GroupId::new(0), command).await {
-                Ok(reply) => reply.await.map(drop),
-                Err(unavailable) => Err(unavailable),
-            };
-            // On a slow disk, some requests may time out.
-            assert!(
-                done.is_ok() || start.elapsed() >= REQUEST_TIMEOUT,
-                "{done:?} after {:?}",
-                start.elapsed()
-            );
-            done.is_ok()
-        });
-    }
-    let ended = clients.join_all().await;
-    assert!(ended.contains(&true), "no request succeeded");
 }

@@ -2,18 +2,18 @@
 
 use quorate::cluster::{Config, Identity, Start};
 use quorate::{ClusterId, NodeId};
-use quorate_server::{Replica, ReplicaConfig, Server, Store, create_node, open_disk};
+use quorate_server::{Replica, ReplicaConfig, Server, create_node, open_disk};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 /// Time limit for anything a test waits for; generous, since the machine may be busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,22 +22,22 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     pub(crate) stop: watch::Sender<bool>,
-    pub(crate) task: JoinHandle<()>,
 }
 
-/// Serves a store to at most `connections` clients.
-pub(crate) async fn serve<S: Store>(store: Arc<S>, connections: usize) -> TestServer {
+/// Serves a node to at most `connections` clients.
+pub(crate) async fn serve(replica: Arc<Replica>, connections: usize) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let front = Server::new(store).with_max_connections(connections);
+    let server = Server::new(replica).with_max_connections(connections);
     let (stop, stopped) = watch::channel(false);
-    let task = tokio::spawn(front.serve(listener, stopped));
-    TestServer { address, stop, task }
+    server.spawn(listener, stopped).expect("a socket");
+    TestServer { address, stop }
 }
 
 /// Starts nodes with files and sockets, each with its server.
 pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, TestServer)> {
-    let cluster = ClusterId::new(7);
+    static CLUSTERS: AtomicU64 = AtomicU64::new(1);
+    let cluster = ClusterId::new(CLUSTERS.fetch_add(1, Ordering::Relaxed));
     let mut listeners = Vec::new();
     for number in 1..=nodes {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -51,7 +51,7 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
         create_node(&directory, Identity::first(cluster, id, &peers, 4, quorate_kv::VERSION))
             .expect("a new log");
         let (cluster, disk) = (Config::new(address, Start::Wait), open_disk(&directory).expect("it is free"));
-        let plan = ReplicaConfig { cluster, listener, tls: None, disk };
+        let plan = ReplicaConfig::new(cluster, listener, disk);
         let replica = Arc::new(Replica::start(plan).await.expect("a new node"));
         let served = serve(Arc::clone(&replica), 100).await;
         running.push((replica, served));
@@ -65,7 +65,12 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
 /// elections.
 async fn wait_for_leaders(replica: &Replica) {
     let has_leader = |(_, status): &(_, quorate::raft::Status)| status.leader.is_some();
-    while replica.status().await.is_ok_and(|groups| groups.is_empty() || !groups.iter().all(has_leader)) {
+    while replica
+        .front()
+        .groups()
+        .await
+        .is_ok_and(|groups| groups.is_empty() || !groups.iter().all(has_leader))
+    {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -99,11 +104,6 @@ impl TestClient {
         self.socket.write_all(bytes).await.expect("the other side reads");
     }
 
-    /// Closes the sending half of the connection.
-    pub(crate) async fn close_write(&mut self) {
-        self.socket.shutdown().await.expect("it is open");
-    }
-
     /// The next reply as text, or `closed`.
     pub(crate) async fn next_reply(&mut self) -> String {
         loop {
@@ -115,12 +115,6 @@ impl TestClient {
                 return "closed".to_owned();
             }
         }
-    }
-
-    /// All bytes until the server closes the connection.
-    pub(crate) async fn read_to_end(mut self) -> Vec<u8> {
-        while self.read().await {}
-        self.buffer
     }
 
     pub(crate) async fn request(&mut self, line: &str) -> String {

@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let has_passed = match &options.command {
         None if options.list => {
-            quorate_sim::workloads::MACHINES.iter().for_each(say);
+            quorate_server_sim::machines().for_each(say);
             Ok(true)
         }
         None => Campaign::new(&options).run(),

@@ -4,7 +4,8 @@ use crate::exploration::Exploration;
 use crate::pages::{Playground, View};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
-use quorate_sim::workloads::{MACHINES, SimulatedMachine};
+use quorate_server_sim::machines;
+use quorate_sim::workloads::SimulatedMachine;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -61,14 +62,16 @@ pub(crate) enum Command {
     Pictures,
 }
 
-/// Accepts names in [`MACHINES`], and describes them in `--help`.
+/// Accepts the names of [`machines`], and describes them in `--help`.
 pub(crate) fn machine_parser(
     is_accepted: fn(&SimulatedMachine) -> bool,
 ) -> impl TypedValueParser<Value = &'static SimulatedMachine> {
-    let machines = MACHINES.iter().filter(|machine| is_accepted(machine));
-    let names = machines.map(|machine| PossibleValue::new(machine.name).help(machine.about));
-    PossibleValuesParser::new(names)
-        .map(|name| SimulatedMachine::by_name(&name).expect("the parser accepts names of machines only"))
+    let names = machines()
+        .filter(|machine| is_accepted(machine))
+        .map(|machine| PossibleValue::new(machine.name).help(machine.about));
+    PossibleValuesParser::new(names).map(|name| {
+        machines().find(|machine| machine.name == name).expect("the parser accepts names of machines only")
+    })
 }
 
 /// Format of the summary.

@@ -1,6 +1,6 @@
 //! The command `quorate-sim`.
 
-use quorate_sim::workloads::MACHINES;
+use quorate_server_sim::machines;
 use serde_json::Value;
 use std::process::{Command, Output};
 
@@ -20,13 +20,13 @@ fn summary_can_be_json() {
 fn list_names_each_machine() {
     let output = quorate_sim("--list");
     let names = String::from_utf8(output.stdout).expect("text");
-    assert!(output.status.success() && names.lines().eq(MACHINES.iter().map(|machine| machine.name)));
+    assert!(output.status.success() && names.lines().eq(machines().map(|machine| machine.name)));
 }
 
 #[test]
 fn history_is_written_or_rejected() {
     let file = std::env::temp_dir().join(format!("quorate-sim-history-{}", std::process::id()));
-    for machine in MACHINES {
+    for machine in machines() {
         let output =
             quorate_sim(&format!("--machine {machine} --nodes 3 --seed 5 --history {}", file.display()));
         let errors = String::from_utf8(output.stderr).expect("text");

@@ -24,36 +24,42 @@ pub struct SimulatedMachine {
     pub about: &'static str,
     /// Faults that it cannot meet, or hardly ever.
     pub exempt: &'static [Fault],
-    /// The invariant that the protocol is known to violate. A run that violates it is no failure, but it is one
-    /// if no run of many does.
+    /// The invariant that the protocol is known to violate. A run that violates it is no failure, but it is
+    /// one if no run of many does.
     pub known_violation: Option<&'static str>,
+    path: Option<&'static str>,
     prepare: fn(Simulation) -> Simulation,
     run: fn(Simulation) -> Outcome,
-    /// Searches the schedules of the machine: [`explore::search`](crate::explore::search) with its types. `None` if its
-    /// workload is not an [`ExploredWorkload`](crate::explore::ExploredWorkload).
+    /// Searches the schedules of the machine: [`explore::search`](crate::explore::search) with its types.
+    /// `None` if its workload is not an [`ExploredWorkload`](crate::explore::ExploredWorkload).
     pub search: Option<Search>,
 }
 
 type Search = fn(Bounds<'_>, &mut dyn FnMut(u32, usize)) -> Result<SearchReport, RequestKind>;
 
-/// An entry whose `run` calls [`Simulation::workload`] with the constructor of the workload.
-pub(crate) const fn machine(
-    name: &'static str,
-    about: &'static str,
-    run: fn(Simulation) -> Outcome,
-) -> SimulatedMachine {
-    SimulatedMachine {
-        name,
-        about,
-        exempt: &[],
-        known_violation: None,
-        prepare: |run| run,
-        run,
-        search: None,
-    }
-}
-
 impl SimulatedMachine {
+    /// An entry whose `run` calls [`Simulation::workload`] with the constructor of the workload.
+    #[must_use]
+    pub const fn new(name: &'static str, about: &'static str, run: fn(Simulation) -> Outcome) -> Self {
+        Self {
+            name,
+            about,
+            exempt: &[],
+            known_violation: None,
+            path: None,
+            prepare: |run| run,
+            run,
+            search: None,
+        }
+    }
+
+    /// The same machine, which is the item with this path, outside of
+    /// [`MACHINES`](crate::workloads::MACHINES). The test for a failed run names it.
+    #[must_use]
+    pub const fn defined_as(self, path: &'static str) -> Self {
+        Self { path: Some(path), ..self }
+    }
+
     /// The same machine, whose runs need more than random faults.
     pub(crate) const fn prepared(self, prepare: fn(Simulation) -> Simulation) -> Self {
         Self { prepare, ..self }
@@ -97,10 +103,10 @@ impl SimulatedMachine {
     /// The page of what [`run`](Self::run) does, with a shrunk run if it violates an invariant.
     #[must_use]
     pub fn investigate(&self, simulation: Simulation) -> Page {
+        let listed = format!("workloads::SimulatedMachine::by_name({:?}).unwrap()", self.name);
         let check = format!(
-            "let machine = workloads::SimulatedMachine::by_name({:?}).unwrap();\n\
-             assert_eq!(machine.run_exactly(simulation).violation, None);",
-            self.name
+            "let machine = {};\nassert_eq!(machine.run_exactly(simulation).violation, None);",
+            self.path.unwrap_or(&listed)
         );
         Page::investigate(self.name, &self.run, &(self.prepare)(simulation), &check)
     }

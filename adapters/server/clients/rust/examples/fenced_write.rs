@@ -1,4 +1,5 @@
-//! Writes a key of a Redis server, which rejects the write if this process was paused until another one has written.
+//! Writes a key of a Redis server, which rejects the write if this process was paused until another one has
+//! written.
 //!
 //! ```text
 //! fenced_write HOST:PORT,... redis://HOST:PORT TEXT
@@ -6,7 +7,8 @@
 
 use quorate_client::blocking::Client;
 
-/// Compares the token with the highest that the key has seen. `docs/fencing.md` has the same for other stores.
+/// Compares the token with the highest that the key has seen. `docs/fencing.md` has the same for other
+/// stores.
 const SET_WITH_TOKEN: &str = include_str!("../../../../../docs/fencing/redis.lua");
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

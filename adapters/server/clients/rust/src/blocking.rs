@@ -84,14 +84,15 @@ impl Lock {
         !self.remaining().is_zero()
     }
 
-    /// Time for which the lock is held if it is not renewed any more. Less than half of the lease is a sign of trouble.
+    /// Time for which the lock is held if it is not renewed any more. Less than half of the lease is a sign
+    /// of trouble.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.lock.as_ref().map_or(Duration::ZERO, crate::Lock::remaining)
     }
 
-    /// Replaces the [value](Request::value) that observers see. A node that hangs may bring back an earlier one, as
-    /// [`crate::Lock::set_value`] explains.
+    /// Replaces the [value](Request::value) that observers see. A node that hangs may bring back an earlier
+    /// one, as [`crate::Lock::set_value`] explains.
     ///
     /// # Errors
     /// The lock is lost, or no node answers before the lease ends.

@@ -14,10 +14,11 @@
 //! # }
 //! ```
 //!
-//! A lock is held for the duration of a lease, which a task renews. If a node fails, the client continues with the next one,
-//! and keeps its locks. A program that is paused for longer than its lease loses the lock, and does not notice it
-//! before it goes on. Only the resource that the lock protects can reject its late writes: send [`Lock::token`] with each
-//! of them, and let the resource reject a token lower than the highest it has seen.
+//! A lock is held for the duration of a lease, which a task renews. If a node fails, the client continues
+//! with the next one, and keeps its locks. A program that is paused for longer than its lease loses the lock,
+//! and does not notice it before it goes on. Only the resource that the lock protects can reject its late
+//! writes: send [`Lock::token`] with each of them, and let the resource reject a token lower than the highest
+//! it has seen.
 //!
 //! [`blocking`] has the same without async.
 
@@ -42,7 +43,8 @@ use std::time::Duration;
 
 /// Lease duration, unless [`Client::with_ttl`] sets another.
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
-/// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the lock.
+/// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the
+/// lock.
 const OPEN_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
 /// A client of the lock service.
@@ -67,8 +69,8 @@ impl Client {
         Self::connect_with(clients).await
     }
 
-    /// Connects with clients of the `redis` crate, one for each node. They can have certificates of their own:
-    /// `redis::Client::build_with_tls` with the feature `tls`.
+    /// Connects with clients of the `redis` crate, one for each node. They can have certificates of their
+    /// own: `redis::Client::build_with_tls` with the feature `tls`.
     ///
     /// # Errors
     /// No node answers.
@@ -86,7 +88,8 @@ impl Client {
         self
     }
 
-    /// Acquires a lock, and waits for it in the order of the requests. Dropping the future withdraws the request.
+    /// Acquires a lock, and waits for it in the order of the requests. Dropping the future withdraws the
+    /// request.
     ///
     /// Two requests of one client compete like those of two clients.
     ///
@@ -101,14 +104,16 @@ impl Client {
             let deadline = *deadline.get_or_insert_with(|| clock::now().saturating_add(request.wait));
             match session.acquire(&request, deadline).await {
                 Ok(token) => return Ok(Lock { session, name: request.name, token }),
-                // It ended before the lock was granted, because the machine slept or no node answered: wait in another one.
+                // It ended before the lock was granted, because the machine slept or no node answered: wait
+                // in another one.
                 Err(Error::Expired) => (),
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Waits until this program leads: it holds a lock whose `value` [observers](Self::observe) see. To resign, release it.
+    /// Waits until this program leads: it holds a lock whose `value` [observers](Self::observe) see. To
+    /// resign, release it.
     ///
     /// # Errors
     /// No node has answered for 5 to 60 s.
@@ -116,7 +121,8 @@ impl Client {
         self.lock(Request::exclusive(name).value(value)).await
     }
 
-    /// Follows the holders of a lock, for example the leader of an election, or the members of a group that share a lock.
+    /// Follows the holders of a lock, for example the leader of an election, or the members of a group that
+    /// share a lock.
     ///
     /// ```no_run
     /// # async fn run(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -143,8 +149,8 @@ impl Client {
         parse_locks(&locks).ok_or_else(|| Error::unexpected(&locks))
     }
 
-    /// Waits until all locks of this client and its clones are released, also those that were dropped. A program that ends
-    /// its runtime without this may leave them to others only when their leases expire.
+    /// Waits until all locks of this client and its clones are released, also those that were dropped. A
+    /// program that ends its runtime without this may leave them to others only when their leases expire.
     pub async fn released(&self) {
         self.nodes.sessions.closed().await;
     }
@@ -167,8 +173,8 @@ impl Lock {
 
     /// Replaces the [value](Request::value) that observers see.
     ///
-    /// If a node hangs, another one gets the same request. The first one may execute it later, even after the next value was
-    /// set. Where this matters, set the value again from time to time.
+    /// If a node hangs, another one gets the same request. The first one may execute it later, even after the
+    /// next value was set. Where this matters, set the value again from time to time.
     ///
     /// # Errors
     /// The lock is lost, or no node answers before the lease ends.
@@ -193,9 +199,11 @@ impl Lock {
         self.jeopardy(Duration::ZERO).await
     }
 
-    /// Waits until less than `margin` of the lease is left, because it could not be renewed. Returns the reason.
+    /// Waits until less than `margin` of the lease is left, because it could not be renewed. Returns the
+    /// reason.
     ///
-    /// The lock is still held then, so that there is time to stop. It is renewed after a quarter of its lease.
+    /// The lock is still held then, so that there is time to stop. It is renewed after a quarter of its
+    /// lease.
     pub async fn jeopardy(&self, margin: Duration) -> Error {
         self.session.jeopardy(margin).await
     }

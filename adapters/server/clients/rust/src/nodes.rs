@@ -51,8 +51,8 @@ impl Nodes {
         u32::try_from(self.clients.len()).unwrap_or(u32::MAX - 1)
     }
 
-    /// Sends a request until a node replies or `deadline` is over. Several nodes may execute the request, so it must be
-    /// idempotent.
+    /// Sends a request until a node replies or `deadline` is over. Several nodes may execute the request, so
+    /// it must be idempotent.
     pub(crate) async fn request(
         &self,
         deadline: Duration,
@@ -112,7 +112,8 @@ impl Nodes {
         Err(Error::Unavailable(errors.join("; ")))
     }
 
-    /// Waits until a node does not answer. This tests a node that has a request that may wait, but no renewals of sessions.
+    /// Waits until a node does not answer. This tests a node that has a request that may wait, but no
+    /// renewals of sessions.
     async fn failure(&self, at: usize) -> RedisError {
         loop {
             match timeout(CONNECT_TIMEOUT, self.send(at, redis::cmd("PING"))).await {
@@ -124,7 +125,8 @@ impl Nodes {
     }
 
     async fn send(&self, at: usize, command: Cmd) -> RedisResult<Value> {
-        // If this future is dropped before the reply, its connection is closed, which cancels a wait for a lock.
+        // If this future is dropped before the reply, its connection is closed, which cancels a wait for a
+        // lock.
         let mut connection = match self.take_idle(at) {
             Some(connection) => connection,
             None => {

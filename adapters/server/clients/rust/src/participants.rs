@@ -22,7 +22,8 @@ pub struct Participant {
     pub session: Option<u64>,
     /// Fencing token; `None` while it waits.
     pub token: Option<u64>,
-    /// Largest number of holders that it tolerates: 1 if it wants the lock exclusively, `None` if it shares the lock.
+    /// Largest number of holders that it tolerates: 1 if it wants the lock exclusively, `None` if it shares
+    /// the lock.
     pub limit: Option<u64>,
     /// The value of its [request](crate::Request::value).
     pub value: String,
@@ -56,8 +57,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Waits until the holders differ from those that were returned last, and returns them, oldest grant first. The first
-    /// call returns the present ones.
+    /// Waits until the holders differ from those that were returned last, and returns them, oldest grant
+    /// first. The first call returns the present ones.
     ///
     /// # Errors
     /// No node has answered for a minute. The next call continues where this one stopped.

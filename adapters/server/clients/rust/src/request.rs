@@ -54,7 +54,8 @@ impl Request {
         self
     }
 
-    /// A text of up to 128 bytes that [observers](crate::Client::observe) see, such as the address of a leader.
+    /// A text of up to 128 bytes that [observers](crate::Client::observe) see, such as the address of a
+    /// leader.
     #[must_use]
     pub fn value(mut self, value: impl Into<String>) -> Self {
         self.value = Some(value.into());

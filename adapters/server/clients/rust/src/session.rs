@@ -18,7 +18,8 @@ const NODE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), Du
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for the reply to `LOCK.ACQUIRE` after the end of the wait.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
-/// Pause before a lock is requested again after the wait was cancelled too early, and between failed renewals.
+/// Pause before a lock is requested again after the wait was cancelled too early, and between failed
+/// renewals.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What this client knows about the lease of a session.
@@ -52,8 +53,8 @@ impl Session {
         Ok(Self { nodes: Arc::clone(nodes), id, lease, keeper })
     }
 
-    /// Waits for a lock until `deadline`. Returns its fencing token. Fails with [`Error::Expired`] if the session may have
-    /// ended.
+    /// Waits for a lock until `deadline`. Returns its fencing token. Fails with [`Error::Expired`] if the
+    /// session may have ended.
     pub(crate) async fn acquire(&self, request: &Request, deadline: Duration) -> Result<u64, Error> {
         let left = || deadline.saturating_sub(clock::now());
         loop {
@@ -68,7 +69,8 @@ impl Session {
                 _ = self.jeopardy(Duration::ZERO) => return Err(Error::Expired),
             };
             match reply.value {
-                // Rule client.late: A grant is refused if this program was paused until after its lease before it read it.
+                // Rule client.late: A grant is refused if this program was paused until after its lease
+                // before it read it.
                 _ if self.remaining().is_zero() => return Err(Error::Expired),
                 Value::Nil if left().is_zero() => return Err(Error::NotAcquired),
                 // Somebody has cancelled the wait, or its time was over earlier at the node than here.
@@ -161,8 +163,8 @@ fn confirmed(renewal: &Reply, ttl: Duration) -> LocalLease {
     LocalLease::confirmed(ttl, begins_at)
 }
 
-/// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its lease. The other half
-/// is for a holder that needs time to stop.
+/// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its
+/// lease. The other half is for a holder that needs time to stop.
 fn node_timeout(ttl: Duration, node_count: u32) -> Duration {
     let majority = node_count / 2 + 1;
     (ttl / 4 / majority).clamp(NODE_TIMEOUT_RANGE.0, NODE_TIMEOUT_RANGE.1)
@@ -180,7 +182,8 @@ mod tests {
 
     const TTL: Duration = Duration::from_millis(1500);
 
-    /// A node that replies to the request `last` after a delay, and to nothing more. Returns the time of that request.
+    /// A node that replies to the request `last` after a delay, and to nothing more. Returns the time of that
+    /// request.
     async fn serve(listener: TcpListener, last: &str, delay: Duration, reply: &str) -> (TcpStream, Duration) {
         let (mut socket, _) = listener.accept().await.expect("somebody connects");
         let mut buffer = [0; 1024];

@@ -1,8 +1,8 @@
 //! Hashes, lists, sets, sorted sets and streams.
 //!
-//! A collection consists of parts, each after its length, in [`Records`]. A command is a function of the collection and the
-//! arguments, which are those of the Redis protocol, so it takes a single entry. Most commands take time in proportion to the
-//! logarithm of the size of the collection, and to what they return.
+//! A collection consists of parts, each after its length, in [`Records`]. A command is a function of the
+//! collection and the arguments, which are those of the Redis protocol, so it takes a single entry. Most
+//! commands take time in proportion to the logarithm of the size of the collection, and to what they return.
 
 mod hash;
 mod list;
@@ -78,8 +78,8 @@ impl CollectionCommand {
     }
 }
 
-/// Executes a command on the value of a key. Returns the new value, which is empty if the collection has no elements and so
-/// does not exist.
+/// Executes a command on the value of a key. Returns the new value, which is empty if the collection has no
+/// elements and so does not exist.
 pub(super) fn execute(
     command: CollectionCommand,
     stored: Option<&Value>,
@@ -274,10 +274,11 @@ fn take_out<const PARTS: usize>(records: &mut Records<PARTS>, key: &[u8]) -> boo
     is_found
 }
 
-/// Returns some of the records, and the cursor to go on with, which is 0 at the end. Calls that follow the cursor return each
-/// record that exists all the time.
+/// Returns some of the records, and the cursor to go on with, which is 0 at the end. Calls that follow the
+/// cursor return each record that exists all the time.
 ///
-/// The cursor is a hash of the first part, since the positions change. A small collection is returned at once, in its order.
+/// The cursor is a hash of the first part, since the positions change. A small collection is returned at
+/// once, in its order.
 fn scan<'r, const PARTS: usize>(
     records: &'r Records<PARTS>,
     cursor: &[u8],

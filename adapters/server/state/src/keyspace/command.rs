@@ -1,9 +1,10 @@
 //! Commands and queries of a keyspace, and the replies to them.
 
 use super::limits::OperationError;
+use super::store::Deadline;
 use super::{Blob, CollectionCommand, KeyEvent, ListEnd, Value, ValueKind};
 use alloc::vec::Vec;
-use quorate::{Index, Timestamp};
+use quorate::Index;
 use serde::{Deserialize, Serialize};
 
 /// Command in the log: a single write or a transaction.
@@ -41,7 +42,8 @@ pub enum WriteOperation {
     /// Sets the value of a key. Returns [`OperationReply::Done`] or [`OperationReply::ConditionFailed`], or
     /// with `return_previous` [`OperationReply::Value`].
     ///
-    /// With [`Condition::IfAbsent`] the index of the entry becomes the fencing token of the key.
+    /// With [`Condition::IfAbsent`] the index of the entry becomes the fencing token of the key. That
+    /// condition also fails while a session holds the lock with this name.
     Set {
         /// The key.
         key: Blob,
@@ -156,7 +158,8 @@ pub enum WriteOperation {
         /// Time to live of the new value.
         expiry: Expiry,
     },
-    /// Moves an element between lists. Returns it as [`OperationReply::Value`], or `None` if the first list does not exist.
+    /// Moves an element between lists. Returns it as [`OperationReply::Value`], or `None` if the first list
+    /// does not exist.
     Move(ListMove),
     /// Gives a key the value and the deadline of another one. Returns 1, or 0 if that does not exist.
     Copy {
@@ -164,6 +167,15 @@ pub enum WriteOperation {
         from: Blob,
         /// The key that gets it.
         to: Blob,
+    },
+    /// [`ExpireIf`](Self::ExpireIf) for a time of day.
+    ExpireAt {
+        /// The key.
+        key: Blob,
+        /// The time.
+        time: TimeOfDay,
+        /// Condition on the present deadline, if there is one.
+        condition: Option<DeadlineCondition>,
     },
 }
 
@@ -187,9 +199,9 @@ pub enum Notification {
     Published(Message),
     /// A key has changed or expired.
     Event(KeyEvent),
-    /// A transaction that [requires all](super::WriteSet) was refused because others had changed these keys. Its client starts
-    /// again.
-    Overtaken(Vec<Blob>),
+    /// A transaction that [requires all](super::WriteSet) was refused because others had changed these keys.
+    /// Its client starts again.
+    Conflicted(Vec<Blob>),
     /// A transaction that requires all has committed. It had these keys.
     Committed(Vec<Blob>),
     /// A list or sorted set may have elements for which clients wait.
@@ -210,7 +222,8 @@ pub struct Message {
     pub is_sharded: bool,
 }
 
-/// Condition of a [`WriteOperation::ExpireIf`]. A key without a deadline counts as one with an infinite deadline.
+/// Condition of a [`WriteOperation::ExpireIf`]. A key without a deadline counts as one with an infinite
+/// deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeadlineCondition {
     /// The key has no deadline.
@@ -221,16 +234,19 @@ pub enum DeadlineCondition {
     IfLater,
     /// The new deadline is earlier.
     IfEarlier,
+    /// The key has a deadline, and the new one is earlier.
+    IfAnyAndEarlier,
 }
 
 impl DeadlineCondition {
     /// Returns true if the condition holds for these deadlines.
-    pub(super) fn is_met(self, present: Option<Timestamp>, new: Timestamp) -> bool {
+    pub(super) fn is_met(self, present: Option<Deadline>, new: Deadline) -> bool {
         match self {
             Self::IfNone => present.is_none(),
             Self::IfAny => present.is_some(),
-            Self::IfLater => present.is_some_and(|present| present < new),
-            Self::IfEarlier => present.is_none_or(|present| new < present),
+            Self::IfLater => present.is_some_and(|present| present.is_before(new)),
+            Self::IfEarlier => present.is_none_or(|present| new.is_before(present)),
+            Self::IfAnyAndEarlier => present.is_some_and(|present| new.is_before(present)),
         }
     }
 }
@@ -260,6 +276,21 @@ pub enum Expiry {
         /// Milliseconds.
         millis: u64,
     },
+    /// Expires at a time of day.
+    At(TimeOfDay),
+}
+
+/// A deadline that a client has given as a time of day.
+///
+/// Cluster time stops while a group has no leader, and the time of day does not. So the key expires after the
+/// time to live, or when [the time of day](crate::service::Command::TimeOfDay) is reported, whichever is
+/// first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeOfDay {
+    /// Milliseconds since 1970.
+    pub unix_millis: u64,
+    /// Time to live from now, in milliseconds. 0 deletes the key.
+    pub millis: u64,
 }
 
 /// The effect of an operation on a deadline.
@@ -320,7 +351,8 @@ pub enum Query {
         /// The key.
         key: Blob,
     },
-    /// Lists keys as [`OperationReply::Keys`]. Calls that follow `next` find each key that exists all the time.
+    /// Lists keys as [`OperationReply::Keys`]. Calls that follow `next` find each key that exists all the
+    /// time.
     Scan {
         /// First part of the keys; 0 for the beginning.
         part: u32,
@@ -426,6 +458,8 @@ pub enum Remaining {
     Unlimited,
     /// Time in whole milliseconds.
     Millis(u64),
+    /// The deadline is a time of day.
+    Until(TimeOfDay),
 }
 
 /// Indices of the entries that created and last modified a key.

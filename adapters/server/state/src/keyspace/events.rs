@@ -1,6 +1,7 @@
 //! Events of keys, as in the keyspace notifications of Redis.
 //!
-//! The value of [`EVENTS_KEY`] says which events the nodes of a group report. Without this key, the cost is that of looking for it.
+//! The value of [`EVENTS_KEY`] says which events the nodes of a group report. Without this key, the cost is
+//! that of looking for it.
 
 use super::collection::{CollectionCommand, HashCommand, ListCommand, SetCommand, SortedSetCommand};
 use super::store::{StoreView, ValueStore};
@@ -11,8 +12,8 @@ use super::{
 use alloc::collections::{BTreeMap, VecDeque};
 use quorate::Index;
 
-/// Key with the classes of the events that a group reports, as in the setting `notify-keyspace-events` of Redis. Each group has
-/// one of its own.
+/// Key with the classes of the events that a group reports, as in the setting `notify-keyspace-events` of
+/// Redis. Each group has one of its own.
 pub const EVENTS_KEY: &str = "quorate:events";
 
 /// Maximum number of events of one entry. Others are lost.
@@ -129,7 +130,7 @@ fn visit_events(write: &WriteOperation, visit: &mut dyn FnMut(&Blob, Event, bool
     match write {
         WriteOperation::Set { key, expiry, .. } => {
             visit(key, set, false);
-            if let Expiry::In { .. } = expiry {
+            if let Expiry::In { .. } | Expiry::At(_) = expiry {
                 visit(key, expire, false);
             }
         }
@@ -137,9 +138,9 @@ fn visit_events(write: &WriteOperation, visit: &mut dyn FnMut(&Blob, Event, bool
             keys.iter().for_each(|key| visit(key, (GENERIC, "del"), false));
         }
         WriteOperation::Add { key, .. } => visit(key, (STRING, "incrby"), false),
-        WriteOperation::Expire { key, .. } | WriteOperation::ExpireIf { key, .. } => {
-            visit(key, expire, false)
-        }
+        WriteOperation::Expire { key, .. }
+        | WriteOperation::ExpireIf { key, .. }
+        | WriteOperation::ExpireAt { key, .. } => visit(key, expire, false),
         WriteOperation::Persist { key } => visit(key, (GENERIC, "persist"), false),
         WriteOperation::CompareExpire { keys, .. } => {
             keys.iter().for_each(|key| visit(key, expire, false));

@@ -2,22 +2,23 @@
 
 use super::collection::{self, CollectionCommand, ListCommand};
 use super::limits::{COLLECTION_BYTES, REPLY_BYTES, VALUE_BYTES};
-use super::store::{StoreView, StoredValue, entry_bytes};
+use super::store::{Deadline, StoreView, StoredValue, entry_bytes};
 use super::value::{Content, Value};
 use super::{
-    Blob, Condition, DeadlineCondition, Expiry, Extension, ListMove, OperationError, OperationReply,
+    Blob, Condition, DeadlineCondition, Expiry, Extension, IsHeld, ListMove, OperationError, OperationReply,
     ValueKind, WriteOperation, reply_bytes,
 };
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;
 use core::slice;
-use core::time::Duration;
 use quorate::{EntryMeta, Index, Timestamp};
 
+/// The previous value that a client gets for a name whose lock a session holds.
+const HELD_BY_SESSION: &str = "held by a session";
+
 /// Deadline of a key with this time to live, or `None` if it expires at once.
-fn expires_at(now: Timestamp, millis: u64) -> Option<Timestamp> {
-    let deadline = now.after(Duration::from_millis(millis));
-    (now < deadline).then_some(deadline)
+fn expires_at(now: Timestamp, millis: u64) -> Option<Deadline> {
+    Some(Deadline::after(now, millis)).filter(|deadline| now < deadline.time)
 }
 
 pub(super) fn saturating_i64(items: usize) -> i64 {
@@ -36,7 +37,7 @@ pub(super) fn parse_canonical_integer(value: &[u8]) -> Option<i64> {
 struct PreviousValue {
     bytes: u64,
     created: Index,
-    deadline: Option<Timestamp>,
+    deadline: Option<Deadline>,
     /// True if the key has a fencing token that the write keeps, because the value stays the same.
     is_fenced: bool,
 }
@@ -46,6 +47,7 @@ pub(super) struct Executor<'i, I> {
     pub(super) store: &'i mut I,
     /// Maximum size of the store.
     pub(super) limit_bytes: u64,
+    pub(super) is_held: IsHeld<'i>,
 }
 
 impl<I: StoreView> Executor<'_, I> {
@@ -54,27 +56,40 @@ impl<I: StoreView> Executor<'_, I> {
             WriteOperation::Set { key, value, condition, expiry, return_previous } => {
                 let before = if *return_previous { self.string(key).map(Some) } else { Ok(None) };
                 before.and_then(|before| {
-                    let set = self.set(now, key, value, *condition, *expiry);
-                    set.map(|reply| before.map_or(reply, OperationReply::Value))
+                    Ok(match (self.set(now, key, value, *condition, *expiry)?, before) {
+                        (reply, None) => reply,
+                        // No previous value would mean that the client has the lock.
+                        (OperationReply::ConditionFailed, Some(None))
+                            if *condition == Condition::IfAbsent =>
+                        {
+                            OperationReply::Value(Some(HELD_BY_SESSION.into()))
+                        }
+                        (_, Some(before)) => OperationReply::Value(before),
+                    })
                 })
             }
             WriteOperation::Delete { keys } => Ok(self.delete(keys)),
             WriteOperation::Add { key, delta } => self.add(now, key, *delta),
-            WriteOperation::Expire { key, millis } => Ok(self.expire(now, key, *millis)),
+            WriteOperation::Expire { key, millis } => {
+                Ok(self.expire(now, key, Deadline::after(now.time, *millis), None))
+            }
             WriteOperation::ExpireIf { key, millis, condition } => {
-                Ok(self.expire_if(now, key, *millis, *condition))
+                Ok(self.expire(now, key, Deadline::after(now.time, *millis), Some(*condition)))
+            }
+            WriteOperation::ExpireAt { key, time, condition } => {
+                Ok(self.expire(now, key, Deadline::at(now.time, *time), *condition))
             }
             WriteOperation::Persist { key } => Ok(self.persist(now, key)),
-            WriteOperation::CompareDelete { keys, value } => Ok(self.compare_delete(keys, value)),
+            WriteOperation::CompareDelete { keys, value } => self.compare_delete(keys, value),
             WriteOperation::CompareExpire { keys, value, millis, extension } => {
-                Ok(self.compare_expire(now, keys, value, *millis, *extension))
+                self.compare_expire(now, keys, value, *millis, *extension)
             }
             WriteOperation::CreateAll { keys, value, millis } => self.create_all(now, keys, value, *millis),
             WriteOperation::CompareOrCreate { key, value, millis } => {
                 let key = slice::from_ref(key);
                 match self.create_all(now, key, value, *millis) {
                     Ok(OperationReply::Integer(0)) => {
-                        Ok(self.compare_expire(now, key, value, *millis, Extension::Replace))
+                        self.compare_expire(now, key, value, *millis, Extension::Replace)
                     }
                     created => created,
                 }
@@ -104,7 +119,7 @@ impl<I: StoreView> Executor<'_, I> {
         let previous = self.previous_value(key, value);
         let is_met = match condition {
             Condition::Always => true,
-            Condition::IfAbsent => previous.is_none(),
+            Condition::IfAbsent => self.is_free(key),
             Condition::IfPresent => previous.is_some(),
         };
         if !is_met {
@@ -113,14 +128,13 @@ impl<I: StoreView> Executor<'_, I> {
         let deadline = match expiry {
             Expiry::Never => None,
             Expiry::Keep => previous.and_then(|before| before.deadline),
-            Expiry::In { millis } => match expires_at(now.time, millis) {
-                Some(deadline) => Some(deadline),
-                None => {
-                    self.store.remove(key);
-                    return Ok(OperationReply::Done);
-                }
-            },
+            Expiry::In { millis } => Some(Deadline::after(now.time, millis)),
+            Expiry::At(time) => Some(Deadline::at(now.time, time)),
         };
+        if expiry != Expiry::Keep && deadline.is_some_and(|deadline| deadline.time <= now.time) {
+            self.store.remove(key);
+            return Ok(OperationReply::Done);
+        }
         let is_fenced = condition == Condition::IfAbsent || previous.is_some_and(|before| before.is_fenced);
         self.put_within_limit(now, key, value, previous, deadline, is_fenced)?;
         Ok(OperationReply::Done)
@@ -150,28 +164,20 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(OperationReply::Integer(sum))
     }
 
-    fn expire(&mut self, now: EntryMeta, key: &Blob, millis: u64) -> OperationReply {
-        match self.store.get(key) {
-            None => OperationReply::Integer(0),
-            Some(_) => {
-                self.set_deadline_or_remove(now, key, expires_at(now.time, millis));
-                OperationReply::Integer(1)
-            }
-        }
-    }
-
-    fn expire_if(
+    fn expire(
         &mut self,
         now: EntryMeta,
         key: &Blob,
-        millis: u64,
-        condition: DeadlineCondition,
+        new: Deadline,
+        condition: Option<DeadlineCondition>,
     ) -> OperationReply {
-        let new = now.time.after(Duration::from_millis(millis));
-        match self.store.get(key) {
-            Some(item) if condition.is_met(item.deadline, new) => self.expire(now, key, millis),
-            Some(_) | None => OperationReply::Integer(0),
+        let is_met =
+            |item: &StoredValue| condition.is_none_or(|condition| condition.is_met(item.deadline, new));
+        let is_met = self.store.get(key).is_some_and(is_met);
+        if is_met {
+            self.set_deadline_or_remove(now, key, new);
         }
+        OperationReply::Integer(is_met.into())
     }
 
     fn persist(&mut self, now: EntryMeta, key: &Blob) -> OperationReply {
@@ -184,19 +190,17 @@ impl<I: StoreView> Executor<'_, I> {
         }
     }
 
-    fn compare_delete(&mut self, keys: &[Blob], value: &Blob) -> OperationReply {
+    fn compare_delete(&mut self, keys: &[Blob], value: &Blob) -> Result<OperationReply, OperationError> {
+        keys.iter().try_for_each(|key| self.string(key).map(drop))?;
         let (mut equal, mut absent) = (0, 0);
         for key in keys {
-            match self.store.get(key) {
-                Some(item) if item.value.string() == Some(value) => {
-                    self.store.remove(key);
-                    equal += 1;
-                }
+            match self.string(key)? {
+                Some(stored) if stored == *value => equal += u32::from(self.store.remove(key)),
                 Some(_) => (),
                 None => absent += 1,
             }
         }
-        OperationReply::Compared { equal, absent }
+        Ok(OperationReply::Compared { equal, absent })
     }
 
     fn compare_expire(
@@ -206,29 +210,21 @@ impl<I: StoreView> Executor<'_, I> {
         value: &Blob,
         millis: u64,
         extension: Extension,
-    ) -> OperationReply {
-        let can_extend = |key| {
-            self.store.get(key).is_some_and(|item| {
-                let suits = match extension {
-                    Extension::Replace => true,
-                    Extension::ReplaceExpiring | Extension::Add => item.deadline.is_some(),
-                };
-                item.value.string() == Some(value) && suits
-            })
-        };
-        if !keys.iter().all(|key| can_extend(key)) {
-            return OperationReply::Integer(0);
+    ) -> Result<OperationReply, OperationError> {
+        for key in keys {
+            let suits = extension == Extension::Replace || self.deadline(key).is_some();
+            if self.string(key)?.as_ref() != Some(value) || !suits {
+                return Ok(OperationReply::Integer(0));
+            }
         }
         for key in keys {
-            let old_deadline = self.store.get(key).and_then(|item| item.deadline);
             let from = match extension {
                 Extension::Replace | Extension::ReplaceExpiring => now.time,
-                Extension::Add => old_deadline.unwrap_or(now.time),
+                Extension::Add => self.deadline(key).map_or(now.time, |deadline| deadline.time),
             };
-            let deadline = from.after(Duration::from_millis(millis));
-            self.set_deadline_or_remove(now, key, (now.time < deadline).then_some(deadline));
+            self.set_deadline_or_remove(now, key, Deadline::after(from, millis));
         }
-        OperationReply::Integer(saturating_i64(keys.len()))
+        Ok(OperationReply::Integer(saturating_i64(keys.len())))
     }
 
     fn create_all(
@@ -238,7 +234,7 @@ impl<I: StoreView> Executor<'_, I> {
         value: &Blob,
         millis: u64,
     ) -> Result<OperationReply, OperationError> {
-        if keys.iter().any(|key| self.store.get(key).is_some()) {
+        if !keys.iter().all(|key| self.is_free(key)) {
             return Ok(OperationReply::Integer(0));
         }
         let added_bytes: u64 = keys.iter().map(|key| entry_bytes(key, value.len())).sum();
@@ -270,6 +266,19 @@ impl<I: StoreView> Executor<'_, I> {
             self.put(now, key, value, before, None, before.is_some_and(|before| before.is_fenced));
         }
         Ok(OperationReply::Done)
+    }
+
+    /// Returns true if a client can take the lock with this name by creating its key.
+    fn is_free(&self, key: &Blob) -> bool {
+        // Rule service.name.key: No key becomes a lock while a session holds its name.
+        if (self.is_held)(key) {
+            return false;
+        }
+        self.store.get(key).is_none()
+    }
+
+    fn deadline(&self, key: &Blob) -> Option<Deadline> {
+        self.store.get(key)?.deadline
     }
 
     /// The value of a key if that is a string.
@@ -314,7 +323,8 @@ impl<I: StoreView> Executor<'_, I> {
         let list = self.store.get(from).map(|item| &item.value);
         let (_, reply) = collection::execute(get, list, &[source.index().into()])?;
         if let OperationReply::Value(Some(element)) = &reply {
-            // Rule keyspace.move: An element leaves its list after the other one has got it, so an error loses none.
+            // Rule keyspace.move: An element leaves its list after the other one has got it, so an error
+            // loses none.
             self.change_collection(
                 now,
                 to,
@@ -360,17 +370,16 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(OperationReply::Integer(1))
     }
 
-    /// Sets the deadline of an existing key, or removes the key if `deadline` is `None`.
-    fn set_deadline_or_remove(&mut self, now: EntryMeta, key: &Blob, deadline: Option<Timestamp>) {
-        match deadline {
-            Some(_) => self.set_deadline(now, key, deadline),
-            None => {
-                self.store.remove(key);
-            }
+    /// Sets the deadline of an existing key, or removes the key if that has passed.
+    fn set_deadline_or_remove(&mut self, now: EntryMeta, key: &Blob, deadline: Deadline) {
+        if now.time < deadline.time {
+            self.set_deadline(now, key, Some(deadline));
+        } else {
+            self.store.remove(key);
         }
     }
 
-    fn set_deadline(&mut self, now: EntryMeta, key: &Blob, deadline: Option<Timestamp>) {
+    fn set_deadline(&mut self, now: EntryMeta, key: &Blob, deadline: Option<Deadline>) {
         if let Some(item) = self.store.get(key) {
             let item = StoredValue { modified: now.index, deadline, ..item.clone() };
             self.store.put(key.clone(), item);
@@ -392,7 +401,7 @@ impl<I: StoreView> Executor<'_, I> {
         key: &Blob,
         value: &Blob,
         previous: Option<PreviousValue>,
-        deadline: Option<Timestamp>,
+        deadline: Option<Deadline>,
         is_fenced: bool,
     ) -> Result<(), OperationError> {
         // A full keyspace accepts writes that do not grow it.
@@ -409,7 +418,7 @@ impl<I: StoreView> Executor<'_, I> {
         key: &Blob,
         value: &Blob,
         previous: Option<PreviousValue>,
-        deadline: Option<Timestamp>,
+        deadline: Option<Deadline>,
         is_fenced: bool,
     ) {
         let created = previous.map_or(now.index, |before| before.created);

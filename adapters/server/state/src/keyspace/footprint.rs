@@ -31,8 +31,8 @@ impl Command {
 }
 
 impl Command {
-    /// Returns `true` if the command can make the keyspace larger. False for a command that only extends, releases or
-    /// renews locks.
+    /// Returns `true` if the command can make the keyspace larger. False for a command that only extends,
+    /// releases or renews locks.
     #[must_use]
     pub fn adds_data(&self) -> bool {
         match self {
@@ -66,6 +66,7 @@ impl WriteOperation {
             Self::Delete { .. }
             | Self::Expire { .. }
             | Self::ExpireIf { .. }
+| Self::ExpireAt { .. }
             | Self::Persist { .. }
             | Self::CompareDelete { .. }
             | Self::CompareExpire { .. }
@@ -169,6 +170,7 @@ impl WriteOperation {
             | Self::Add { key, .. }
             | Self::Expire { key, .. }
             | Self::ExpireIf { key, .. }
+            | Self::ExpireAt { key, .. }
             | Self::Persist { key }
             | Self::Collection { key, .. }
             | Self::Restore { key, .. }
@@ -192,6 +194,7 @@ impl WriteOperation {
             | Self::Add { key, .. }
             | Self::Expire { key, .. }
             | Self::ExpireIf { key, .. }
+            | Self::ExpireAt { key, .. }
             | Self::Persist { key }
             | Self::Collection { key, .. }
             | Self::Restore { key, .. }
@@ -218,6 +221,7 @@ impl WriteOperation {
             Self::Add { key, .. }
             | Self::Expire { key, .. }
             | Self::ExpireIf { key, .. }
+            | Self::ExpireAt { key, .. }
             | Self::Persist { key } => sizes.key(key),
             Self::CompareDelete { keys, value }
             | Self::CompareExpire { keys, value, .. }

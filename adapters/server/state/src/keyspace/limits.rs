@@ -18,8 +18,8 @@ pub const OPERATIONS: usize = 4096;
 pub const COMMAND_BYTES: usize = 1024 * 1024;
 /// Maximum total size of the values that a query returns, or all queries of a transaction in a group.
 pub const REPLY_BYTES: usize = 1024 * 1024;
-/// Maximum size of the collections that the commands of a transaction search, each counted for every command. Meanwhile its
-/// group does nothing else.
+/// Maximum size of the collections that the commands of a transaction search, each counted for every command.
+/// Meanwhile its group does nothing else.
 pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
 /// A shorter value in a reply counts as one of this length, since it takes memory too.
 pub(super) const REPLY_VALUE_BYTES: usize = 4;

@@ -3,20 +3,39 @@
 use super::executor::{Executor, parse_canonical_integer};
 use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES, STATE_BYTES};
 use super::participant::is_condition_met;
-use super::store::{StoreView, StoredValue, ValueStore};
+use super::store::{Deadline, StoreView, StoredValue, ValueStore, Values};
 use super::{
     Blob, CollectionCommand, Command, Expiry, Item, ListCommand, ListMove, Operation, OperationReply,
     Remaining, SortedSetCommand, Transaction, WriteOperation, query_within_limits, reply_bytes,
 };
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::time::Duration;
 use quorate::{Command as _, EntryMeta, Index, Timestamp};
 
-/// Executes operations on copies of keys, so that each one sees the replies to the earlier ones (Kung and Robinson, *On
-/// optimistic methods for concurrency control*, 1981).
+/// All keys of a keyspace at one moment.
+#[derive(Clone, Debug)]
+pub struct KeyspaceCopy {
+    pub(super) values: Values,
+    pub(super) now: Timestamp,
+}
+
+impl KeyspaceCopy {
+    /// The copy of a key, for [`OptimisticTransaction::load`].
+    #[must_use]
+    pub fn item(&self, key: &[u8]) -> Option<Item> {
+        self.values.get(key).map(|stored| stored.item(self.now))
+    }
+
+    /// All keys, in ascending order.
+    pub fn keys(&self) -> impl Iterator<Item = &Blob> {
+        self.values.iter().map(|(key, _)| key)
+    }
+}
+
+/// Executes operations on copies of keys, so that each one sees the replies to the earlier ones (Kung and
+/// Robinson, *On optimistic methods for concurrency control*, 1981).
 ///
 /// ```
 /// use quorate_kv::keyspace::{Item, OptimisticTransaction, OperationReply, Query, Remaining, WriteOperation};
@@ -42,6 +61,8 @@ pub struct OptimisticTransaction {
     copies: ValueStore,
     /// The loaded keys, each with the entry that last changed it.
     watched: BTreeMap<Blob, Option<Index>>,
+    /// Names whose locks sessions hold.
+    held: BTreeSet<Blob>,
     writes: Vec<Operation>,
     /// Size of the writes, and of the replies to them.
     bytes: usize,
@@ -54,11 +75,29 @@ impl OptimisticTransaction {
         self.watched.insert(key.clone(), item.as_ref().map(|item| item.modified));
         let Some(Item { value, modified, remaining }) = item else { return };
         let deadline = match remaining {
-            Remaining::Millis(millis) => Some(Timestamp::default().after(Duration::from_millis(millis))),
+            Remaining::Millis(millis) => Some(Deadline::after(Timestamp::default(), millis)),
+            Remaining::Until(time) => Some(Deadline::at(Timestamp::default(), time)),
             Remaining::Unlimited | Remaining::Absent => None,
         };
         let copy = StoredValue { value, created: modified, modified, deadline };
         self.copies.put(key, copy);
+    }
+
+    /// Notes that a session holds the lock with this name, so that its key cannot become a lock.
+    pub fn hold(&mut self, name: Blob) {
+        self.held.insert(name);
+    }
+
+    /// The entry that had last changed a loaded key, if that existed.
+    #[must_use]
+    pub fn revision(&self, key: &[u8]) -> Option<Index> {
+        *self.watched.get(key)?
+    }
+
+    /// Returns true if a key was loaded.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.watched.contains_key(key)
     }
 
     /// The loaded keys that exist, after the writes so far, and the types of their values.
@@ -94,7 +133,9 @@ impl OptimisticTransaction {
             return Ok(OperationReply::Error(OperationError::CommandTooLarge));
         }
         let Command::Write(write) = command else { unreachable!("it was made above") };
-        let reply = Executor { store: &mut self.copies, limit_bytes: STATE_BYTES }.execute_write(now, &write);
+        let is_held = &|name: &[u8]| self.held.contains(name);
+        let reply = Executor { store: &mut self.copies, limit_bytes: STATE_BYTES, is_held }
+            .execute_write(now, &write);
         // Others change nothing.
         if !matches!(reply, OperationReply::Error(_)) && is_condition_met(&write, &reply) {
             for write in self.steps(write, &reply) {
@@ -116,7 +157,8 @@ impl OptimisticTransaction {
     /// The operations that repeat a write with this reply.
     fn steps(&mut self, write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
         let mut steps = split_move(write, reply);
-        // The replies to the commit are limited, though nobody reads them. So a write that removes more gives way to its result.
+        // The replies to the commit are limited, though nobody reads them. So a write that removes more gives
+        // way to its result.
         if let Some(WriteOperation::Collection { key, command, arguments }) = steps.last_mut() {
             let bytes = self.reply_bytes + reply_bytes(reply);
             if bytes <= REPLY_BYTES {
@@ -161,8 +203,8 @@ fn removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(Collection
     Some((command, [first, last].map(|position| position.to_string().as_str().into()).into()))
 }
 
-/// Replaces a write by others with the same effect. The element that a move has found is known, so the groups of both
-/// lists can execute their parts.
+/// Replaces a write by others with the same effect. The element that a move has found is known, so the groups
+/// of both lists can execute their parts.
 fn split_move(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
     match (write, reply) {
         (

@@ -15,7 +15,7 @@ use super::prepared::{PreparedTransaction, WriteIntent};
 use super::store::StoreView;
 use super::write_buffer::WriteBuffer;
 use super::{
-    Blob, CollectionCommand, Command, Condition, Keyspace, ListCommand, Notification, Operation,
+    Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, Operation,
     OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
 };
 use alloc::collections::BTreeMap;
@@ -79,15 +79,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
         tx: TxId,
         write_set: &WriteSet,
     ) -> Result<Vec<OperationReply>, AbortReason> {
-        let prepared = self.try_prepare(now, tx, write_set);
-        if write_set.requires_all
-            && let Err(AbortReason::Conflict | AbortReason::ConditionFailed(_)) = prepared
-        {
-            let taken = write_set.transaction.operations.iter().filter_map(taken_from);
-            let keys = self.changed_keys(&write_set.transaction).chain(taken).cloned().collect();
-            self.notifications.push_back(Notification::Overtaken(keys));
-        }
-        prepared
+        self.prepare_beside(now, tx, write_set, &|_| false)
     }
 
     fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &WriteSet, commit: bool) {
@@ -110,7 +102,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
         }
         // Rule keyspace.expire.late: A key that reaches its deadline while it is locked expires after the
         // transaction.
-        self.expire(now);
+        self.expire(now, 0);
         self.assert_size_limit();
     }
 
@@ -129,11 +121,31 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
+    /// Like [`prepare`](Transactional::prepare), beside a lock table.
+    pub(crate) fn prepare_beside(
+        &mut self,
+        now: EntryMeta,
+        tx: TxId,
+        write_set: &WriteSet,
+        is_held: IsHeld<'_>,
+    ) -> Result<Vec<OperationReply>, AbortReason> {
+        let prepared = self.try_prepare(now, tx, write_set, is_held);
+        if write_set.requires_all
+            && let Err(AbortReason::Conflict | AbortReason::ConditionFailed(_)) = prepared
+        {
+            let taken = write_set.transaction.operations.iter().filter_map(taken_from);
+            let keys = self.changed_keys(&write_set.transaction).chain(taken).cloned().collect();
+            self.notifications.push_back(Notification::Conflicted(keys));
+        }
+        prepared
+    }
+
     fn try_prepare(
         &mut self,
         now: EntryMeta,
         tx: TxId,
         write_set: &WriteSet,
+        is_held: IsHeld<'_>,
     ) -> Result<Vec<OperationReply>, AbortReason> {
         assert!(
             self.store.deadline().is_none_or(|deadline| now.time < deadline),
@@ -151,7 +163,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         let mut buffer = WriteBuffer::of(&self.store);
         // Rule keyspace.room.prepare: Two prepared transactions do not reserve the same room.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
-        let replies = Executor { store: &mut buffer, limit_bytes }.execute_all(
+        let replies = Executor { store: &mut buffer, limit_bytes, is_held }.execute_all(
             now,
             &transaction.operations,
             *requires_all,
@@ -180,7 +192,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         transaction.keys(&mut |key, mode| {
             assert!(!self.prepared.conflicts(key, mode), "the keys of prepared transactions do not conflict");
             let deadline = self.store.get(key).and_then(|item| item.deadline);
-            expiring |= deadline.is_some_and(|deadline| deadline <= now.time);
+            expiring |= deadline.is_some_and(|deadline| deadline.time <= now.time);
             let strictest = keys.entry(key.clone()).or_insert(mode);
             // Rule keyspace.mode: A key that is read and written is locked exclusively.
             *strictest = mode.max(*strictest);
@@ -257,6 +269,7 @@ pub(super) fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -
         | WriteOperation::Add { .. }
         | WriteOperation::Expire { .. }
         | WriteOperation::ExpireIf { .. }
+        | WriteOperation::ExpireAt { .. }
         | WriteOperation::Persist { .. }
         | WriteOperation::CompareDelete { .. }
         | WriteOperation::SetAll { .. }

@@ -137,6 +137,15 @@ impl PreparedTransactions {
         })
     }
 
+    /// Returns whether a prepared transaction makes the key a lock.
+    pub(super) fn creates_lock(&self, key: &[u8]) -> bool {
+        let is_lock = |(written, intent): &(Blob, WriteIntent)| {
+            **written == *key && matches!(intent, WriteIntent::Put(item) if item.is_fenced())
+        };
+        self.conflicts(key, Mode::Shared)
+            && self.transactions.values().any(|one| one.intents.iter().any(is_lock))
+    }
+
     /// Adds a prepared transaction. Its keys do not expire until [`remove`](Self::remove).
     pub(super) fn insert(&mut self, tx: TxId, transaction: PreparedTransaction, store: &mut ValueStore) {
         for (key, intent) in &transaction.intents {

@@ -65,8 +65,8 @@ impl Command {
     /// A transaction with [`Query::Stats`] or [`Query::Scan`] concerns all groups and cannot be split.
     ///
     /// # Errors
-    /// Returns [`OperationError::CrossGroup`] for a [`WriteOperation::Move`] or a [`WriteOperation::Copy`] between groups, and if an operation in a
-    /// transaction depends on keys of several groups.
+    /// Returns [`OperationError::CrossGroup`] for a move, a copy or a comparison with keys in several groups,
+    /// and if an operation in a transaction depends on keys of several groups.
     pub fn split(self, group_of: impl Fn(&[u8]) -> GroupId) -> Result<Split<Self>, OperationError> {
         if let Self::Transaction(Transaction { operations, .. }) = &self
             && operations
@@ -75,7 +75,8 @@ impl Command {
         {
             return Err(OperationError::CrossGroup);
         }
-        // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one order.
+        // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one
+        // order.
         let publishes = writes(&self).any(|write| matches!(write, WriteOperation::Publish(_)));
         let default_group = match single_group(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
             Ok(Some(group)) if publishes && group != GroupId::default() => group,
@@ -84,14 +85,13 @@ impl Command {
         };
         let mut splitter = Splitter { group_of, default_group, write_sets: Vec::new() };
         let (operations, is_single_operation) = match self {
-            Self::Write(WriteOperation::Move(_) | WriteOperation::Copy { .. }) => {
+            Self::Write(write) if !is_divisible(&write) => {
                 return Err(OperationError::CrossGroup);
             }
             Self::Write(write) => {
                 // Rule keyspace.split: A command that depends on all its keys takes effect in all groups or
                 // in none.
-                let requires_all =
-                    matches!(write, WriteOperation::CompareExpire { .. } | WriteOperation::CreateAll { .. });
+                let requires_all = matches!(write, WriteOperation::CreateAll { .. });
                 let pieces = splitter.split_write(write);
                 splitter
                     .write_sets
@@ -192,12 +192,11 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
             Err(_) => match operation {
                 // Rule keyspace.split.transaction: Within a transaction, a command that depends on all its
                 // keys cannot be split.
-                Operation::Write(
-                    WriteOperation::CompareExpire { .. }
-                    | WriteOperation::CreateAll { .. }
-                    | WriteOperation::Move(_)
-                    | WriteOperation::Copy { .. },
-                ) => Err(OperationError::CrossGroup),
+                Operation::Write(write)
+                    if !is_divisible(&write) || matches!(write, WriteOperation::CreateAll { .. }) =>
+                {
+                    Err(OperationError::CrossGroup)
+                }
                 Operation::Write(write) => Ok(self.split_write(write)),
                 Operation::Query(query) => Ok(self.split_query(query)),
             },
@@ -216,14 +215,6 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
             WriteOperation::Delete { keys } => {
                 self.split_by_group(keys, identity, |keys| WriteOperation::Delete { keys }.into())
             }
-            WriteOperation::CompareDelete { keys, value } => self.split_by_group(keys, identity, |keys| {
-                WriteOperation::CompareDelete { keys, value: value.clone() }.into()
-            }),
-            WriteOperation::CompareExpire { keys, value, millis, extension } => {
-                self.split_by_group(keys, identity, |keys| {
-                    WriteOperation::CompareExpire { keys, value: value.clone(), millis, extension }.into()
-                })
-            }
             WriteOperation::CreateAll { keys, value, millis } => {
                 self.split_by_group(keys, identity, |keys| {
                     WriteOperation::CreateAll { keys, value: value.clone(), millis }.into()
@@ -236,7 +227,10 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
             | WriteOperation::Add { .. }
             | WriteOperation::Expire { .. }
             | WriteOperation::ExpireIf { .. }
+            | WriteOperation::ExpireAt { .. }
             | WriteOperation::Persist { .. }
+            | WriteOperation::CompareDelete { .. }
+            | WriteOperation::CompareExpire { .. }
             | WriteOperation::Publish(_)
             | WriteOperation::Collection { .. }
             | WriteOperation::Restore { .. }
@@ -352,4 +346,12 @@ fn merge_values(replies: Vec<OperationReply>, order: &[usize]) -> Option<Operati
     let mut pieces: Vec<vec::IntoIter<_>> = replies.into_iter().map(values).collect::<Option<_>>()?;
     let merged = order.iter().map(|&piece| pieces.get_mut(piece)?.next());
     merged.collect::<Option<_>>().map(OperationReply::Values)
+}
+
+/// Returns false if what happens to one key depends on the value of another one.
+const fn is_divisible(write: &WriteOperation) -> bool {
+    matches!(
+        write,
+        WriteOperation::Delete { .. } | WriteOperation::SetAll { .. } | WriteOperation::CreateAll { .. }
+    )
 }

@@ -1,13 +1,13 @@
 //! Values by key, and keys by deadline.
 
 use super::limits::{ITEM_BYTES, REPLY_BYTES};
-use super::{Blob, OperationError, Stats, Value, ValueKind};
+use super::{Blob, Item, OperationError, Remaining, Stats, TimeOfDay, Value, ValueKind};
 use crate::digest::Digester;
-use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, btree_map};
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::time::Duration;
 use quorate::{Index, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +20,37 @@ pub(super) struct StoredValue {
     pub(super) created: Index,
     /// Entry that last changed the value or the deadline.
     pub(super) modified: Index,
+    pub(super) deadline: Option<Deadline>,
+}
+
+/// The end of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Deadline {
     /// The key does not exist for any entry at or after this time.
-    pub(super) deadline: Option<Timestamp>,
+    pub(super) time: Timestamp,
+    /// Nor after this time of day was reported.
+    pub(super) unix_millis: Option<u64>,
+}
+
+impl Deadline {
+    pub(super) fn after(now: Timestamp, millis: u64) -> Self {
+        Self { time: now.after(Duration::from_millis(millis)), unix_millis: None }
+    }
+
+    pub(super) fn at(now: Timestamp, TimeOfDay { unix_millis, millis }: TimeOfDay) -> Self {
+        Self { unix_millis: Some(unix_millis), ..Self::after(now, millis) }
+    }
+
+    /// Two times of day are compared as such: their conversions to cluster time are not exact.
+    pub(super) fn is_before(self, other: Self) -> bool {
+        self.unix_millis.zip(other.unix_millis).map_or(self.time < other.time, |(one, other)| one < other)
+    }
+
+    pub(super) fn remaining(self, now: Timestamp) -> Remaining {
+        let millis = u64::try_from(self.time.since(now).as_millis()).unwrap_or(u64::MAX);
+        let until = |unix_millis| Remaining::Until(TimeOfDay { unix_millis, millis });
+        self.unix_millis.map_or(Remaining::Millis(millis), until)
+    }
 }
 
 /// The form of a [`StoredValue`] in snapshots.
@@ -30,12 +59,24 @@ struct EncodedValue {
     value: Blob,
     created: Index,
     modified: Index,
-    deadline: Option<Timestamp>,
+    deadline: EncodedDeadline,
     kind: ValueKind,
+}
+
+#[derive(Serialize, Deserialize)]
+enum EncodedDeadline {
+    None,
+    Time(Timestamp),
+    TimeOfDay(Timestamp, u64),
 }
 
 impl From<StoredValue> for EncodedValue {
     fn from(StoredValue { value, created, modified, deadline }: StoredValue) -> Self {
+        let deadline = match deadline {
+            None => EncodedDeadline::None,
+            Some(Deadline { time, unix_millis: None }) => EncodedDeadline::Time(time),
+            Some(Deadline { time, unix_millis: Some(millis) }) => EncodedDeadline::TimeOfDay(time, millis),
+        };
         Self { value: value.encode(), created, modified, deadline, kind: value.kind() }
     }
 }
@@ -46,11 +87,25 @@ impl TryFrom<EncodedValue> for StoredValue {
     fn try_from(encoded: EncodedValue) -> Result<Self, OperationError> {
         let EncodedValue { value, created, modified, deadline, kind } = encoded;
         let value = Value::decode(kind, &value).ok_or(OperationError::Malformed)?;
+        let deadline = match deadline {
+            EncodedDeadline::None => None,
+            EncodedDeadline::Time(time) => Some(Deadline { time, unix_millis: None }),
+            EncodedDeadline::TimeOfDay(time, millis) => Some(Deadline { time, unix_millis: Some(millis) }),
+        };
         Ok(Self { value, created, modified, deadline })
     }
 }
 
 impl StoredValue {
+    /// A copy for a transaction.
+    pub(super) fn item(&self, now: Timestamp) -> Item {
+        Item { value: self.value.clone(), modified: self.modified, remaining: self.remaining(now) }
+    }
+
+    pub(super) fn remaining(&self, now: Timestamp) -> Remaining {
+        self.deadline.map_or(Remaining::Unlimited, |deadline| deadline.remaining(now))
+    }
+
     pub(super) fn is_fenced(&self) -> bool {
         self.value.kind() == ValueKind::FencedString
     }
@@ -58,17 +113,19 @@ impl StoredValue {
     fn digest(&self, key: &[u8], round: u64) -> u64 {
         let Self { value, created, modified, deadline } = self;
         let digester = value.digest(Digester::default().bytes(key), round);
-        let deadline = deadline.map_or(0, |deadline| deadline.as_micros() + 1);
+        let deadline =
+            deadline.map_or(0, |end| end.time.as_micros().wrapping_add(1) ^ end.unix_millis.unwrap_or(0));
         let digester = digester.number(created.get()).number(modified.get()).number(deadline);
         digester.number(value.kind() as u64).digest()
     }
 }
 
-/// Size of the values that one digest covers. Digests take about two thousandths of the time of the writes between them.
+/// Size of the values that one digest covers. Digests take about two thousandths of the time of the writes
+/// between them.
 const DIGEST_BYTES: u64 = 128 << 10;
 
-/// Number of parts of the values. A write to a part that a copy shares clones that part, which takes well below a
-/// millisecond in the largest keyspace.
+/// Number of parts of the values. A write to a part that a copy shares clones that part, which takes well
+/// below a millisecond in the largest keyspace.
 const PARTS: usize = 1024;
 
 /// Number of keys that a single part has before it is split. A node may host thousands of small keyspaces.
@@ -78,7 +135,7 @@ const SINGLE_PART_LEN: u64 = 64;
 #[derive(Clone, Debug)]
 pub(super) struct Values {
     /// By a hash of the key. Either a single part, or [`PARTS`].
-    parts: Box<[Arc<BTreeMap<Blob, StoredValue>>]>,
+    parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
     len: u64,
 }
 
@@ -96,7 +153,8 @@ pub(super) fn hash(bytes: &[u8]) -> u32 {
     ((hash >> 32) ^ hash) as u32
 }
 
-/// The part of a key, of this many. `parts` is a power of two. Clients that choose their keys badly slow down their own part only.
+/// The part of a key, of this many. `parts` is a power of two. Clients that choose their keys badly slow down
+/// their own part only.
 fn part_of(key: &[u8], parts: usize) -> usize {
     hash(key) as usize & (parts - 1)
 }
@@ -106,7 +164,7 @@ impl Values {
         part_of(key, self.parts.len())
     }
 
-    fn get(&self, key: &[u8]) -> Option<&StoredValue> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&StoredValue> {
         self.parts.get(self.part_of(key))?.get(key)
     }
 
@@ -115,7 +173,7 @@ impl Values {
             self.split();
         }
         let at = self.part_of(&key);
-        let part = self.parts.get_mut(at);
+        let part = Arc::make_mut(&mut self.parts).get_mut(at);
         let old = part.map(|part| Arc::make_mut(part).insert(key, value));
         assert!(old.is_some(), "the hash of a key is that of a part");
         let old = old.flatten();
@@ -125,7 +183,7 @@ impl Values {
 
     fn remove_entry(&mut self, key: &[u8]) -> Option<(Blob, StoredValue)> {
         let at = self.part_of(key);
-        let part = self.parts.get_mut(at)?;
+        let part = Arc::make_mut(&mut self.parts).get_mut(at)?;
         part.get(key)?;
         self.len -= 1;
         Arc::make_mut(part).remove_entry(key)
@@ -134,8 +192,8 @@ impl Values {
     /// Distributes the values of a single part.
     fn split(&mut self) {
         let single = core::mem::replace(self, Self { parts: vec![Arc::default(); PARTS].into(), len: 0 });
-        for (key, value) in single.parts.into_iter().flat_map(Arc::unwrap_or_clone) {
-            self.insert(key, value);
+        for (key, value) in single.iter() {
+            self.insert(key.clone(), value.clone());
         }
     }
 
@@ -197,11 +255,13 @@ fn split_first(mut part: PartIter<'_>) -> Option<(&Blob, (&StoredValue, PartIter
 }
 
 /// Store of a keyspace. All changes go through [`put`](StoreView::put) and [`remove`](StoreView::remove),
-/// which keep both indices and the byte count consistent.
+/// which keep the indices and the byte count consistent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueStore {
     by_key: Values,
     deadlines: BTreeSet<(Timestamp, Blob)>,
+    /// The keys whose deadline is a time of day, by that.
+    times_of_day: BTreeSet<(u64, Blob)>,
     bytes: u64,
 }
 
@@ -233,13 +293,18 @@ impl ValueStore {
         &self.by_key
     }
 
-    /// Removes keys whose deadline has passed, and passes them to `report`.
-    pub(super) fn expire(&mut self, time: Timestamp, mut report: impl FnMut(&Blob)) {
-        while let Some((_, key)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= time) {
-            let key = key.clone();
+    /// Removes keys whose deadline has passed in cluster time or in Unix time, and passes them to `report`.
+    pub(super) fn expire(&mut self, time: Timestamp, unix_millis: u64, mut report: impl FnMut(&Blob)) {
+        while let Some(key) =
+            first_due(&self.deadlines, time).or_else(|| first_due(&self.times_of_day, unix_millis))
+        {
             assert!(self.remove(&key), "a key with a deadline exists");
             report(&key);
         }
+    }
+
+    pub(super) fn first_time_of_day(&self) -> Option<u64> {
+        self.times_of_day.first().map(|(unix_millis, _)| *unix_millis)
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
@@ -255,17 +320,28 @@ impl ValueStore {
 
     /// Schedules the expiry of a key again. Its deadline may have passed already.
     pub(super) fn resume_expiry(&mut self, key: &Blob) {
-        if let Some(deadline) = self.by_key.get(key).and_then(|item| item.deadline) {
-            self.deadlines.insert((deadline, key.clone()));
+        self.add_deadline(key, self.by_key.get(key).and_then(|item| item.deadline));
+    }
+
+    fn add_deadline(&mut self, key: &Blob, deadline: Option<Deadline>) {
+        if let Some(Deadline { time, unix_millis }) = deadline {
+            self.deadlines.insert((time, key.clone()));
+            self.times_of_day.extend(unix_millis.map(|millis| (millis, key.clone())));
         }
     }
 
-    fn remove_deadline(&mut self, key: Blob, deadline: Option<Timestamp>) {
-        if let Some(deadline) = deadline {
-            let scheduled = self.deadlines.remove(&(deadline, key));
-            assert!(scheduled, "the deadline is in the index");
+    fn remove_deadline(&mut self, key: Blob, deadline: Option<Deadline>) {
+        let Some(Deadline { time, unix_millis }) = deadline else { return };
+        if let Some(millis) = unix_millis {
+            self.times_of_day.remove(&(millis, key.clone()));
         }
+        let scheduled = self.deadlines.remove(&(time, key));
+        assert!(scheduled, "the deadline is in the index");
     }
+}
+
+fn first_due<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
+    index.first().filter(|(deadline, _)| *deadline <= now).map(|(_, key)| key.clone())
 }
 
 impl StoreView for ValueStore {
@@ -275,17 +351,12 @@ impl StoreView for ValueStore {
 
     fn put(&mut self, key: Blob, item: StoredValue) {
         self.bytes += entry_bytes(&key, item.value.len());
-        if let Some(deadline) = item.deadline {
-            self.deadlines.insert((deadline, key.clone()));
-        }
         let deadline = item.deadline;
-        let old = self.by_key.insert(key.clone(), item);
-        if let Some(old) = old {
+        if let Some(old) = self.by_key.insert(key.clone(), item) {
             self.bytes -= entry_bytes(&key, old.value.len());
-            if old.deadline != deadline {
-                self.remove_deadline(key, old.deadline);
-            }
+            self.remove_deadline(key.clone(), old.deadline);
         }
+        self.add_deadline(&key, deadline);
     }
 
     fn remove(&mut self, key: &[u8]) -> bool {

@@ -1,10 +1,11 @@
 mod collections;
+mod model;
 mod participant;
 mod split;
 mod streams;
 
+use self::model::Model;
 use super::limits::{COMMAND_BYTES, ITEM_BYTES, KEY_BYTES, KEYS, OPERATIONS, VALUE_BYTES};
-use super::model::Model;
 use super::*;
 use quickcheck::quickcheck;
 use quorate::transaction::Transactional;

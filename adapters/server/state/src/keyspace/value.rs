@@ -109,8 +109,9 @@ impl Value {
         encoded.into()
     }
 
-    /// Encodes a value of its own with the elements from a position on, for a collection that is too large for one reply. Returns
-    /// the next position, which is 0 at the end. Only the first value of a stream has its consumer groups.
+    /// Encodes a value of its own with the elements from a position on, for a collection that is too large
+    /// for one reply. Returns the next position, which is 0 at the end. Only the first value of a stream has
+    /// its consumer groups.
     #[must_use]
     pub fn encode_from(&self, position: usize) -> (Blob, usize) {
         /// Size of the value, unless it has only one element.

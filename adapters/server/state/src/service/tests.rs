@@ -243,3 +243,38 @@ fn command_of_a_pipeline_waits_behind_an_earlier_one_on_other_keys() {
     assert!(is_queued(3, 7, "flag"));
     assert!(!is_queued(4, 8, "other"), "other pipelines go on");
 }
+
+fn take_key(name: &str) -> Command {
+    let (keys, value) = (alloc::vec![name.into()], "me".into());
+    Command::Keyspace(keyspace::Command::Write(WriteOperation::CreateAll { keys, value, millis: 1_000 }))
+}
+
+#[test]
+fn name_is_held_as_a_key_or_by_a_session() {
+    let created = |count| Reply::Keyspace(keyspace::Reply::Operation(OperationReply::Integer(count)));
+    let mut service = <Service>::default();
+    service.apply(meta(1, 0), &open(1, 8));
+    assert_eq!(service.apply(meta(2, 0), &take_key("printer")), created(1));
+    assert_eq!(service.apply(meta(3, 0), &acquire(1)), Reply::HeldAsKey);
+
+    service.tick(meta(4, 1));
+    let granted = Reply::Lock(lock_service::Reply::Granted { token: Token::new(4) });
+    assert_eq!(service.apply(meta(4, 1), &acquire(1)), granted);
+    assert_eq!(service.apply(meta(5, 1), &take_key("printer")), created(0));
+}
+
+#[test]
+fn key_expires_at_its_time_of_day_while_cluster_time_stands() {
+    let time = keyspace::TimeOfDay { unix_millis: 5_000, millis: 60_000 };
+    let expire = WriteOperation::ExpireAt { key: "k".into(), time, condition: None };
+    let mut service = <Service>::default();
+    service.apply(meta(1, 0), &set("k", 9));
+    service.apply(meta(2, 0), &Command::Keyspace(keyspace::Command::Write(expire)));
+    let mut restored = <Service>::default();
+    restored.load_snapshot(&snapshot(&service)).expect("its own snapshot");
+
+    restored.apply(meta(3, 0), &Command::TimeOfDay(4_999));
+    assert_eq!(restored.keyspace.first_time_of_day(), Some(5_000));
+    restored.apply(meta(4, 0), &Command::TimeOfDay(5_000));
+    assert_eq!((restored.keyspace.first_time_of_day(), restored.deadline()), (None, None));
+}

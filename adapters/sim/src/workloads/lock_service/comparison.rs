@@ -163,8 +163,9 @@ fn visible(holders: &Holders) -> impl Iterator<Item = impl PartialEq> {
     holders.iter().map(|(session, token, options)| (session, token, options.max_holders, &options.value))
 }
 
-/// Returns true if a new wait would depend on a lock of its own session. A wait depends on the one before it. It
-/// also depends on the waits of each holder that has to leave, if they keep this holder from releasing the lock.
+/// Returns true if a new wait would depend on a lock of its own session. A wait depends on the one before it.
+/// It also depends on the waits of each holder that has to leave, if they keep this holder from releasing the
+/// lock.
 fn closes_cycle(model: &Model, _: EntryMeta, session: SessionId, name: &Name, options: &LockOptions) -> bool {
     let is_upgrade = model.holders(name).any(|held| held.session == session);
     let position = if is_upgrade { 0 } else { model.waiters(name).count() };

@@ -1,5 +1,5 @@
-//! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, cancels and repeats
-//! its requests, and skips sequence numbers. The reference checks each reply.
+//! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, cancels and
+//! repeats its requests, and skips sequence numbers. The reference checks each reply.
 
 use super::client::random_options;
 use super::model::Model;

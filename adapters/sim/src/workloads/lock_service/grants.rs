@@ -90,8 +90,8 @@ impl GrantChecker {
         }
     }
 
-    /// A client uses the resource behind a lock. Returns whether the resource accepts the token: it must not be
-    /// lower than that of a holder that excluded this one.
+    /// A client uses the resource behind a lock. Returns whether the resource accepts the token: it must not
+    /// be lower than that of a holder that excluded this one.
     pub(super) fn use_token(&mut self, lock: usize, token: Token, is_exclusive: bool) -> bool {
         let [any, exclusive] = &mut self.locks[lock].highest_used;
         let passes = if is_exclusive { *any } else { *exclusive } <= Some(token);

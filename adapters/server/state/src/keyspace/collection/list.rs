@@ -29,8 +29,8 @@ pub enum ListCommand {
     Get,
     /// `index element`: replaces an element.
     Set,
-    /// `count element`: removes equal elements from the front, from the back if the count is negative, or all of them if it is
-    /// 0. Returns their number.
+    /// `count element`: removes equal elements from the front, from the back if the count is negative, or all
+    /// of them if it is 0. Returns their number.
     Remove,
     /// `first last`: removes the elements at other positions.
     Trim,
@@ -38,8 +38,8 @@ pub enum ListCommand {
     Insert,
     /// `element`: returns the index of the first equal element.
     Find,
-    /// `element`: removes the first equal element. Returns 1, or 0 if there is none, which aborts a transaction that
-    /// [requires all](crate::keyspace::WriteSet).
+    /// `element`: removes the first equal element. Returns 1, or 0 if there is none, which aborts a
+    /// transaction that [requires all](crate::keyspace::WriteSet).
     TakeFirst,
     /// The same for the last equal element.
     TakeLast,
@@ -236,7 +236,8 @@ impl List {
     }
 }
 
-/// The position for an index, which counts from the end if it is negative. Beyond the list, it is one without an element.
+/// The position for an index, which counts from the end if it is negative. Beyond the list, it is one without
+/// an element.
 fn find_index(len: usize, index: &[u8]) -> Result<usize, OperationError> {
     let index = parse_integer(index)?;
     let index = if index < 0 { index.saturating_add_unsigned(len as u64) } else { index };

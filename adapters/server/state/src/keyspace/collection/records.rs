@@ -1,8 +1,9 @@
 //! Sequences of records that copies share.
 //!
-//! The records are encoded in blocks, the leaves of a balanced tree. A change copies one block and the path to it, so it takes
-//! logarithmic time, and earlier copies stay as they are. This is a rope (Boehm, Atkinson and Plass, *Ropes: an alternative to
-//! strings*, 1995) whose trees are joined as in Blelloch, Ferizovic and Sun, *Just join for parallel ordered sets*, 2016.
+//! The records are encoded in blocks, the leaves of a balanced tree. A change copies one block and the path
+//! to it, so it takes logarithmic time, and earlier copies stay as they are. This is a rope (Boehm, Atkinson
+//! and Plass, *Ropes: an alternative to strings*, 1995) whose trees are joined as in Blelloch, Ferizovic and
+//! Sun, *Just join for parallel ordered sets*, 2016.
 
 use super::{Parts, put_part};
 use alloc::boxed::Box;
@@ -158,7 +159,8 @@ impl<const PARTS: usize> Records<PARTS> {
         }
     }
 
-    /// Returns true if both have the same records. Takes logarithmic time if one is a copy of the other with one change.
+    /// Returns true if both have the same records. Takes logarithmic time if one is a copy of the other with
+    /// one change.
     pub(in crate::keyspace) fn is_same(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (Some(one), Some(other)) => is_same(one, other),

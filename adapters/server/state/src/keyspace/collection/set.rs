@@ -106,8 +106,8 @@ fn remove(members: &mut Records<1>, mut positions: Vec<usize>) {
     members.remove_all(&positions);
 }
 
-/// Chooses `number` different positions below `len`, or if it is negative, as many that may repeat. The same seed gives the same
-/// choice on all nodes.
+/// Chooses `number` different positions below `len`, or if it is negative, as many that may repeat. The same
+/// seed gives the same choice on all nodes.
 fn choose(mut len: usize, number: i64, seed: &[u8]) -> Result<Vec<usize>, OperationError> {
     /// Maximum number of repeated members.
     const REPEATED: u64 = 4096;

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 /// A *range* is `first last [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`, as for `ZRANGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortedSetCommand {
-    /// `[NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]`: sets scores. Returns the number of new members, with `CH`
-    /// that of changed ones, and with `INCR` the new score.
+    /// `[NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]`: sets scores. Returns the number of new
+    /// members, with `CH` that of changed ones, and with `INCR` the new score.
     Add,
     /// `increment member`: adds to a score, and returns it.
     Increment,
@@ -49,7 +49,8 @@ pub enum SortedSetCommand {
     Scan,
 }
 
-/// The members of a sorted set, each with its score as a little-endian `f64`. Each copy has one of the two orders.
+/// The members of a sorted set, each with its score as a little-endian `f64`. Each copy has one of the two
+/// orders.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct SortedSet {
     by_name: Records<2>,

@@ -29,8 +29,8 @@ const TRIMMED_BYTES: usize = COLLECTION_BYTES / 2;
 /// A *limit* is `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamCommand {
-    /// `[NOMKSTREAM] [limit] id field value [field value ...] now`: appends an entry. `now` is a time in milliseconds, for the ID
-    /// `*`. Returns the ID.
+    /// `[NOMKSTREAM] [limit] id field value [field value ...] now`: appends an entry. `now` is a time in
+    /// milliseconds, for the ID `*`. Returns the ID.
     Add,
     /// Returns the number of entries.
     Length,
@@ -42,11 +42,13 @@ pub enum StreamCommand {
     Delete,
     /// A limit: removes the oldest entries. Returns their number.
     Trim,
-    /// `id|$ limit`: returns the entries after this one, or null if there are none. A limit of 0 stands for none.
+    /// `id|$ limit`: returns the entries after this one, or null if there are none. A limit of 0 stands for
+    /// none.
     ReadAfter,
     /// Returns the ID of the last entry that was ever added.
     LastId,
-    /// `[FULL [COUNT count]]`: describes the stream; with `FULL`, also its entries and groups, up to this number (default 10).
+    /// `[FULL [COUNT count]]`: describes the stream; with `FULL`, also its entries and groups, up to this
+    /// number (default 10).
     Describe,
     /// A command on the consumer groups.
     Groups(GroupCommand),
@@ -57,7 +59,8 @@ impl StreamCommand {
         matches!(self, Self::Add | Self::Groups(GroupCommand::Create | GroupCommand::CreateConsumer))
     }
 
-    /// Returns true if clients that wait for entries have to look at the stream. It can be that their group is gone.
+    /// Returns true if clients that wait for entries have to look at the stream. It can be that their group
+    /// is gone.
     pub(super) const fn ends_waits(self) -> bool {
         matches!(self, Self::Add | Self::Groups(GroupCommand::Destroy))
     }
@@ -127,7 +130,8 @@ impl Stream {
         ids().zip(ids().skip(1)).all(|(one, next)| one < next) && ids().last() <= last
     }
 
-    /// The head that the stream would have with its first `len` entries only, with or without its consumer groups.
+    /// The head that the stream would have with its first `len` entries only, with or without its consumer
+    /// groups.
     pub(in crate::keyspace) fn head_at(&self, len: usize, has_groups: bool) -> Vec<u8> {
         let (mut head, left) = (Head::decode(&self.head), self.entries.len().saturating_sub(len));
         if left > 0 {
@@ -288,7 +292,8 @@ impl OpenStream<'_> {
         Ok(OperationReply::Nested(reply))
     }
 
-    /// The number of entries that were ever added, and the highest deleted ID, are those since the first group.
+    /// The number of entries that were ever added, and the highest deleted ID, are those since the first
+    /// group.
     fn extent(&self) -> Extent {
         let len = saturating_i64(self.entries.len());
         let (added, deleted) =

@@ -96,7 +96,7 @@ fn repeated_transaction_reports_what_has_changed_and_its_commit() {
         WriteSet { transaction: Transaction { watched, operations }, requires_all: true }
     };
     assert_eq!(prepare(&mut keyspace, at(2, 0), 1, &watching(0)), Err(AbortReason::Conflict));
-    assert_eq!(keyspace.next_notification(), Some(Notification::Overtaken(vec!["a".into()])));
+    assert_eq!(keyspace.next_notification(), Some(Notification::Conflicted(vec!["a".into()])));
     assert!(prepare(&mut keyspace, at(3, 0), 2, &watching(1)).is_ok());
     assert_eq!(keyspace.next_notification(), None);
     keyspace.apply_decision(at(4, 0), tx(2), &watching(1), true);

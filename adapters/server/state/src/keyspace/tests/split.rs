@@ -88,14 +88,13 @@ fn multi_group_lock_is_atomic_and_not_part_of_a_transaction() {
         millis: 5,
         extension: Extension::Replace,
     };
-    for write in [create_locks(&["a", "b"]), extend] {
-        let alone = write_sets(Command::Write(write.clone())).expect("it can be split");
-        assert_eq!(
-            alone.iter().map(|(_, write_set)| write_set.requires_all).collect::<Vec<_>>(),
-            [true, true]
-        );
-        assert_eq!(write_sets(transaction(vec![write.into()])), Err(OperationError::CrossGroup));
-    }
+    assert_eq!(write_sets(Command::Write(extend)), Err(OperationError::CrossGroup));
+    let alone = write_sets(Command::Write(create_locks(&["a", "b"]))).expect("it can be split");
+    assert_eq!(alone.iter().map(|(_, write_set)| write_set.requires_all).collect::<Vec<_>>(), [true, true]);
+    assert_eq!(
+        write_sets(transaction(vec![create_locks(&["a", "b"]).into()])),
+        Err(OperationError::CrossGroup)
+    );
     assert_eq!(
         write_sets(transaction(vec![Query::Stats.into(), set("a", "").into()])),
         Err(OperationError::CrossGroup)
@@ -228,7 +227,10 @@ quickcheck! {
                 Err(refused) => refused == OperationError::CrossGroup
                     && matches!(
                         command,
-                        Command::Transaction(_) | Command::Write(WriteOperation::Move(_) | WriteOperation::Copy { .. })
+                        Command::Transaction(_) | Command::Write(
+                            WriteOperation::Move(_) | WriteOperation::Copy { .. }
+                            | WriteOperation::CompareDelete { .. } | WriteOperation::CompareExpire { .. }
+                        )
                     ),
             };
             let looked = query == Query::Stats

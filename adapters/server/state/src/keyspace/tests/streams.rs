@@ -31,7 +31,8 @@ fn stream_bytes_are_stable() {
 
     execute(&mut keyspace, 2, StreamCommand::Groups(GroupCommand::Create), "g 0");
     execute(&mut keyspace, 3, StreamCommand::Groups(GroupCommand::Read), "g c > 0 0 300");
-    // One entry was added, and none deleted. The only group has read up to 7-1, one entry, which one consumer got at 300.
+    // One entry was added, and none deleted. The only group has read up to 7-1, one entry, which one consumer
+    // got at 300.
     let groups = [2, 0, 0, 1, 1, b'g', 7, 1, 1, 2, 1, 1, b'c', 0xD8, 4, 1, 7, 1, 0xD8, 4, 2];
     let after = stored(&keyspace);
     assert_eq!(after.to_vec(), [&[37, 0, 0, 0][..], &id, &groups, &entry].concat());
@@ -121,7 +122,8 @@ fn pending(keyspace: &Keyspace, group: &str) -> Vec<[Blob; 2]> {
 }
 
 quickcheck! {
-    /// Whatever commands were executed, an entry is pending for one consumer of a group, and the value can be restored.
+    /// Whatever commands were executed, an entry is pending for one consumer of a group, and the value can be
+    /// restored.
     fn groups_are_consistent(steps: Vec<(u8, u8, u8)>) -> bool {
         let mut keyspace: Keyspace = Keyspace::default();
         execute(&mut keyspace, 1, StreamCommand::Groups(GroupCommand::Create), "g 0 MKSTREAM");

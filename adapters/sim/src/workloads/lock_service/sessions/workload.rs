@@ -207,8 +207,8 @@ impl Clients {
         self.start(id, node, work, now, context)
     }
 
-    /// A client has closed a connection. If the node notices, it stops the operation and abandons its attempt.
-    /// Otherwise, the operation continues.
+    /// A client has closed a connection. If the node notices, it stops the operation and abandons its
+    /// attempt. Otherwise, the operation continues.
     fn on_connection_lost(&mut self, id: u64, now: u64, context: &mut WorkloadContext<Machine>) -> Check {
         if context.rng.below(2) == 0
             && let Some(Operation { node, work, .. }) = self.operations.remove(&id)

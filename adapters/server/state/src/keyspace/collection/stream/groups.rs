@@ -1,7 +1,7 @@
 //! Consumer groups of a stream.
 //!
-//! A group delivers each entry to one of its consumers. The entry is *pending* until it is acknowledged. Another consumer can
-//! claim it if that takes too long.
+//! A group delivers each entry to one of its consumers. The entry is *pending* until it is acknowledged.
+//! Another consumer can claim it if that takes too long.
 
 mod description;
 
@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 
 /// A command on the consumer groups of a stream, with its arguments in the Redis protocol.
 ///
-/// `now` is a time in milliseconds. Times of several nodes are compared, so they are as exact as their clocks.
+/// `now` is a time in milliseconds. Times of several nodes are compared, so they are as exact as their
+/// clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupCommand {
     /// `group id|$ [MKSTREAM] [ENTRIESREAD number]`: creates a group that reads the entries after this one.
@@ -33,19 +34,20 @@ pub enum GroupCommand {
     CreateConsumer,
     /// `group consumer`: deletes a consumer. Returns the number of its pending entries.
     DeleteConsumer,
-    /// `group consumer id limit noack now`: for the ID `>`, delivers new entries, and returns null if there are none. For others,
-    /// returns the pending entries of the consumer after this one. A limit of 0 stands for none, and `noack` is 1 for entries
-    /// that need no acknowledgement.
+    /// `group consumer id limit noack now`: for the ID `>`, delivers new entries, and returns null if there
+    /// are none. For others, returns the pending entries of the consumer after this one. A limit of 0 stands
+    /// for none, and `noack` is 1 for entries that need no acknowledgement.
     Read,
     /// `group id [id ...]`: returns the number of entries that were pending.
     Acknowledge,
-    /// `group now`: returns a summary of the pending entries. `group [IDLE millis] first last limit [consumer] now`: returns
-    /// these entries.
+    /// `group now`: returns a summary of the pending entries. `group [IDLE millis] first last limit
+    /// [consumer] now`: returns these entries.
     Pending,
-    /// `group consumer min-idle id [id ...] [options] now`: gives pending entries to another consumer, and returns them.
+    /// `group consumer min-idle id [id ...] [options] now`: gives pending entries to another consumer, and
+    /// returns them.
     Claim,
-    /// `group consumer min-idle first [COUNT count] [JUSTID] now`: the same for the next entries. Returns the one to go on with,
-    /// the claimed ones, and the IDs of those that were deleted.
+    /// `group consumer min-idle first [COUNT count] [JUSTID] now`: the same for the next entries. Returns the
+    /// one to go on with, the claimed ones, and the IDs of those that were deleted.
     ClaimNext,
     /// Describes the groups.
     List,
@@ -150,8 +152,8 @@ impl Group {
         pending
     }
 
-    /// Removes pending entries. Returns their number. There may be thousands of IDs and thousands of consumers, so it does not
-    /// look for each of them at each consumer.
+    /// Removes pending entries. Returns their number. There may be thousands of IDs and thousands of
+    /// consumers, so it does not look for each of them at each consumer.
     fn remove_pending(&mut self, ids: &BTreeSet<EntryId>) -> usize {
         let remove = |consumer: &mut Consumer| {
             let len = consumer.pending.len();
@@ -337,7 +339,8 @@ impl OpenStream<'_> {
         }
         new.iter().for_each(|(id, _)| group.advance(extent, *id));
         if !is_acknowledged {
-            // Rule stream.pending: An entry is pending for one consumer of a group, also if it is delivered again.
+            // Rule stream.pending: An entry is pending for one consumer of a group, also if it is delivered
+            // again.
             group.remove_pending(&new.iter().map(|(id, _)| *id).collect());
         }
         let (consumer, mut reply) = (group.consumer(consumer, now), vec![list(new.len())]);

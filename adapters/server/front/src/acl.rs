@@ -1,0 +1,249 @@
+//! Users and their permissions, as Redis clients know them from its access control lists.
+//!
+//! The list is the value of a key, so all nodes have the same. Each node follows it: a change takes
+//! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
+//! majority, it executes only commands that need none.
+
+mod access_log;
+mod caller;
+mod client;
+mod command;
+mod password;
+mod reserved_key;
+mod session;
+mod session_owner;
+mod user;
+
+pub(crate) use caller::{Caller, Place, parse};
+pub use client::Certificate;
+pub(crate) use client::{Client, ClientList};
+pub(crate) use session::{Permissions, Session};
+pub(crate) use user::User;
+
+use crate::command::{Login, escaped_excerpt};
+use crate::node::waits::{Topic, WaitEvent};
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use crate::sync::{Mutex, Semaphore};
+use access_log::{AccessLog, Refusal};
+use password::Passwords;
+use quorate_kv::keyspace::limits::VALUE_BYTES;
+use quorate_kv::keyspace::{Blob, OperationReply, Query};
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+/// Key of the list. Its value cannot be read by commands.
+pub(crate) const USERS_KEY: &str = "quorate:users";
+/// Time between two looks at the list.
+pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+/// A login waits so long for the latest list.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The user of clients that name none. It has all permissions and no password until that is changed.
+const DEFAULT_USER: &str = "default";
+const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
+/// The login of nodes by their certificates. No user can have this name. It joins the cluster and shows its
+/// state.
+const NODE_USER: &str = "a node";
+const NODE_RULES: &str =
+    "on +quorate.join +quorate.status +quorate.members +quorate.nodes +quorate.transactions +info +ping";
+static NODE: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::parse(NODE_RULES)));
+
+/// The list as it is stored: the rules of each user.
+type StoredUsers = BTreeMap<String, String>;
+
+/// The users, as a node knows them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UserList {
+    users: BTreeMap<String, Arc<User>>,
+    /// A majority has confirmed the list since the node has started.
+    is_confirmed: bool,
+}
+
+impl UserList {
+    /// The user with this name, if it may log in.
+    fn find(&self, name: &str) -> Option<Arc<User>> {
+        self.users.get(name).filter(|user| user.is_on).cloned()
+    }
+
+    fn node_user(&self) -> Arc<User> {
+        Arc::clone(&NODE)
+    }
+}
+
+/// The users of a cluster, and their logins at this node.
+#[derive(Debug)]
+pub(crate) struct Users {
+    node: Arc<Node>,
+    list: Mutex<Arc<UserList>>,
+    /// Hash of the password that this node demands from the default user.
+    node_password: Mutex<Option<String>>,
+    /// Held from reading the list to publishing it, so that an older one never replaces a newer one.
+    reading: Semaphore,
+    passwords: Passwords,
+    log: Arc<AccessLog>,
+}
+
+impl Users {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
+        let users = BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::parse(DEFAULT_RULES)))]);
+        Self {
+            list: Mutex::new(Arc::new(UserList { users, is_confirmed: false })),
+            node_password: Mutex::default(),
+            reading: Semaphore::new(1),
+            passwords: Passwords::new(Arc::clone(&node)),
+            log: Arc::new(AccessLog::new(node.timers.clone())),
+            node,
+        }
+    }
+
+    /// Sets the password that this node demands from the default user, besides those that the cluster has for
+    /// it. `None` if its hash cannot be computed.
+    pub(crate) async fn set_password(&self, password: &str) -> Option<()> {
+        let hash = self.passwords.hash(password.as_bytes()).await?;
+        let _reading = self.reading.acquire(1).await;
+        *self.node_password.lock() = Some(hash.clone());
+        let mut list = UserList::clone(&self.list());
+        let default = Arc::make_mut(list.users.entry(DEFAULT_USER.to_owned()).or_default());
+        // Until the list is read again, only the new password counts.
+        (default.is_open, default.passwords) = (false, vec![hash]);
+        self.replace(list);
+        Some(())
+    }
+
+    fn list(&self) -> Arc<UserList> {
+        Arc::clone(&self.list.lock())
+    }
+
+    /// Returns true if this node has read the list from a majority.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.list.lock().is_confirmed
+    }
+
+    /// Reads the latest list.
+    ///
+    /// # Errors
+    /// No majority answers.
+    pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
+        self.node.catch_up(self.node.placement.group(USERS_KEY.as_bytes())).await?;
+        if !self.is_confirmed() {
+            // No request has passed yet, so none sees a key that should have expired while the cluster was
+            // off.
+            self.node.timers.timeout(REFRESH_TIMEOUT, self.node.await_expiries()).await;
+        }
+        self.read_applied().await
+    }
+
+    /// Takes over a change that another node has made just now. Without a majority, the list stays as it is.
+    async fn catch_up(&self) {
+        self.node.timers.timeout(FOLLOW_INTERVAL, self.refresh()).await;
+    }
+
+    /// Reads the list as this node has applied it.
+    pub(crate) async fn read_applied(&self) -> Result<(), Unavailable> {
+        let (key, _reading) = (Blob::from(USERS_KEY), self.reading.acquire(1).await);
+        self.publish(self.node.query_local(self.node.placement.group(&key), Query::Get { key }).await?);
+        Ok(())
+    }
+
+    fn replace(&self, list: UserList) {
+        if *self.list() != list {
+            *self.list.lock() = Arc::new(list);
+            self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
+        }
+    }
+
+    fn publish(&self, stored: OperationReply) {
+        if !matches!(stored, OperationReply::Value(_)) {
+            return;
+        }
+        let mut users: BTreeMap<_, _> =
+            parse_list(&stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
+        let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
+        let password = self.node_password.lock().clone();
+        if let Some(password) = password {
+            default.is_open = false;
+            default.passwords.push(password);
+        }
+        let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
+        self.replace(UserList { users, is_confirmed: true });
+    }
+
+    /// Checks a name and a password. Returns the user.
+    ///
+    /// # Errors
+    /// The reply to the client, after a pause.
+    pub(crate) async fn log_in(&self, login: &Login, client: &Client) -> Result<(String, Arc<User>), Value> {
+        let name = login.user.as_ref().map_or(DEFAULT_USER.into(), |name| String::from_utf8_lossy(name));
+        self.catch_up().await;
+        let find = || self.list().find(&name);
+        if login.user.is_none() && find().is_some_and(|user| user.is_open) {
+            return Err(Value::error(
+                "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
+                 configuration is correct?",
+            ));
+        }
+        let mut attempt = self.passwords.attempt(client.ip()).await;
+        let mut checked = None;
+        for _ in 0..2 {
+            let user = find();
+            if checked.as_ref() != Some(&user) {
+                let (is_open, hashes) =
+                    user.as_ref().map_or((false, &[][..]), |user| (user.is_open, &user.passwords));
+                let is_valid;
+                (attempt, is_valid) = match is_open {
+                    true => (attempt.release(), true),
+                    false => self
+                        .passwords
+                        .verify(attempt, &name, &login.password, hashes)
+                        .await
+                        .ok_or(Unavailable::Stopped)?,
+                };
+                if let Some(user) = user.clone().filter(|_| is_valid) {
+                    return Ok((name.into_owned(), user));
+                }
+            }
+            checked = Some(user);
+            // Another node may have changed the user just now.
+            self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
+        }
+        let (user, client) = (escaped_excerpt(name.as_bytes()), client.describe());
+        if attempt.is_guess() {
+            tracing::warn!(code = "Q407", user, client, "wrong user name or password");
+        }
+        self.log.add(Refusal {
+            reason: "auth",
+            context: "toplevel",
+            object: "AUTH".to_owned(),
+            user,
+            client,
+        });
+        attempt.fail(&self.node.timers).await;
+        Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
+    }
+
+    /// Changes the list, unless another node changes it at the same time: then it tries again.
+    async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
+        let changed = reserved_key::change(&self.node, USERS_KEY, |stored| {
+            let mut users = parse_list(&stored);
+            let result = change(&mut users)?;
+            let value = serde_json::to_string(&users).expect("a map of strings has a JSON form");
+            if value.len() > VALUE_BYTES {
+                return Err(Value::error("OOM there are too many users and rules; delete some"));
+            }
+            Ok((value, result))
+        });
+        let result = changed.await?;
+        self.refresh().await?;
+        Ok(result)
+    }
+}
+
+/// The rules of each user in the stored list.
+fn parse_list(stored: &OperationReply) -> StoredUsers {
+    let OperationReply::Value(Some(value)) = stored else { return StoredUsers::new() };
+    serde_json::from_slice(value).unwrap_or_else(|error| {
+        tracing::error!(code = "Q408", %error, "the list of users is damaged, so nobody can log in");
+        BTreeMap::from([(DEFAULT_USER.to_owned(), String::new())])
+    })
+}

@@ -1,0 +1,216 @@
+//! The check of each command. Connections, `MULTI` and scripts pass all of theirs through [`parse`].
+
+use super::access_log::{AccessLog, Refusal};
+use super::session_owner::SessionOwner;
+use super::{Client, DEFAULT_RULES, DEFAULT_USER, USERS_KEY, User};
+use crate::command::script::{LockScript, ScriptCache};
+use crate::command::{
+    Access, Categories, Context, EVERY_KEY, NOT_ALLOWED, NOT_INSIDE_MULTI, NameKind, Order, ParseResult,
+    ParsedCommand, RESERVED_PREFIX, Row, escaped_excerpt as excerpt, unknown_subcommand, wrong_arity,
+};
+use crate::resp::{Request, Value};
+use crate::sync::Timers;
+use quorate_kv::keyspace::Blob;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+/// The first sentence is that of Redis.
+const NOT_LOGGED_IN: &str = "NOAUTH Authentication required. The commands of quorate read QUORATE_PASSWORD.";
+
+/// A user who is logged in.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) name: String,
+    pub(crate) user: Arc<User>,
+    pub(super) client: Arc<Client>,
+    pub(super) log: Arc<AccessLog>,
+}
+
+/// Where a command stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    TopLevel,
+    Multi,
+    Script,
+}
+
+/// Checks that the caller may execute a request, and parses it. The last argument has the scripts, the time
+/// of day and a random number.
+pub(crate) fn parse(
+    request: &Request<'_>,
+    row: Option<&'static Row>,
+    caller: Option<&Caller>,
+    place: Place,
+    (scripts, unix, random): (&ScriptCache, Duration, u64),
+) -> ParseResult {
+    let row =
+        row.ok_or_else(|| Value::error(format!("ERR unknown command '{}'", excerpt(request.part(0)))))?;
+    let (min, max) = row.arity;
+    if request.len() < min || min == max && request.len() > max {
+        return Err(wrong_arity(row.command()));
+    }
+    if place == Place::Script && row.has(Order::NO_SCRIPT) {
+        return Err(Value::error(NOT_ALLOWED));
+    }
+    if !row.has(Order::GUEST) {
+        caller.ok_or_else(|| Value::error(NOT_LOGGED_IN))?.check(request, row, place)?;
+    }
+    // It acts at once, also if the transaction is discarded.
+    if place == Place::Multi && row.name == "script" && request.is(1, "flush") {
+        return Err(Value::error(NOT_INSIDE_MULTI));
+    }
+    let may_run = &|script, keys: &[Blob]| caller.is_some_and(|caller| caller.may_run(script, keys));
+    let context = Context { scripts, unix, random, may_run };
+    match if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) } {
+        // As in Redis, a wrong argument lets only this command of the transaction fail. `PUBLISH` has no
+        // wrong ones, but a limit.
+        Err(error)
+            if place == Place::Multi
+                && error != unknown_subcommand(request)
+                && !row.name.ends_with("publish") =>
+        {
+            Ok(ParsedCommand::Reply(error))
+        }
+        parsed => parsed,
+    }
+}
+
+impl Caller {
+    /// The default user of no server.
+    pub(crate) fn unrestricted() -> Self {
+        let (user, log) = (User::parse(DEFAULT_RULES), AccessLog::new(Timers::new(Waker::noop().clone())));
+        Self {
+            name: DEFAULT_USER.to_owned(),
+            user: user.into(),
+            client: Client::new(0, None, None).into(),
+            log: log.into(),
+        }
+    }
+
+    fn check(&self, request: &Request<'_>, row: &Row, place: Place) -> Result<(), Value> {
+        if !self.user.allows_command(row, request.part(1)) {
+            let (name, command) = (excerpt(self.name.as_bytes()), row.command());
+            self.log_refusal("command", place, command.as_bytes());
+            return Err(Value::error(format!(
+                "NOPERM User {name} has no permissions to run the '{command}' command"
+            )));
+        }
+        if row.has(Order::AUDITED) {
+            tracing::info!(target: "audit", user = self.name, client = self.client.describe(), "{}", describe(request));
+        }
+        let mut checked = Ok(());
+        row.keys.visit(request, &mut |at, access| {
+            if checked.is_ok() {
+                checked = self.check_name(row, (at != EVERY_KEY).then(|| request.part(at)), access, place);
+            }
+        });
+        checked
+    }
+
+    /// `None` stands for all keys.
+    fn check_name(&self, row: &Row, name: Option<&[u8]>, access: Access, place: Place) -> Result<(), Value> {
+        let (what, is_allowed) = match (row.keys.kind, name) {
+            (_, None) => ("key", self.user.allows_all_keys()),
+            (NameKind::Key | NameKind::Name, Some(key)) => ("key", self.allows_key(key, access)),
+            (kind, Some(channel)) => {
+                ("channel", self.user.allows_channel(channel, kind == NameKind::Pattern))
+            }
+        };
+        let name = name.unwrap_or(b"*");
+        if !is_allowed {
+            self.log_refusal(what, place, name);
+            return Err(Value::error(format!("NOPERM No permissions to access a {what}")));
+        }
+        if name.starts_with(RESERVED_PREFIX)
+            && row.keys.kind == NameKind::Key
+            && row.categories.intersects(Categories::WRITE)
+        {
+            return Err(Value::error("ERR keys that begin with 'quorate:' belong to the cluster"));
+        }
+        Ok(())
+    }
+
+    fn allows_key(&self, key: &[u8], access: Access) -> bool {
+        // The keys of other databases begin like those of the cluster. A pattern does not mean them.
+        let is_allowed = self.user.allows_all_keys()
+            || !key.starts_with(RESERVED_PREFIX) && self.user.allows_key(key, access);
+        // Nobody reads the hashes of passwords.
+        is_allowed && key != USERS_KEY.as_bytes()
+    }
+
+    /// Returns true if no command of a script could be refused.
+    fn may_run(&self, script: LockScript, keys: &[Blob]) -> bool {
+        let is_allowed = |name: &str| {
+            Row::find(name.as_bytes(), b"").is_some_and(|row| self.user.allows_command(row, b""))
+        };
+        keys.iter().all(|key| !key.starts_with(RESERVED_PREFIX) && self.allows_key(key, Access::FULL))
+            && (self.user.allows_all_commands() || script.commands().all(is_allowed))
+    }
+
+    fn log_refusal(&self, reason: &'static str, place: Place, object: &[u8]) {
+        let context = match place {
+            Place::TopLevel => "toplevel",
+            Place::Multi => "multi",
+            Place::Script => "lua",
+        };
+        let (object, user, client) = (excerpt(object), self.name.clone(), self.client.describe());
+        self.log.add(Refusal { reason, context, object, user, client });
+    }
+
+    /// The owner of the lock sessions that this user may use; `None` if it may use all.
+    pub(crate) fn session_owner(&self) -> Option<SessionOwner> {
+        (!self.user.allows_all_keys()).then(|| SessionOwner::new(&self.name))
+    }
+
+    /// Returns true if the user may know that a key exists.
+    pub(crate) fn sees(&self, key: &[u8]) -> bool {
+        self.user.allows_key(key, Access::NONE)
+    }
+}
+
+/// A request without passwords, for the audit log.
+fn describe(request: &Request<'_>) -> String {
+    /// Length of the longest rule of a user.
+    const PART_BYTES: usize = 256;
+    /// A user can have fewer rules.
+    const PARTS: usize = 512;
+    let is_setting = request.is(0, "config");
+    let part = |index| match request.part(index) {
+        // The value of a setting. Clients of Redis set passwords in this way.
+        _ if is_setting && index > 2 && index % 2 == 1 => "(value)".to_owned(),
+        [b'>' | b'<' | b'#' | b'!', ..] => "(password)".to_owned(),
+        part => match part.split_at_checked(PART_BYTES) {
+            Some((start, [_, ..])) => format!("{}...", start.escape_ascii()),
+            Some((_, [])) | None => part.escape_ascii().to_string(),
+        },
+    };
+    let mut parts: Vec<_> = (0..request.len().min(PARTS)).map(part).collect();
+    parts.extend(request.len().checked_sub(PARTS + 1).map(|left| format!("... ({} more)", left + 1)));
+    parts.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::resp::Parts;
+
+    #[test]
+    fn audit_log_has_all_rules_of_a_user_and_no_password() {
+        let describe = |words: &str| {
+            let mut parts = Parts::default();
+            words.split(' ').for_each(|word| parts.push(word.as_bytes()));
+            super::describe(&parts.request())
+        };
+        let rules = "~key ".repeat(100);
+        assert_eq!(
+            describe(&format!("ACL SETUSER ann >secret {rules}+@all")),
+            format!("ACL SETUSER ann (password) {rules}+@all")
+        );
+        assert_eq!(
+            describe("CONFIG SET requirepass secret maxmemory 1"),
+            "CONFIG SET requirepass (value) maxmemory (value)"
+        );
+        assert!(describe(&"~key ".repeat(1000)).ends_with("~key ... (489 more)"));
+        assert!(describe(&"k".repeat(257)).ends_with("k..."));
+    }
+}

@@ -1,0 +1,84 @@
+//! The clients of this node, for logs and `CLIENT LIST`.
+
+use crate::sync::Mutex;
+use quorate_kv::keyspace::Blob;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The owner of the certificate that a client has presented.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Certificate {
+    /// A node of the cluster.
+    Node,
+    /// The user with this name.
+    User(String),
+}
+
+/// The other end of a connection.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) id: i64,
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) certificate: Option<Certificate>,
+    /// It waits for an element, a lock or a step.
+    pub(crate) is_blocked: AtomicBool,
+    name: Mutex<Option<Blob>>,
+}
+
+impl Client {
+    pub(crate) const fn new(id: i64, address: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
+        Self { id, address, certificate, is_blocked: AtomicBool::new(false), name: Mutex::new(None) }
+    }
+
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.address.map_or(Ipv4Addr::UNSPECIFIED.into(), |address| address.ip())
+    }
+
+    /// The name that it has given itself.
+    pub(crate) fn name(&self) -> Option<Blob> {
+        self.name.lock().clone()
+    }
+
+    pub(crate) fn rename(&self, name: Option<Blob>) {
+        *self.name.lock() = name;
+    }
+
+    /// As in the `CLIENT LIST` of Redis.
+    pub(crate) fn describe(&self) -> String {
+        let address = self.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
+        format!("id={} addr={address}", self.id)
+    }
+}
+
+/// The connected clients. Job libraries find their workers among them by their names.
+#[derive(Debug, Default)]
+pub(crate) struct ClientList(Mutex<Vec<Weak<Client>>>);
+
+impl ClientList {
+    /// Adds a client, which is in the list until it is dropped.
+    pub(crate) fn add(&self, client: Client) -> Arc<Client> {
+        let client = Arc::new(client);
+        let mut clients = self.0.lock();
+        clients.retain(|client| client.strong_count() > 0);
+        clients.push(Arc::downgrade(&client));
+        client
+    }
+
+    /// The number of clients, and of those that are blocked.
+    pub(crate) fn count(&self) -> (usize, usize) {
+        let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        (clients.len(), clients.iter().filter(|client| client.is_blocked.load(Ordering::Relaxed)).count())
+    }
+
+    /// A line for each client.
+    pub(crate) fn describe(&self) -> String {
+        let clients = self.0.lock();
+        let describe = |client: Arc<Client>| {
+            let name =
+                client.name().map_or_else(String::new, |name| String::from_utf8_lossy(&name).into_owned());
+            format!("{} name={name}\n", client.describe())
+        };
+        clients.iter().filter_map(Weak::upgrade).map(describe).collect()
+    }
+}

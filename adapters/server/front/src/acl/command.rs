@@ -1,0 +1,156 @@
+//! The subcommands of `ACL`.
+
+use super::session_owner::SessionOwner;
+use super::{DEFAULT_RULES, DEFAULT_USER, StoredUsers, User, Users};
+use crate::command::{AclCommand, Categories, ROWS, escaped_excerpt};
+use crate::node::Node;
+use crate::resp::Value;
+use quorate_kv::keyspace::Blob;
+use std::fmt::Write;
+
+/// Maximum length of a name.
+const NAME_BYTES: usize = 64;
+
+impl Users {
+    /// Executes a subcommand of `ACL`.
+    pub(crate) async fn execute(&self, command: AclCommand) -> Value {
+        let texts = |texts: &mut dyn Iterator<Item = &str>| Value::Array(texts.map(Value::text).collect());
+        if matches!(command, AclCommand::GetUser(_) | AclCommand::List | AclCommand::Users) {
+            self.catch_up().await;
+        }
+        match command {
+            AclCommand::SetUser { name, rules } => {
+                self.set_user(&name, rules).await.map_or_else(|error| error, |()| Value::OK)
+            }
+            AclCommand::DelUser(names) => {
+                let delete = |users: &mut StoredUsers| {
+                    let is_deleted = |name: &&Blob| users.remove(&*String::from_utf8_lossy(name)).is_some();
+                    Ok(names.iter().filter(is_deleted).count())
+                };
+                if names.iter().any(|name| **name == *DEFAULT_USER.as_bytes()) {
+                    return Value::error("ERR The 'default' user cannot be removed");
+                }
+                let deleted = self.change(delete).await;
+                deleted.map_or_else(|error| error, |count| Value::Integer(count as i64))
+            }
+            AclCommand::GetUser(name) => {
+                let list = self.list();
+                list.users.get(&*String::from_utf8_lossy(&name)).map_or(Value::Null, |user| describe(user))
+            }
+            AclCommand::List => {
+                let list = self.list();
+                let lines = list.users.iter().map(|(name, user)| format!("user {name} {}", user.rules()));
+                Value::Array(lines.map(|line| Value::text(&line)).collect())
+            }
+            AclCommand::Users => texts(&mut self.list().users.keys().map(String::as_str)),
+            AclCommand::Categories => texts(&mut Categories::names()),
+            AclCommand::Category(name) => match Categories::named(&String::from_utf8_lossy(&name)) {
+                Some(category) => texts(
+                    &mut ROWS.iter().filter(|row| row.categories.intersects(category)).map(|row| row.name),
+                ),
+                None => Value::error(format!("ERR Unknown category '{}'", escaped_excerpt(&name))),
+            },
+            AclCommand::GeneratePassword(bits) => Value::text(&generate_password(&self.node, bits.into())),
+            AclCommand::Log(count) => self.log.show(count),
+            AclCommand::ResetLog => {
+                self.log.reset();
+                Value::OK
+            }
+        }
+    }
+
+    async fn set_user(&self, name: &Blob, rules: Vec<Blob>) -> Result<(), Value> {
+        let is_valid = |name: &&str| {
+            (1..=NAME_BYTES).contains(&name.len())
+                && !name.contains(|letter: char| letter.is_whitespace() || letter.is_control())
+        };
+        let name = str::from_utf8(name).ok().filter(is_valid).ok_or_else(|| {
+            Value::error(format!("ERR a user name has 1 to {NAME_BYTES} bytes, and no spaces"))
+        })?;
+        let refuse = |rule: &str, reason: &str| {
+            // It may be a password.
+            let rule = if rule.starts_with(['>', '<', '#', '!']) { &rule[..1] } else { rule };
+            let rule = escaped_excerpt(rule.as_bytes());
+            Value::error(format!("ERR Error in ACL SETUSER modifier '{rule}': {reason}"))
+        };
+        let mut hashed = Vec::new();
+        for rule in &rules {
+            let rule = str::from_utf8(rule).map_err(|_| Value::error("ERR rules are texts in UTF-8"))?;
+            hashed.push(match rule.as_bytes() {
+                [b'>', password @ ..] => {
+                    let hash = self.passwords.hash(password).await;
+                    format!("#{}", hash.ok_or_else(|| refuse(rule, "its hash cannot be computed"))?)
+                }
+                [b'<', password @ ..] => {
+                    let known = self.list().users.get(name).map(|user| user.passwords.clone());
+                    let hash = self.passwords.find(password, &known.unwrap_or_default()).await;
+                    format!("!{}", hash.unwrap_or_default())
+                }
+                _ => rule.to_owned(),
+            });
+        }
+        let set = |users: &mut StoredUsers| {
+            if let Some(other) = find_session_sharer(users, name) {
+                return Err(Value::error(format!(
+                    "ERR choose another name: '{name}' could use the lock sessions of '{other}'"
+                )));
+            }
+            let default = if name == DEFAULT_USER { DEFAULT_RULES } else { "" };
+            let mut user = User::parse(users.get(name).map_or(default, String::as_str));
+            hashed.iter().try_for_each(|rule| user.apply(rule).map_err(|reason| refuse(rule, &reason)))?;
+            users.insert(name.to_owned(), user.rules());
+            Ok(())
+        };
+        self.change(set).await
+    }
+}
+
+/// Another user whose lock sessions have the same mark as those of a new one.
+fn find_session_sharer<'u>(users: &'u StoredUsers, name: &str) -> Option<&'u str> {
+    if name == DEFAULT_USER || users.contains_key(name) {
+        return None;
+    }
+    let (owner, known) = (SessionOwner::new(name), users.keys().map(String::as_str));
+    known.chain([DEFAULT_USER]).find(|known| SessionOwner::new(known) == owner)
+}
+
+/// The reply to `ACL GETUSER`.
+fn describe(user: &User) -> Value {
+    let texts = |texts: Vec<&str>| Value::Array(texts.into_iter().map(Value::text).collect());
+    Value::map([
+        ("flags", texts(user.flags())),
+        ("passwords", texts(user.passwords.iter().map(String::as_str).collect())),
+        ("commands", Value::text(&user.command_rules())),
+        ("keys", Value::text(&user.key_rules())),
+        ("channels", Value::text(&user.channel_rules())),
+        ("selectors", Value::Array(Vec::new())),
+    ])
+}
+
+/// Random hexadecimal digits.
+fn generate_password(node: &Node, bits: usize) -> String {
+    let digits = bits.div_ceil(4);
+    let mut password = String::new();
+    while password.len() < digits {
+        for byte in node.secret_bytes().as_ref() {
+            let _ = write!(password, "{byte:02x}");
+        }
+    }
+    password.truncate(digits);
+    password
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_user_shares_no_lock_sessions_with_another() {
+        let users = |name: &str| StoredUsers::from([(name.to_owned(), String::new())]);
+        // These names have the same hash in 20 bits.
+        let (one, other) = ("user231", "user581");
+        assert_eq!(find_session_sharer(&users(one), other), Some(one));
+        assert_eq!(find_session_sharer(&users("ann"), other), None);
+        assert_eq!(find_session_sharer(&users(other), other), None);
+    }
+}

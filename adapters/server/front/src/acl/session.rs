@@ -1,0 +1,143 @@
+//! The login of a connection.
+
+use super::{Caller, Certificate, Client, DEFAULT_USER, NODE_USER, User, UserList, Users};
+use std::sync::Arc;
+
+/// The login of a connection. It follows changes of the user's permissions.
+#[derive(Clone, Debug)]
+pub(crate) struct Session {
+    users: Arc<Users>,
+    /// The list at the last look.
+    seen: Option<Arc<UserList>>,
+    client: Arc<Client>,
+    caller: Option<Arc<Caller>>,
+    /// The client was logged in by default before this node knew the users.
+    is_provisional: bool,
+}
+
+/// What has become of the permissions of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Permissions {
+    /// It may do all that it could before.
+    Kept,
+    Reduced,
+    /// The user was removed or switched off.
+    Withdrawn,
+}
+
+impl Session {
+    pub(crate) fn new(users: Arc<Users>, client: Arc<Client>) -> Self {
+        let mut session = Self { users, seen: None, client, caller: None, is_provisional: false };
+        session.reset();
+        session
+    }
+
+    /// Logs the client in as the owner of its certificate, or else as the default user if that has no
+    /// password.
+    pub(crate) fn reset(&mut self) {
+        let users = self.users.list();
+        let user = match &self.client.certificate {
+            Some(Certificate::Node) => Some((NODE_USER, users.node_user())),
+            Some(Certificate::User(name)) => users.find(name).map(|user| (name.as_str(), user)),
+            None => users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER, user)),
+        };
+        self.caller = user.map(|(name, user)| self.new_caller(name.to_owned(), user));
+        (self.is_provisional, self.seen) = (!users.is_confirmed, Some(users));
+    }
+
+    fn new_caller(&self, name: String, user: Arc<User>) -> Arc<Caller> {
+        Arc::new(Caller { name, user, client: Arc::clone(&self.client), log: Arc::clone(&self.users.log) })
+    }
+
+    /// Logs the client in as a user whose password was checked. The next request takes over changes since
+    /// then.
+    pub(crate) fn log_in(&mut self, name: String, user: Arc<User>) {
+        // The latest list may have been seen while the password was checked against an earlier one.
+        (self.seen, self.is_provisional) = (None, false);
+        self.caller = Some(self.new_caller(name, user));
+    }
+
+    pub(crate) const fn client(&self) -> &Arc<Client> {
+        &self.client
+    }
+
+    pub(crate) const fn caller(&self) -> Option<&Arc<Caller>> {
+        self.caller.as_ref()
+    }
+
+    /// Returns true if this node knew the users of the cluster at the last look.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.seen.as_ref().is_some_and(|users| users.is_confirmed)
+    }
+
+    /// Takes over changes of the permissions. A client whose permissions are withdrawn is logged out.
+    pub(crate) fn refresh(&mut self) -> Permissions {
+        if self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &self.users.list.lock())) {
+            return Permissions::Kept;
+        }
+        if self.is_provisional {
+            self.reset();
+            return Permissions::Kept;
+        }
+        let was_confirmed = self.is_confirmed();
+        let users = self.seen.insert(self.users.list());
+        let Some(caller) = &mut self.caller else { return Permissions::Kept };
+        let user = if caller.name == NODE_USER { Some(users.node_user()) } else { users.find(&caller.name) };
+        // Before this node knew the users, it may have accepted any password.
+        let was_checked = |user: &Arc<User>| was_confirmed || user.is_open || !caller.user.is_open;
+        match user.filter(was_checked) {
+            None => {
+                self.caller = None;
+                Permissions::Withdrawn
+            }
+            Some(user) if user == caller.user => Permissions::Kept,
+            Some(user) => {
+                let before = std::mem::replace(&mut Arc::make_mut(caller).user, user);
+                if caller.user.includes(&before) { Permissions::Kept } else { Permissions::Reduced }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::Node;
+    use quorate_kv::keyspace::OperationReply;
+
+    #[test]
+    fn login_before_the_users_are_known_ends_if_its_password_was_not_checked() {
+        for (stored, permissions) in
+            [("off ~* +@all", Permissions::Withdrawn), ("on nopass ~* +@all", Permissions::Reduced)]
+        {
+            let users = Arc::new(Users::new(Node::for_tests()));
+            let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
+            let default = users.list().find(DEFAULT_USER).expect("it has no password yet");
+            session.log_in(DEFAULT_USER.to_owned(), default);
+            let list = format!("{{\"default\": \"{stored}\"}}");
+            users.publish(OperationReply::Value(Some(list.as_str().into())));
+            assert_eq!(session.refresh(), permissions);
+            assert_eq!(session.caller().is_some(), permissions == Permissions::Reduced);
+        }
+    }
+
+    #[test]
+    fn login_ends_if_its_user_was_changed_while_the_password_was_checked() {
+        for (later, permissions) in [
+            ("{}", Permissions::Withdrawn),
+            (r#"{"ann": "off nopass"}"#, Permissions::Withdrawn),
+            (r#"{"ann": "on"}"#, Permissions::Withdrawn),
+            (r#"{"ann": "on nopass +get"}"#, Permissions::Kept),
+            (r#"{"ann": "on nopass"}"#, Permissions::Kept),
+        ] {
+            let users = Arc::new(Users::new(Node::for_tests()));
+            users.publish(OperationReply::Value(Some(r#"{"ann": "on nopass"}"#.into())));
+            let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
+            let ann = users.list().find("ann").expect("she is on");
+            users.publish(OperationReply::Value(Some(later.into())));
+            session.refresh();
+            session.log_in("ann".to_owned(), ann);
+            assert_eq!(session.refresh(), permissions, "{later}");
+        }
+    }
+}

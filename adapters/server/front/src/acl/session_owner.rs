@@ -1,0 +1,43 @@
+//! Marks the lock sessions of a user, since others can guess their numbers.
+
+use sha1::{Digest, Sha1};
+
+/// Bits of a client number that remain random. They tell the sessions of one user apart.
+const RANDOM_BITS: u32 = 43;
+
+/// The user of a lock session, as 20 bits in the number with which it was opened. All nodes compute the same
+/// ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SessionOwner(u64);
+
+impl SessionOwner {
+    pub(super) fn new(user: &str) -> Self {
+        let [first, second, third, ..] = <[u8; 20]>::from(Sha1::digest(user));
+        Self(u64::from(u32::from_be_bytes([0, first, second, third]) >> 4))
+    }
+
+    /// The number for a session of this user, from the one that its client has chosen.
+    pub(crate) const fn mark(self, client: u64) -> u64 {
+        self.0 << RANDOM_BITS | client & ((1 << RANDOM_BITS) - 1)
+    }
+
+    pub(crate) const fn has_marked(self, client: u64) -> bool {
+        client >> RANDOM_BITS == self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_belongs_to_the_user_who_has_opened_it() {
+        let [ann, bob] = ["ann", "bob"].map(SessionOwner::new);
+        for client in [0, 1, i64::MAX as u64] {
+            assert!(ann.has_marked(ann.mark(client)) && !bob.has_marked(ann.mark(client)));
+            assert!(ann.mark(client) <= i64::MAX as u64);
+        }
+        // Nodes of other releases know the sessions, too.
+        assert_eq!(ann, SessionOwner(0x744cb));
+    }
+}

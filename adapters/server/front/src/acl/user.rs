@@ -1,0 +1,351 @@
+//! One user: who may log in, and what the rules of `ACL SETUSER` allow.
+
+use crate::command::{Access, Categories, ROWS, Row};
+use crate::glob::is_match;
+use std::fmt::Write;
+
+/// Maximum number of passwords, of patterns and of rules for commands.
+const MAX_RULES: usize = 128;
+/// Each password takes as long as the others when one is checked.
+const MAX_PASSWORDS: usize = 4;
+/// Maximum length of a pattern, since each key is compared with it.
+const MAX_PATTERN_BYTES: usize = 256;
+
+/// A user and its permissions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct User {
+    pub(crate) is_on: bool,
+    /// Logs in without a password, or with any.
+    pub(crate) is_open: bool,
+    /// Hashes of the passwords.
+    pub(crate) passwords: Vec<String>,
+    keys: Vec<(Access, String)>,
+    channels: Vec<String>,
+    /// The last rule for a command counts. Without one, it is not allowed.
+    commands: Vec<CommandRule>,
+}
+
+/// Commands with subcommands, which can have rules of their own.
+const CONTAINERS: &[&str] = &[
+    "acl", "client", "cluster", "command", "config", "function", "memory", "pubsub", "script", "sentinel",
+    "xgroup", "xinfo",
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct CommandRule {
+    allows: bool,
+    /// `get`, `config|get` or `@read`.
+    scope: String,
+    /// What the scope names, if it begins with `@`.
+    categories: Option<Categories>,
+}
+
+impl CommandRule {
+    fn covers(&self, row: &Row, subcommand: &[u8]) -> bool {
+        match (self.categories, self.scope.split_once('|')) {
+            (Some(categories), _) => row.categories.intersects(categories),
+            (None, Some((name, part))) => {
+                name == row.command() && subcommand.eq_ignore_ascii_case(part.as_bytes())
+            }
+            (None, None) => self.scope == row.command(),
+        }
+    }
+}
+
+impl User {
+    /// A user with these rules, separated by spaces. It is off if this release does not know one of them: the
+    /// rule may have withdrawn a right.
+    pub(crate) fn parse(rules: &str) -> Self {
+        let (mut user, mut is_known) = (Self::default(), true);
+        for rule in rules.split(' ').filter(|rule| !rule.is_empty()) {
+            if let Err(error) = user.apply(rule) {
+                tracing::warn!(code = "Q406", "a user cannot log in, because of the rule '{rule}': {error}");
+                is_known = false;
+            }
+        }
+        user.is_on &= is_known;
+        user
+    }
+
+    /// Applies a rule of `ACL SETUSER`. Passwords are hashed already.
+    ///
+    /// # Errors
+    /// The rule is not valid; the message says why.
+    pub(crate) fn apply(&mut self, rule: &str) -> Result<(), String> {
+        if rule.len() > MAX_PATTERN_BYTES
+            || rule.contains(|letter: char| letter.is_whitespace() || letter == '\0')
+        {
+            return Err(format!("a rule has at most {MAX_PATTERN_BYTES} bytes, and no spaces"));
+        }
+        match rule.to_ascii_lowercase().as_str() {
+            "on" => self.is_on = true,
+            "off" => self.is_on = false,
+            "nopass" => (self.is_open, self.passwords) = (true, Vec::new()),
+            "resetpass" => (self.is_open, self.passwords) = (false, Vec::new()),
+            "resetkeys" => self.keys.clear(),
+            "resetchannels" => self.channels.clear(),
+            "allkeys" => return self.apply("~*"),
+            "allchannels" => return self.apply("&*"),
+            "allcommands" => return self.apply("+@all"),
+            "nocommands" => return self.apply("-@all"),
+            "reset" => *self = Self::default(),
+            // The only state of these options here.
+            "sanitize-payload" | "clearselectors" => {}
+            lower => match rule.split_at_checked(1) {
+                Some(("+", _)) => self.set_commands(true, &lower[1..])?,
+                Some(("-", _)) => self.set_commands(false, &lower[1..])?,
+                Some(("~", pattern)) => self.add_keys(Access::FULL, pattern)?,
+                Some(("%", rest)) => {
+                    let (access, pattern) = rest.split_once('~').ok_or("Syntax error")?;
+                    let access = match access.to_ascii_lowercase().as_str() {
+                        "r" => Access::READ,
+                        "w" => Access::WRITE,
+                        "rw" | "wr" => Access::FULL,
+                        _ => return Err("Syntax error".to_owned()),
+                    };
+                    self.add_keys(access, pattern)?;
+                }
+                Some(("&", pattern)) if self.channels.iter().any(|channel| channel == pattern) => {}
+                Some(("&", pattern)) => self.channels.push(pattern.to_owned()),
+                Some(("#", hash)) => {
+                    if !super::password::is_hash(hash) {
+                        return Err("a hash begins with $argon2id$; use >password instead".to_owned());
+                    }
+                    self.is_open = false;
+                    if !self.passwords.iter().any(|password| password == hash) {
+                        self.passwords.push(hash.to_owned());
+                    }
+                }
+                Some(("!", hash)) => {
+                    let count = self.passwords.len();
+                    self.passwords.retain(|password| password != hash);
+                    if self.passwords.len() == count {
+                        return Err(
+                            "The password you are trying to remove from the user does not exist".to_owned()
+                        );
+                    }
+                }
+                _ => return Err("Syntax error".to_owned()),
+            },
+        }
+        if self.passwords.len() > MAX_PASSWORDS {
+            return Err(format!("a user has at most {MAX_PASSWORDS} passwords"));
+        }
+        if [self.keys.len(), self.channels.len(), self.commands.len()]
+            .into_iter()
+            .any(|count| count > MAX_RULES)
+        {
+            return Err(format!("a user has at most {MAX_RULES} rules of a kind"));
+        }
+        Ok(())
+    }
+
+    fn set_commands(&mut self, allows: bool, scope: &str) -> Result<(), String> {
+        let categories = scope.strip_prefix('@').and_then(Categories::named);
+        let (command, subcommand) =
+            scope.split_once('|').map_or((scope, None), |(command, name)| (command, Some(name)));
+        let is_valid = match (Row::find(command.as_bytes(), b""), subcommand) {
+            (Some(_), Some(subcommand)) => CONTAINERS.contains(&command) && !subcommand.is_empty(),
+            (Some(_), None) => true,
+            // Rules for Redis forbid commands that this server lacks.
+            (None, _) => {
+                categories.is_some()
+                    || !allows && command.starts_with(|first: char| first.is_ascii_alphabetic())
+            }
+        };
+        if !is_valid {
+            return Err("Unknown command or category name in ACL".to_owned());
+        }
+        // The new rule covers these.
+        let is_covered = |old: &str| {
+            scope == "@all"
+                || old == scope
+                || old.split_once('|').is_some_and(|(command, _)| command == scope)
+        };
+        self.commands.retain(|rule| !is_covered(&rule.scope));
+        if allows || scope != "@all" {
+            self.commands.push(CommandRule { allows, scope: scope.to_owned(), categories });
+        }
+        Ok(())
+    }
+
+    fn add_keys(&mut self, access: Access, pattern: &str) -> Result<(), String> {
+        if self.allows_all_keys() && (access, pattern) != (Access::FULL, "*") {
+            return Err("Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any \
+                        effect. Try 'resetkeys' to start with an empty list of patterns"
+                .to_owned());
+        }
+        match self.keys.iter_mut().find(|(_, known)| known == pattern) {
+            Some((known, _)) => {
+                *known = Access { reads: known.reads || access.reads, writes: known.writes || access.writes };
+            }
+            None => self.keys.push((access, pattern.to_owned())),
+        }
+        let is_all = |(access, pattern): &(Access, String)| *access == Access::FULL && pattern == "*";
+        if self.keys.iter().any(is_all) {
+            self.keys.retain(is_all);
+        }
+        Ok(())
+    }
+
+    /// Returns true if this user may certainly do all that another one may.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        let has_keys = |(access, pattern): &(Access, String)| {
+            self.keys.iter().any(|(own, of)| own.includes(*access) && (of == pattern || of == "*"))
+        };
+        let has_channels = |pattern: &String| self.allows_channel(pattern.as_bytes(), true);
+        let scopes = self
+            .commands
+            .iter()
+            .chain(&other.commands)
+            .map(|rule| &*rule.scope)
+            .chain(ROWS.iter().map(|row| row.name));
+        let mut commands = scopes.map(|scope| scope.split_once('|').unwrap_or((scope, "")));
+        let has_command = |(command, subcommand): (&str, &str)| {
+            let is_allowed = |user: &Self, row| user.allows_command(row, subcommand.as_bytes());
+            Row::find(command.as_bytes(), subcommand.as_bytes())
+                .is_none_or(|row| is_allowed(self, row) || !is_allowed(other, row))
+        };
+        other.keys.iter().all(has_keys)
+            && other.channels.iter().all(has_channels)
+            && commands.all(has_command)
+    }
+
+    pub(crate) fn allows_command(&self, row: &Row, subcommand: &[u8]) -> bool {
+        let last = self.commands.iter().rev().find(|rule| rule.covers(row, subcommand));
+        last.is_some_and(|rule| rule.allows)
+    }
+
+    pub(crate) fn allows_all_commands(&self) -> bool {
+        matches!(&*self.commands, [CommandRule { allows: true, scope, .. }] if scope == "@all")
+    }
+
+    pub(crate) fn allows_all_keys(&self) -> bool {
+        matches!(&*self.keys, [(Access::FULL, pattern)] if pattern == "*")
+    }
+
+    pub(crate) fn allows_key(&self, key: &[u8], needed: Access) -> bool {
+        self.keys.iter().any(|(access, pattern)| {
+            access.includes(needed) && (pattern == "*" || is_match(pattern.as_bytes(), key))
+        })
+    }
+
+    /// A client that subscribes to a pattern needs the right to the same pattern, or to all channels.
+    pub(crate) fn allows_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+        self.channels.iter().any(|channel| {
+            channel == "*"
+                || if is_pattern { channel.as_bytes() == name } else { is_match(channel.as_bytes(), name) }
+        })
+    }
+
+    /// The rules for its login, without its passwords.
+    pub(crate) fn flags(&self) -> Vec<&'static str> {
+        let state = if self.is_on { "on" } else { "off" };
+        if self.is_open { vec![state, "nopass"] } else { vec![state] }
+    }
+
+    pub(crate) fn command_rules(&self) -> String {
+        let mut text = String::new();
+        if self.commands.first().is_none_or(|first| first.scope != "@all") {
+            text.push_str("-@all");
+        }
+        for CommandRule { allows, scope, .. } in &self.commands {
+            let space = if text.is_empty() { "" } else { " " };
+            let _ = write!(text, "{space}{}{scope}", if *allows { '+' } else { '-' });
+        }
+        text
+    }
+
+    pub(crate) fn key_rules(&self) -> String {
+        let rule = |(access, pattern): &(Access, String)| match access {
+            Access { reads: true, writes: true } => format!("~{pattern}"),
+            Access { reads: true, .. } => format!("%R~{pattern}"),
+            Access { .. } => format!("%W~{pattern}"),
+        };
+        self.keys.iter().map(rule).collect::<Vec<_>>().join(" ")
+    }
+
+    pub(crate) fn channel_rules(&self) -> String {
+        self.channels.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
+    }
+
+    /// All rules, for [`parse`](Self::parse).
+    pub(crate) fn rules(&self) -> String {
+        let passwords = self.passwords.iter().map(|hash| format!("#{hash}"));
+        let mut rules: Vec<_> = self.flags().into_iter().map(str::to_owned).chain(passwords).collect();
+        rules.extend([self.key_rules(), self.channel_rules(), self.command_rules()]);
+        rules.retain(|rule| !rule.is_empty());
+        rules.join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_rule_for_a_command_counts() {
+        let allows = |rules: &str, command: &str, subcommand: &str| {
+            let row = Row::find(command.as_bytes(), subcommand.as_bytes()).expect("a command");
+            User::parse(rules).allows_command(row, subcommand.as_bytes())
+        };
+        let allowed =
+            |command, subcommand| allows("on +@read -get +config|get -@dangerous +keys", command, subcommand);
+        assert!(allowed("mget", "key") && allowed("keys", "*"));
+        assert!(!allowed("get", "key") && !allowed("set", "key") && !allowed("config", "GET"));
+        let rules = "on +@all -config +config|get -debug";
+        assert!(allows(rules, "config", "GET") && !allows(rules, "config", "SET") && !allows("", "ping", ""));
+    }
+
+    #[test]
+    fn user_includes_one_with_fewer_permissions() {
+        let user = |more: &str| User::parse(&format!("on ~a &news +@read {more}"));
+        for more in ["~b", "&*", "+set", "+config|get", "allkeys +@all"] {
+            assert!(user(more).includes(&user("")) && !user("").includes(&user(more)), "{more}");
+        }
+    }
+
+    #[test]
+    fn key_needs_a_pattern_that_allows_its_whole_use() {
+        let user = User::parse("~own:* %R~shared:* %W~log");
+        for (key, access, is_allowed) in [
+            ("own:1", Access::FULL, true),
+            ("shared:1", Access::READ, true),
+            ("shared:1", Access::WRITE, false),
+            ("log", Access::WRITE, true),
+            ("log", Access::FULL, false),
+            ("other", Access::NONE, false),
+        ] {
+            assert_eq!(user.allows_key(key.as_bytes(), access), is_allowed, "{key}");
+        }
+        assert!(!user.allows_all_keys() && User::parse("%R~* %W~*").allows_all_keys());
+    }
+
+    #[test]
+    fn rules_are_written_in_a_form_that_makes_the_same_user() {
+        for (rules, written) in [
+            ("on nopass ~* &* +@all", "on nopass ~* &* +@all"),
+            ("", "off -@all"),
+            ("ON %R~a %W~a ~b +GET +config|get +config -@all +set", "on ~a ~b -@all +set"),
+            ("on +@all -@admin", "on +@all -@admin"),
+            ("on %R~* ~a %W~*", "on ~* -@all"),
+            ("on +@all -@later", "off +@all"),
+        ] {
+            let user = User::parse(rules);
+            assert_eq!(user.rules(), written);
+            assert_eq!(User::parse(written), user);
+        }
+    }
+
+    #[test]
+    fn invalid_rule_changes_nothing() {
+        let mut user = User::parse("on ~* +@all");
+        let before = user.clone();
+        for rule in
+            ["~a", "+nothing", "+@nothing", "+get|x", "%X~a", "%Ra", "#5e88", "!5e88", "", "?", "é", "&a b"]
+        {
+            assert!(user.apply(rule).is_err(), "{rule}");
+            assert_eq!(user, before);
+        }
+    }
+}

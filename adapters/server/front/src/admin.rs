@@ -1,0 +1,217 @@
+//! Commands about the node and its cluster, and what a node does without a request.
+
+mod key_events;
+pub(crate) mod maintenance;
+pub(crate) mod members;
+mod sentinel;
+mod slots;
+
+use crate::acl::{ClientList, Users};
+use crate::command::NodeCommand;
+use crate::node::machine::Machine;
+use crate::node::{DiskStatus, Node, Unavailable};
+use crate::resp::Value;
+use futures_util::future::{join_all, try_join_all};
+use quorate::cluster::{self, Problem};
+use quorate::raft::{Member, MemberRole, Role, Status};
+use quorate::transaction::InDoubt;
+use quorate::{GroupId, NodeId, TxId};
+use quorate_kv::keyspace::{OperationReply, Query, Stats};
+use std::time::Duration;
+
+/// Redis version in `INFO`, from which clients derive the available commands.
+const REDIS_VERSION: &str = "7.0.0";
+
+/// Executes a command about the node.
+pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, command: NodeCommand) -> Value {
+    match command {
+        NodeCommand::Acl(command) => users.execute(command).await,
+        NodeCommand::Settings(settings) => {
+            let events = key_events::get(node).await.unwrap_or_else(Value::from);
+            let settings = settings.into_iter().map(|(name, value)| (name, Value::text(value)));
+            Value::map(settings.chain([("notify-keyspace-events", events)]))
+        }
+        NodeCommand::SetKeyEvents(classes) => {
+            key_events::set(node, &classes).await.unwrap_or_else(Value::from)
+        }
+        NodeCommand::Clients => Value::text(&clients.describe()),
+        NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
+        NodeCommand::Status => {
+            let format = |groups| format_status(groups, &node.cluster(), node.host.disk());
+            status(node).await.map_or_else(Value::from, format)
+        }
+        NodeCommand::Cluster(query) => slots::query(node, query).await,
+        NodeCommand::Sentinel(query) => sentinel::query(node, query).await,
+        NodeCommand::CountReplicas => count_replicas(node).await.map_or_else(Value::from, Value::integer),
+        NodeCommand::Channels(query) => node.channels.query(query),
+        NodeCommand::Members => members::list(&node.cluster()),
+        NodeCommand::Nodes => members::describe(node).await.unwrap_or_else(Value::from),
+        NodeCommand::Join => members::seed_nodes(&node.cluster()),
+        NodeCommand::Operate(operation) => members::operate(node, operation).await,
+        NodeCommand::Upgrade => node.finish_upgrade().await.map_or_else(Value::from, |()| Value::OK),
+        NodeCommand::Transfer { to } => {
+            node.transfer_leaderships(to);
+            Value::OK
+        }
+        NodeCommand::Transactions => {
+            node.inspect_or_default(in_doubt).await.map_or_else(Value::from, format_in_doubt)
+        }
+        NodeCommand::DecideHeuristically { tx, commit } => {
+            decide_heuristically(node, tx, commit).await.unwrap_or_else(Value::from)
+        }
+    }
+}
+
+/// Counts the other nodes that have each acknowledged write at least. A majority of the voters has it.
+async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
+    let count_voters = |members: Vec<Member>| {
+        members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
+    };
+    let groups = members::applied(node).await?.into_iter();
+    Ok(groups.map(|(_, members)| count_voters(members) / 2).min().unwrap_or(0))
+}
+
+async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
+    let groups = status(node).await?;
+    // From local state, so that `INFO` works without a quorum.
+    let sizes =
+        try_join_all(node.placement.groups().map(|group| node.query_local(group, Query::Stats))).await?;
+    let (keys, bytes) = sizes.into_iter().fold((0, 0), |sum, size| match size {
+        OperationReply::Stats(Stats { keys, bytes }) => (sum.0 + keys, sum.1 + bytes),
+        _ => sum,
+    });
+    let id = groups.first().map_or(0, |(_, status)| status.id.get());
+    let (count, led) =
+        (groups.len(), groups.iter().filter(|(_, status)| status.role == Role::Leader).count());
+    let (version, run_id, cluster) =
+        (env!("CARGO_PKG_VERSION"), node.run_id, members::cluster_name(&node.cluster()));
+    let ((connected, blocked), uptime) = (clients.count(), node.timers.now().as_micros() / 1_000_000);
+    let (bits, days, megabytes) = (usize::BITS, uptime / 86_400, bytes as f64 / f64::from(1 << 20));
+    Ok(Value::text(&format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nquorate_version:{version}\r\nredis_mode:standalone\r\n\
+         arch_bits:{bits}\r\nrun_id:{run_id:040x}\r\nuptime_in_seconds:{uptime}\r\nuptime_in_days:{days}\r\n\r\n\
+         # Clients\r\nconnected_clients:{connected}\r\nblocked_clients:{blocked}\r\n\r\n\
+         # Memory\r\nused_memory:{bytes}\r\nused_memory_human:{megabytes:.2}M\r\nmaxmemory:0\r\n\
+         maxmemory_policy:noeviction\r\n\r\n\
+         # Persistence\r\nloading:0\r\n\r\n\
+         # Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n\
+         # Cluster\r\ncluster_enabled:0\r\n\r\n\
+         # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\ngroups:{count}\r\ngroups_led:{led}\r\n\r\n\
+         # Keyspace\r\ndb0:keys={keys}\r\n",
+    )))
+}
+
+fn format_status(
+    groups: Vec<(GroupId, Status)>,
+    cluster: &cluster::Status,
+    disk: Option<DiskStatus>,
+) -> Value {
+    let group = |(group, status): (GroupId, Status)| {
+        Value::map([
+            ("group", Value::integer(group.get())),
+            ("role", Value::text(&status.role.to_string())),
+            ("term", Value::integer(status.term.get())),
+            ("leader", status.leader.map(NodeId::get).map_or(Value::Null, Value::integer)),
+            ("commit", Value::integer(status.commit.get())),
+            ("applied", Value::integer(status.applied.get())),
+        ])
+    };
+    let format_disk = |DiskStatus { total_bytes, free_bytes, almost_full }| {
+        Value::map([
+            ("total-bytes", Value::integer(total_bytes)),
+            ("free-bytes", Value::integer(free_bytes)),
+            ("almost-full", Value::integer(almost_full.into())),
+        ])
+    };
+    let (mut lost, mut differing, mut diverged, mut others) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let number = |node: &NodeId| Value::integer(node.get());
+    let voters = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.row.role == cluster::Role::Voter && node.state == cluster::NodeState::Active);
+    for problem in &cluster.problems {
+        match problem {
+            Problem::LostData(node) => lost.push(number(node)),
+            Problem::Differs { group, node } => {
+                differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
+            }
+            Problem::Diverged(node) => diverged.push(number(node)),
+            Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
+            // A node with these has no ID, and reports them when it is asked for the members.
+            Problem::AwaitsNodes(_)
+            | Problem::NoCluster
+            | Problem::Unanswered
+            | Problem::AwaitsMajority
+            | Problem::AwaitsId(_)
+            | Problem::ListsDiffer { .. } => {}
+        }
+    }
+    Value::map([
+        ("id", cluster.member.map_or(Value::Null, |(_, id)| number(&id))),
+        ("cluster", Value::text(&members::cluster_name(cluster))),
+        ("groups", Value::Array(groups.into_iter().map(group).collect())),
+        ("voters", Value::Array(voters.map(|node| number(&node.row.id)).collect())),
+        ("data-lost", Value::Array(lost)),
+        ("state-differs", Value::Array(differing)),
+        ("diverged", Value::Array(diverged)),
+        ("other-clusters", Value::Array(others)),
+        ("disk", disk.map_or(Value::Null, format_disk)),
+    ])
+}
+
+fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
+    let entry = |(transaction, age): (InDoubt, Duration)| {
+        let state = match transaction.heuristic_commit {
+            None => "prepared",
+            Some(true) => "forced to commit",
+            Some(false) => "forced to abort",
+        };
+        Value::map([
+            ("transaction", Value::text(&transaction.tx.to_string())),
+            ("group", Value::integer(transaction.group.get())),
+            ("timestamp", Value::integer(transaction.timestamp.get())),
+            ("commit-group", Value::integer(transaction.commit_group.get())),
+            ("since-ms", Value::integer(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))),
+            ("state", Value::text(state)),
+        ])
+    };
+    Value::Array(transactions.into_iter().map(entry).collect())
+}
+
+/// Resolves a transaction in each group where this node knows it to be in doubt. Returns the number of
+/// resolved groups, or an error that names the groups without a quorum.
+async fn decide_heuristically(node: &Node, tx: TxId, commit: bool) -> Result<Value, Unavailable> {
+    let in_doubt = node.inspect_or_default(in_doubt).await?;
+    let decisions = in_doubt.into_iter().map(|(one, _)| one).filter(|one| one.tx == tx).map(async |one| {
+        tracing::info!(%tx, group = %one.group, commit, "an operator forces the outcome of an in-doubt transaction");
+        (one.group, node.decide_heuristically(one.group, tx, commit).await)
+    });
+    let (mut resolved, mut failed) = (0, Vec::new());
+    for (group, forced) in join_all(decisions).await {
+        match forced {
+            Ok(was_in_doubt) => resolved += u64::from(was_in_doubt),
+            Err(unavailable) => failed.push((group, unavailable)),
+        }
+    }
+    let Some((_, unavailable)) = failed.first() else { return Ok(Value::integer(resolved)) };
+    let groups = failed.iter().map(|(group, _)| group.get().to_string()).collect::<Vec<_>>().join(", ");
+    Ok(Value::error(format!("{unavailable} (still in doubt in group {groups}; groups resolved: {resolved})")))
+}
+
+/// Raft status of this node in each group, without contacting other nodes.
+pub(crate) async fn status(node: &Node) -> Result<Vec<(GroupId, Status)>, Unavailable> {
+    node.inspect_or_default(|machine| {
+        machine.groups().iter().map(|(id, group)| (id, group.status())).collect()
+    })
+    .await
+}
+
+/// The transactions that groups of this node have prepared and whose outcomes they do not know, each with the
+/// time since.
+#[must_use]
+pub fn in_doubt(machine: &Machine) -> Vec<(InDoubt, Duration)> {
+    let age =
+        |one: &InDoubt| machine.groups().get(one.group).map(|group| group.time().since(one.received_at));
+    machine.in_doubt().map(|one| (one, age(&one).unwrap_or_default())).collect()
+}

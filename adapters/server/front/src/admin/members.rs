@@ -1,0 +1,167 @@
+//! Replies about the nodes of the cluster, from the table that [`quorate::cluster`] keeps.
+
+use crate::command::leadership_name;
+use crate::node::machine::Group;
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Role, Status};
+use quorate::raft::{Member, MemberRole};
+use quorate::{ClusterId, GroupId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// What a new node has to know before it asks a cluster for an ID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeedNodes {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its number of groups.
+    pub groups: u64,
+    /// Peer addresses of its members.
+    pub peers: Vec<String>,
+}
+
+/// A node and its roles in the groups, as `quorate members` shows them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMembership {
+    /// The node.
+    pub id: u64,
+    /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving` with the number of
+    /// groups that are done.
+    pub state: String,
+    /// `preferred`, `normal` or `avoided`.
+    pub leadership: String,
+    /// Address for clients, if known.
+    pub address: Option<String>,
+    /// Address for peers.
+    pub peer_address: String,
+    /// True if the node was removed.
+    pub removed: bool,
+    /// True if the node is a spare, which does not vote.
+    pub spare: bool,
+    /// Number of groups of the cluster.
+    pub groups: usize,
+    /// Number of groups in which the node votes.
+    pub voter_in: usize,
+    /// Number of groups in which the node receives the log and does not vote.
+    pub learner_in: usize,
+    /// Number of groups that have not removed the node yet.
+    pub leaving: usize,
+}
+
+/// The ID of this node. Zero while it has none.
+pub(crate) fn own_id(status: &Status) -> NodeId {
+    status.member.map(|(_, id)| id).unwrap_or_default()
+}
+
+/// The ID of the cluster, as people see it. Zero while this node has none.
+pub(crate) fn cluster_name(status: &Status) -> String {
+    format!("{:016x}", status.member.map_or(0, |(cluster, _)| cluster.get()))
+}
+
+/// The nodes that any group still has, with their client addresses if known.
+pub fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
+    present(status).map(|node| (node.row.id, client_address(node)))
+}
+
+/// `QUORATE.MEMBERS`.
+pub(crate) fn list(status: &Status) -> Value {
+    let member = |(id, address): (NodeId, Option<String>)| {
+        Value::Array(vec![
+            Value::integer(id.get()),
+            address.map_or(Value::Null, |address| Value::text(&address)),
+        ])
+    };
+    if status.member.is_some() {
+        Value::Array(addresses(status).map(member).collect())
+    } else {
+        no_member(status)
+    }
+}
+
+/// `QUORATE.JOIN`.
+pub(crate) fn seed_nodes(status: &Status) -> Value {
+    let Some((cluster, _)) = status.member.filter(|_| !status.nodes.is_empty()) else {
+        return no_member(status);
+    };
+    let peers = present(status).map(|node| node.row.node.address.clone()).collect();
+    json(&SeedNodes { cluster, groups: status.groups, peers })
+}
+
+/// Members of each group after the changes that this node has applied. The groups keep these changes, even if
+/// nodes fail.
+pub(crate) async fn applied(node: &Node) -> Result<Vec<(GroupId, Vec<Member>)>, Unavailable> {
+    let members = |(id, group): (GroupId, &Group)| (id, group.applied_members().to_vec());
+    node.inspect_or_default(move |machine| machine.groups().iter().map(members).collect()).await
+}
+
+/// `QUORATE.NODES`.
+pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
+    let (groups, status) = (applied(node).await?, node.cluster());
+    let describe = |node: &NodeStatus| {
+        let NodeStatus { row, state, settled_groups, .. } = node;
+        let count = |roles: &[MemberRole]| {
+            let members = groups.iter().flat_map(|(_, members)| members);
+            members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
+        };
+        NodeMembership {
+            id: row.id.get(),
+            state: match (state, row.role) {
+                (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
+                    format!("demoted ({settled_groups}/{})", status.groups)
+                }
+                (NodeState::Joining, _) => format!("joining ({settled_groups}/{})", status.groups),
+                (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{})", status.groups),
+                (NodeState::Removed, _) => "removed".to_owned(),
+                (NodeState::Active, Role::Voter) => "member".to_owned(),
+                (NodeState::Active, Role::Spare) => "spare".to_owned(),
+                (NodeState::Active, Role::Learner) => "learner".to_owned(),
+            },
+            leadership: leadership_name(row.leadership).to_owned(),
+            address: client_address(node),
+            peer_address: row.node.address.clone(),
+            removed: row.removal.is_some(),
+            spare: row.role == Role::Spare,
+            groups: groups.len(),
+            voter_in: count(&[MemberRole::Voter, MemberRole::Incoming]),
+            learner_in: count(&[MemberRole::Learner]),
+            leaving: if *state == NodeState::Leaving {
+                groups.len().saturating_sub(*settled_groups)
+            } else {
+                0
+            },
+        }
+    };
+    let nodes = || json(&status.nodes.iter().map(describe).collect::<Vec<_>>());
+    Ok(if status.member.is_some() { nodes() } else { no_member(&status) })
+}
+
+/// Changes the members.
+pub(crate) async fn operate(node: &Node, operation: Operation) -> Value {
+    match node.operate(operation).await {
+        Ok(()) => Value::OK,
+        Err(Reason::NotMember) => no_member(&node.cluster()),
+        Err(Reason::Busy) => Value::from(Unavailable::Busy),
+        Err(reason @ Reason::Rejected(Rejection::Unconfirmed)) => {
+            Value::error(format!("CLUSTERDOWN {reason}"))
+        }
+        Err(reason) => Value::error(format!("ERR {reason}")),
+    }
+}
+
+fn present(status: &Status) -> impl Iterator<Item = &NodeStatus> {
+    status.nodes.iter().filter(|node| node.state != NodeState::Removed)
+}
+
+fn client_address(node: &NodeStatus) -> Option<String> {
+    Some(node.row.node.client_address.clone()).filter(|address| !address.is_empty())
+}
+
+/// The reply of a node without an ID, with what it waits for.
+fn no_member(status: &Status) -> Value {
+    let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
+    Value::error(format!("CLUSTERDOWN this node is not a member of a cluster yet{problems}"))
+}
+
+fn json(value: &impl Serialize) -> Value {
+    Value::text(&serde_json::to_string(value).expect("strings and numbers have a JSON form"))
+}

@@ -1,0 +1,46 @@
+//! `SENTINEL` as clients use it: to find a node that runs.
+//!
+//! Each node accepts all commands. So it presents itself as the master of the only service, and the others as
+//! its replicas and as further sentinels. A node that cannot serve names another one as the master.
+
+use super::slots::{Shard, shards};
+use crate::command::{SERVICE, SentinelQuery};
+use crate::node::Node;
+use crate::resp::Value;
+
+pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
+    let mut others = match shards(node).await {
+        Ok(shards) => shards,
+        Err(unavailable) => return unavailable.into(),
+    };
+    others.sort_by_key(|shard| !shard.is_own);
+    let own = (!others.is_empty()).then(|| others.remove(0));
+    let master = own.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
+    let list = |kind| {
+        let name = |shard: &Shard| format!("{}:{}", shard.host, shard.port);
+        Value::Array(others.iter().map(|shard| state(shard, &name(shard), kind, others.len())).collect())
+    };
+    match query {
+        SentinelQuery::MasterAddress => own.as_ref().map_or(Value::NullArray, |shard| {
+            Value::Array(vec![Value::text(&shard.host), Value::text(&shard.port.to_string())])
+        }),
+        SentinelQuery::Master => master.unwrap_or(Value::NullArray),
+        SentinelQuery::Masters => Value::Array(master.into_iter().collect()),
+        SentinelQuery::Replicas => list("slave"),
+        SentinelQuery::Sentinels => list("sentinel"),
+    }
+}
+
+fn state(shard: &Shard, name: &str, kind: &str, others: usize) -> Value {
+    let fields = [
+        ("name", name),
+        ("ip", &shard.host),
+        ("port", &shard.port.to_string()),
+        ("runid", &shard.id),
+        ("flags", kind),
+        ("master-link-status", "ok"),
+        ("num-slaves", &others.to_string()),
+        ("num-other-sentinels", &others.to_string()),
+    ];
+    Value::map(fields.map(|(name, value)| (name, Value::text(value))))
+}

@@ -1,0 +1,108 @@
+//! `CLUSTER` as clients of Redis Cluster use it: to find the other nodes.
+//!
+//! Every node accepts commands on all keys, so the slots only spread clients over the nodes. Those of a node
+//! that cannot serve belong to the others, and no client is ever redirected.
+
+use super::maintenance::unable_nodes;
+use super::members;
+use crate::command::ClusterQuery;
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use quorate::NodeId;
+
+/// Number of hash slots of a Redis Cluster.
+const SLOTS: u64 = 16_384;
+
+/// A node and its slots, from the first to the last.
+pub(crate) struct Shard {
+    pub(crate) id: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    slots: (u64, u64),
+    pub(crate) is_own: bool,
+}
+
+/// IDs have 40 hexadecimal digits.
+fn format_id(node: NodeId) -> String {
+    format!("{:040x}", node.get())
+}
+
+pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
+    if query == ClusterQuery::MyId {
+        return Value::text(&format_id(members::own_id(&node.cluster())));
+    }
+    let shards = match shards(node).await {
+        Ok(shards) => shards,
+        Err(unavailable) => return Value::from(unavailable),
+    };
+    match query {
+        ClusterQuery::Info => Value::text(&format!(
+            "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\n\
+             cluster_known_nodes:{0}\r\ncluster_size:{0}\r\n",
+            shards.len()
+        )),
+        ClusterQuery::Nodes => Value::text(&shards.iter().map(format_line).collect::<String>()),
+        ClusterQuery::Slots => Value::Array(shards.iter().map(slot_range).collect()),
+        ClusterQuery::Shards => Value::Array(shards.iter().map(format_shard).collect()),
+        ClusterQuery::MyId => unreachable!("it has its reply"),
+    }
+}
+
+/// Divides the slots among the nodes that can serve and whose address is known. If there is none, this node
+/// has all.
+pub(crate) async fn shards(node: &Node) -> Result<Vec<Shard>, Unavailable> {
+    let (unable, cluster) = (unable_nodes(node).await?, node.cluster());
+    let own_id = members::own_id(&cluster);
+    let can_serve = |id| (id == own_id || node.host.is_connected(id)) && !unable.contains(&id);
+    let is_any = members::addresses(&cluster).any(|(id, _)| can_serve(id));
+    let is_reachable = |id| if is_any { can_serve(id) } else { id == own_id };
+    let nodes =
+        members::addresses(&cluster).filter(|(id, _)| is_reachable(*id)).filter_map(|(id, address)| {
+            let address = address?;
+            let (host, port) = address.rsplit_once(':')?;
+            let host = host.trim_matches(['[', ']']).to_owned();
+            Some(Shard {
+                id: format_id(id),
+                host,
+                port: port.parse().ok()?,
+                slots: (0, 0),
+                is_own: id == own_id,
+            })
+        });
+    let mut shards: Vec<_> = nodes.collect();
+    let count = shards.len() as u64;
+    for (at, shard) in (0..).zip(&mut shards) {
+        shard.slots = (at * SLOTS / count, (at + 1) * SLOTS / count - 1);
+    }
+    Ok(shards)
+}
+
+fn slot_range(shard: &Shard) -> Value {
+    let Shard { id, host, port, slots: (first, last), .. } = shard;
+    let node =
+        vec![Value::text(host), Value::integer((*port).into()), Value::text(id), Value::Array(Vec::new())];
+    Value::Array(vec![Value::integer(*first), Value::integer(*last), Value::Array(node)])
+}
+
+fn format_shard(shard: &Shard) -> Value {
+    let Shard { id, host, port, slots: (first, last), .. } = shard;
+    let node = Value::map([
+        ("id", Value::text(id)),
+        ("port", Value::integer((*port).into())),
+        ("ip", Value::text(host)),
+        ("endpoint", Value::text(host)),
+        ("role", Value::text("master")),
+        ("replication-offset", Value::integer(0)),
+        ("health", Value::text("online")),
+    ]);
+    Value::map([
+        ("slots", Value::Array(vec![Value::integer(*first), Value::integer(*last)])),
+        ("nodes", Value::Array(vec![node])),
+    ])
+}
+
+fn format_line(shard: &Shard) -> String {
+    let Shard { id, host, port, slots: (first, last), is_own } = shard;
+    let flags = if *is_own { "myself,master" } else { "master" };
+    format!("{id} {host}:{port}@{port} {flags} - 0 0 1 connected {first}-{last}\n")
+}

@@ -1,0 +1,143 @@
+//! Commands on hashes, lists, sets, sorted sets and streams.
+
+use super::procedure::{self, element};
+use super::{AnswerFormat, Awaited, Context, ParseResult, ParsedCommand, Taking, syntax_error};
+use crate::resp::{Request, Value};
+use quorate_kv::keyspace::{
+    Blob, CollectionCommand, ListCommand, ListEnd, ListMove, Query, SortedSetCommand, WriteOperation,
+};
+use std::time::Duration;
+
+/// The arguments after the key, and further ones.
+fn arguments(request: &Request<'_>, added: &[&str]) -> Vec<Blob> {
+    let added = added.iter().map(|text| Blob::from(*text));
+    (2..request.len()).map(|at| request.blob(at)).chain(added).collect()
+}
+
+pub(super) fn write(
+    request: &Request<'_>,
+    command: CollectionCommand,
+    format: AnswerFormat,
+    added: &[&str],
+) -> ParseResult {
+    let (key, arguments) = (request.blob(1), arguments(request, added));
+    Ok(ParsedCommand::Write(WriteOperation::Collection { key, command, arguments }, format))
+}
+
+/// `XADD`. The option `NOMKSTREAM` may follow the limit, and is moved before it, where the keyspace expects
+/// it.
+pub(super) fn add_entry(
+    request: &Request<'_>,
+    command: CollectionCommand,
+    format: AnswerFormat,
+    added: &[&str],
+) -> ParseResult {
+    let mut arguments = arguments(request, added);
+    if request.is(2, "maxlen") || request.is(2, "minid") {
+        let threshold = if request.is(3, "=") || request.is(3, "~") { 4 } else { 3 };
+        let end = threshold + if request.is(threshold + 1, "limit") { 3 } else { 1 };
+        if request.is(end, "nomkstream") {
+            arguments[..=end - 2].rotate_right(1);
+        }
+    }
+    Ok(ParsedCommand::Write(WriteOperation::Collection { key: request.blob(1), command, arguments }, format))
+}
+
+pub(super) fn read(
+    request: &Request<'_>,
+    command: CollectionCommand,
+    format: AnswerFormat,
+    added: &[&str],
+) -> ParseResult {
+    let (key, arguments) = (request.blob(1), arguments(request, added));
+    Ok(ParsedCommand::Query(Query::Collection { key, command, arguments }, format))
+}
+
+/// The members have their scores if the client wants them.
+pub(super) fn range(
+    request: &Request<'_>,
+    command: CollectionCommand,
+    format: AnswerFormat,
+    added: &[&str],
+) -> ParseResult {
+    let with_scores = (4..request.len()).any(|at| request.is(at, "withscores"));
+    read(request, command, if with_scores { AnswerFormat::Scores } else { format }, added)
+}
+
+/// A single member does not come in a list of members.
+pub(super) fn pop(
+    request: &Request<'_>,
+    command: CollectionCommand,
+    format: AnswerFormat,
+    added: &[&str],
+) -> ParseResult {
+    write(request, command, if request.len() == 2 { AnswerFormat::SingleScore } else { format }, added)
+}
+
+/// An argument by which all nodes choose the same members.
+pub(super) fn random(context: &Context<'_>) -> String {
+    (context.random >> 1).to_string()
+}
+
+/// The time of day as an argument.
+pub(super) fn now(context: &Context<'_>) -> String {
+    context.unix_millis().to_string()
+}
+
+/// `LMOVE` and `RPOPLPUSH`.
+pub(super) fn lmove(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Write(WriteOperation::Move(parse_move(request)?), AnswerFormat::Plain))
+}
+
+fn parse_move(request: &Request<'_>) -> Result<ListMove, Value> {
+    let end = |at| match (request.is(at, "left"), request.is(at, "right")) {
+        (true, _) => Ok(ListEnd::Front),
+        (_, true) => Ok(ListEnd::Back),
+        _ => Err(syntax_error()),
+    };
+    let (source, target) =
+        if request.len() > 4 { (end(3)?, end(4)?) } else { (ListEnd::Back, ListEnd::Front) };
+    Ok(ListMove { from: request.blob(1), to: request.blob(2), source, target })
+}
+
+pub(super) fn lpos(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    match request.len() {
+        3 => read(request, CollectionCommand::List(ListCommand::Find), AnswerFormat::Plain, &[]),
+        _ => procedure::run(request, element::lpos),
+    }
+}
+
+/// A command that waits until it finds an element. Its last argument is the timeout.
+pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (taking, mut call) = (parse_taking(request)?, procedure::call(request, element::take));
+    if let Taking::Move(_) = taking {
+        call.keys.truncate(1);
+    }
+    Ok(ParsedCommand::Wait(Awaited::Element(taking, call), parse_timeout(request.part(request.len() - 1))?))
+}
+
+pub(super) fn parse_taking(request: &Request<'_>) -> Result<Taking, Value> {
+    let pops = [
+        ("blpop", CollectionCommand::List(ListCommand::PopFront)),
+        ("brpop", CollectionCommand::List(ListCommand::PopBack)),
+        ("bzpopmin", CollectionCommand::SortedSet(SortedSetCommand::PopMin)),
+        ("bzpopmax", CollectionCommand::SortedSet(SortedSetCommand::PopMax)),
+    ];
+    match pops.into_iter().find(|(name, _)| request.is(0, name)) {
+        Some((_, command)) => Ok(Taking::Pop(command)),
+        None => parse_move(request).map(Taking::Move),
+    }
+}
+
+/// Parses a number of seconds. `None` stands for 0, which waits without a limit.
+fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, Value> {
+    let seconds = str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
+    match seconds {
+        Some(0.0) => Ok(None),
+        Some(..0.0) => Err(Value::error("ERR timeout is negative")),
+        seconds => match seconds.map(Duration::try_from_secs_f64) {
+            Some(Ok(timeout)) => Ok(Some(timeout)),
+            Some(Err(_)) | None => Err(Value::error("ERR timeout is not a float or out of range")),
+        },
+    }
+}

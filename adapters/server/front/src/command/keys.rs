@@ -1,0 +1,409 @@
+//! Commands on keys.
+
+use super::procedure::{key, run, string};
+use super::{
+    AnswerFormat, Context, OwnFence, ParseResult, ParsedCommand, Scan, ScanKind, not_an_integer,
+    refusal_error, syntax_error, wrong_arity,
+};
+use crate::node::Database;
+use crate::resp::{Request, Value};
+use quorate_kv::keyspace::{
+    Blob, Condition, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind, WriteOperation,
+};
+
+/// Maximum of the `COUNT` of a `SCAN`.
+const MAX_COUNT: u32 = 1_000;
+
+pub(super) fn set(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    Ok(match parse_set(request, context.unix_millis())? {
+        (write, None) => ParsedCommand::Write(write, AnswerFormat::Plain),
+        (_, Some(_)) => return run(request, string::set_if),
+    })
+}
+
+/// The operation of a `SET`, and the position of its option `IFEQ` or `IFNE`.
+pub(super) fn parse_set(
+    request: &Request<'_>,
+    unix_millis: u64,
+) -> Result<(WriteOperation, Option<usize>), Value> {
+    let (mut condition, mut expiry, mut get, mut comparison) = (None, None, false, None);
+    let mut at = 3;
+    while at < request.len() {
+        let (is_option, has_argument) = (|word| request.is(at, word), at + 1 < request.len());
+        if is_option("nx") {
+            set_option(&mut condition, Condition::IfAbsent)?;
+        } else if is_option("xx") {
+            set_option(&mut condition, Condition::IfPresent)?;
+        } else if is_option("get") {
+            get = true;
+        } else if (is_option("ifeq") || is_option("ifne")) && has_argument {
+            set_option(&mut condition, Condition::Always)?;
+            comparison = Some(at);
+            at += 1;
+        } else if is_option("keepttl") {
+            set_option(&mut expiry, Expiry::Keep)?;
+        } else if let Some(unit) = Unit::parse_option(request.part(at)).filter(|_| has_argument) {
+            at += 1;
+            set_option(&mut expiry, unit.positive("set", request.integer(at), unix_millis)?)?;
+        } else {
+            return Err(syntax_error());
+        }
+        at += 1;
+    }
+    Ok((set_change(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), get), comparison))
+}
+
+/// Sets an option. Repeating it, or giving another one that excludes it, is a syntax error.
+fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
+    match option.replace(value) {
+        None => Ok(()),
+        Some(_) => Err(syntax_error()),
+    }
+}
+
+/// A `Set` operation for the commands that are older than the options of `SET`.
+fn set_change(
+    request: &Request<'_>,
+    value: usize,
+    condition: Condition,
+    expiry: Expiry,
+    return_previous: bool,
+) -> WriteOperation {
+    WriteOperation::Set {
+        key: request.blob(1),
+        value: request.blob(value),
+        condition,
+        expiry,
+        return_previous,
+    }
+}
+
+/// Sets all keys or, if the keyspace is full, none.
+pub(super) fn mset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    if request.len().is_multiple_of(2) {
+        return Err(wrong_arity("mset"));
+    }
+    let items = (1..request.len()).step_by(2).map(|at| (request.blob(at), request.blob(at + 1)));
+    Ok(ParsedCommand::Write(WriteOperation::SetAll { items: items.collect() }, AnswerFormat::Plain))
+}
+
+pub(super) fn setnx(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Write(
+        set_change(request, 2, Condition::IfAbsent, Expiry::Never, false),
+        AnswerFormat::WasSet,
+    ))
+}
+
+/// `SETEX` and `PSETEX`.
+pub(super) fn setex(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    let (name, unit) =
+        if request.is(0, "setex") { ("setex", Unit::Seconds) } else { ("psetex", Unit::Millis) };
+    let expiry = unit.positive(name, request.integer(2), context.unix_millis())?;
+    Ok(ParsedCommand::Write(set_change(request, 3, Condition::Always, expiry, false), AnswerFormat::Plain))
+}
+
+pub(super) fn delifeq(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let delete = WriteOperation::CompareDelete { keys: vec![request.blob(1)], value: request.blob(2) };
+    Ok(ParsedCommand::Write(delete, AnswerFormat::Plain))
+}
+
+pub(super) fn getset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Write(
+        set_change(request, 2, Condition::Always, Expiry::Never, true),
+        AnswerFormat::Plain,
+    ))
+}
+
+/// Replaces the value by one that expires at once, and returns the previous value.
+pub(super) fn getdel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let change = set_change(request, 2, Condition::IfPresent, Expiry::In { millis: 0 }, true);
+    Ok(ParsedCommand::Write(change, AnswerFormat::Plain))
+}
+
+pub(super) fn get(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Query(Query::Get { key: request.blob(1) }, AnswerFormat::Plain))
+}
+
+pub(super) fn strlen(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Query(Query::Get { key: request.blob(1) }, AnswerFormat::Length))
+}
+
+pub(super) fn mget(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Query(Query::GetAll { keys: request.blobs(1) }, AnswerFormat::Plain))
+}
+
+pub(super) fn exists(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Query(Query::Exists { keys: request.blobs(1) }, AnswerFormat::Plain))
+}
+
+pub(super) fn type_of(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Query(Query::Kind { key: request.blob(1) }, AnswerFormat::TypeName))
+}
+
+/// Values of a `DUMP` begin with the number of their kind.
+const KINDS: [ValueKind; 6] = [
+    ValueKind::String,
+    ValueKind::Hash,
+    ValueKind::List,
+    ValueKind::Set,
+    ValueKind::SortedSet,
+    ValueKind::Stream,
+];
+
+/// The reply to `DUMP` for a value.
+pub(super) fn dump_value(kind: ValueKind, value: &[u8]) -> Value {
+    let number = KINDS.iter().position(|other| other.name() == kind.name()).unwrap_or_default();
+    Value::Bulk([&[number as u8], value].concat().into())
+}
+
+/// `DUMP key [FROM position]`. With a position, the reply has the next one, the revision of the key, and a
+/// part of the value.
+pub(super) fn dump(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let format = match request.len() {
+        2 => AnswerFormat::Dump,
+        4 if request.is(2, "from") => {
+            let position = request.integer(3).and_then(|position| usize::try_from(position).ok());
+            AnswerFormat::DumpFrom(position.ok_or_else(not_an_integer)?)
+        }
+        _ => return Err(syntax_error()),
+    };
+    Ok(ParsedCommand::Query(Query::Item { key: request.blob(1) }, format))
+}
+
+/// `MEMORY USAGE key [SAMPLES count]`
+pub(super) fn memory_usage(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    if request.len() < 3 || !request.is(1, "usage") {
+        return Err(Value::error("ERR only MEMORY USAGE is supported"));
+    }
+    Ok(ParsedCommand::Query(Query::Item { key: request.blob(2) }, AnswerFormat::Size))
+}
+
+/// `RESTORE key milliseconds value [REPLACE] [ABSTTL]`, where 0 milliseconds stand for no expiry.
+pub(super) fn restore(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    if (4..request.len()).any(|at| request.is(at, "replace")) {
+        Ok(ParsedCommand::Write(parse_restore(request, context.unix_millis())?, AnswerFormat::Plain))
+    } else {
+        run(request, key::restore)
+    }
+}
+
+pub(super) fn parse_restore(request: &Request<'_>, unix_millis: u64) -> Result<WriteOperation, Value> {
+    let has = |option| (4..request.len()).any(|at| request.is(at, option));
+    if (4..request.len()).any(|at| !request.is(at, "replace") && !request.is(at, "absttl")) {
+        return Err(syntax_error());
+    }
+    let invalid_ttl = || Value::error("ERR Invalid TTL value, must be >= 0");
+    let unit = if has("absttl") { Unit::UnixMillis } else { Unit::Millis };
+    let expiry = match request.integer(2).filter(|number| *number >= 0).ok_or_else(invalid_ttl)? {
+        0 => Expiry::Never,
+        number => unit.expiry(number, unix_millis).ok_or_else(invalid_ttl)?,
+    };
+    let kind = request
+        .part(3)
+        .split_first()
+        .and_then(|(kind, value)| Some((*KINDS.get(usize::from(*kind))?, value)));
+    let (kind, value) = kind.ok_or_else(|| refusal_error(OperationError::Malformed))?;
+    Ok(WriteOperation::Restore { key: request.blob(1), kind, value: value.into(), expiry })
+}
+
+pub(super) fn dbsize(_: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(scan_command(ScanKind::Count))
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub(super) fn scan(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let cursor = request.integer(1).and_then(|cursor| u64::try_from(cursor).ok());
+    let cursor = cursor.ok_or_else(|| Value::error("ERR invalid cursor"))?;
+    let (mut count, mut pattern, mut kind) = (10, None, None);
+    for at in (2..request.len()).step_by(2) {
+        if at + 1 == request.len() {
+            return Err(syntax_error());
+        } else if request.is(at, "match") {
+            pattern = Some(request.blob(at + 1));
+        } else if request.is(at, "count") {
+            let number = request.integer(at + 1).ok_or_else(not_an_integer)?;
+            count = u32::try_from(number).ok().filter(|count| *count > 0).ok_or_else(syntax_error)?;
+        } else if request.is(at, "type") {
+            kind = KINDS.into_iter().find(|kind| request.is(at + 1, kind.name()));
+            if kind.is_none() {
+                // There are no keys of other types.
+                pattern = Some("[]".into());
+            }
+        } else {
+            return Err(syntax_error());
+        }
+    }
+    Ok(scan_command(ScanKind::Some { cursor, count: count.min(MAX_COUNT), pattern, kind }))
+}
+
+pub(super) fn keys(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(scan_command(ScanKind::All { pattern: request.blob(1) }))
+}
+
+/// `FLUSHDB [ASYNC|SYNC]`, and `FLUSHALL`.
+pub(super) fn flush(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    if request.len() == 2 && !request.is(1, "async") && !request.is(1, "sync") {
+        return Err(syntax_error());
+    }
+    Ok(scan_command(ScanKind::Delete { in_all_databases: request.is(0, "flushall") }))
+}
+
+fn scan_command(kind: ScanKind) -> ParsedCommand {
+    ParsedCommand::Scan(Scan { database: Database::default(), kind })
+}
+
+/// With a value, only its holder gets a token; without, the reply is the token of the current holder.
+pub(super) fn fence(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let key = request.blob(1);
+    if request.len() == 3 {
+        return Ok(ParsedCommand::Fence(OwnFence { key, value: request.blob(2) }));
+    }
+    Ok(ParsedCommand::Query(Query::FencingToken { key }, AnswerFormat::Plain))
+}
+
+/// `TTL` and `PTTL`.
+pub(super) fn ttl(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    let format = AnswerFormat::TimeToLive {
+        unit_millis: if request.is(0, "ttl") { 1_000 } else { 1 },
+        unix_millis: context.unix_millis(),
+    };
+    Ok(ParsedCommand::Query(Query::Remaining { key: request.blob(1) }, format))
+}
+
+/// `EXPIRETIME` and `PEXPIRETIME`.
+pub(super) fn expiretime(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    let format = AnswerFormat::Deadline {
+        unit_millis: if request.is(0, "expiretime") { 1_000 } else { 1 },
+        unix_millis: context.unix_millis(),
+    };
+    Ok(ParsedCommand::Query(Query::Remaining { key: request.blob(1) }, format))
+}
+
+pub(super) fn del(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Write(WriteOperation::Delete { keys: request.blobs(1) }, AnswerFormat::Plain))
+}
+
+pub(super) fn persist(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Write(WriteOperation::Persist { key: request.blob(1) }, AnswerFormat::Plain))
+}
+
+/// `EXPIRE key time [NX | XX] [GT | LT]`, and the same for the other units.
+pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    let units = [("pexpire", Unit::Millis), ("expireat", Unit::UnixSeconds), ("pexpireat", Unit::UnixMillis)];
+    let (name, unit) =
+        units.into_iter().find(|(name, _)| request.is(0, name)).unwrap_or(("expire", Unit::Seconds));
+    let options = ["nx", "xx", "gt", "lt"];
+    if let Some(at) = (3..request.len()).find(|at| !options.iter().any(|option| request.is(*at, option))) {
+        return Err(Value::error(format!(
+            "ERR Unsupported option {}",
+            super::escaped_excerpt(request.part(at))
+        )));
+    }
+    let condition = match options.map(|option| (3..request.len()).any(|at| request.is(at, option))) {
+        [false, false, false, false] => None,
+        [true, false, false, false] => Some(DeadlineCondition::IfNone),
+        [false, true, false, false] => Some(DeadlineCondition::IfAny),
+        // A key without a deadline counts as one with the latest.
+        [false, _, true, false] => Some(DeadlineCondition::IfLater),
+        [false, false, false, true] => Some(DeadlineCondition::IfEarlier),
+        [false, true, false, true] => Some(DeadlineCondition::IfAnyAndEarlier),
+        [true, ..] => {
+            return Err(Value::error("ERR NX and XX, GT or LT options at the same time are not compatible"));
+        }
+        [_, _, true, true] => {
+            return Err(Value::error("ERR GT and LT options at the same time are not compatible"));
+        }
+    };
+    let number = request.integer(2).ok_or_else(not_an_integer)?;
+    let expiry = unit.expiry(number, context.unix_millis()).ok_or_else(|| invalid_expire(name))?;
+    Ok(ParsedCommand::Write(set_expiry(request.blob(1), expiry, condition), AnswerFormat::Plain))
+}
+
+/// The operation that gives a key another expiry.
+pub(super) fn set_expiry(key: Blob, expiry: Expiry, condition: Option<DeadlineCondition>) -> WriteOperation {
+    match (expiry, condition) {
+        (Expiry::At(time), condition) => WriteOperation::ExpireAt { key, time, condition },
+        (Expiry::In { millis }, Some(condition)) => WriteOperation::ExpireIf { key, millis, condition },
+        (Expiry::In { millis }, None) => WriteOperation::Expire { key, millis },
+        (Expiry::Never | Expiry::Keep, _) => WriteOperation::Persist { key },
+    }
+}
+
+pub(super) fn incr(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    add_integer(request.blob(1), Some(1))
+}
+
+pub(super) fn decr(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    add_integer(request.blob(1), Some(-1))
+}
+
+pub(super) fn incrby(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    add_integer(request.blob(1), request.integer(2))
+}
+
+pub(super) fn decrby(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    add_integer(request.blob(1), request.integer(2).and_then(i64::checked_neg))
+}
+
+fn add_integer(key: Blob, by: Option<i64>) -> ParseResult {
+    Ok(ParsedCommand::Write(
+        WriteOperation::Add { key, delta: by.ok_or_else(not_an_integer)? },
+        AnswerFormat::Plain,
+    ))
+}
+
+/// Unit of an expiry argument.
+#[derive(Clone, Copy)]
+pub(super) enum Unit {
+    Seconds,
+    Millis,
+    UnixSeconds,
+    UnixMillis,
+}
+
+impl Unit {
+    /// The unit for an option of `SET`.
+    pub(super) fn parse_option(word: &[u8]) -> Option<Self> {
+        let units = [
+            ("px", Self::Millis),
+            ("ex", Self::Seconds),
+            ("pxat", Self::UnixMillis),
+            ("exat", Self::UnixSeconds),
+        ];
+        let unit = units.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()));
+        unit.map(|(_, unit)| unit)
+    }
+
+    /// The expiry for a number of this unit, at a Unix time. `None` on overflow.
+    fn expiry(self, number: i64, now_millis: u64) -> Option<Expiry> {
+        let millis = match self {
+            Self::Millis | Self::UnixMillis => number,
+            Self::Seconds | Self::UnixSeconds => number.checked_mul(1_000)?,
+        };
+        let positive = u64::try_from(millis).unwrap_or(0);
+        Some(match self {
+            // As in Redis, the time of expiry has to be a number, too.
+            Self::Seconds | Self::Millis => {
+                millis.checked_add_unsigned(now_millis).map(|_| Expiry::In { millis: positive })?
+            }
+            Self::UnixSeconds | Self::UnixMillis => {
+                Expiry::At(TimeOfDay { unix_millis: positive, millis: positive.saturating_sub(now_millis) })
+            }
+        })
+    }
+
+    /// The same for a command that needs a positive number.
+    pub(super) fn positive(
+        self,
+        command: &str,
+        number: Option<i64>,
+        now_millis: u64,
+    ) -> Result<Expiry, Value> {
+        let number = number.ok_or_else(not_an_integer)?;
+        self.expiry(number, now_millis).filter(|_| number > 0).ok_or_else(|| invalid_expire(command))
+    }
+}
+
+fn invalid_expire(name: &str) -> Value {
+    Value::error(format!("ERR invalid expire time in '{name}' command"))
+}

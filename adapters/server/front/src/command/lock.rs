@@ -1,0 +1,252 @@
+//! Commands of the lock table.
+
+use super::{Context, ParseResult, ParsedCommand, escaped_excerpt, syntax_error};
+use crate::resp::{Request, Value};
+use quorate::lock_service::{
+    Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
+};
+use quorate_kv::lock_sessions::is_reserved;
+use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+/// Words that follow the wait time of a request.
+const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
+
+/// A query about the holders of locks.
+#[derive(Clone, Debug)]
+pub(crate) enum LockQuery {
+    /// `LOCK.LIST`.
+    List { prefix: Name },
+    /// `LOCK.OBSERVE`; waits for a change without limit if there is no time.
+    Observe { name: Name, seen: Revision, wait: Option<Duration> },
+}
+
+/// Several locks that a session gets together, or none of them.
+#[derive(Clone, Debug)]
+pub(crate) struct LockSet {
+    pub(crate) session: SessionId,
+    pub(crate) names: Vec<Name>,
+    pub(crate) wait: Duration,
+}
+
+/// A lock that is held.
+pub(crate) struct ListedLock {
+    pub(crate) name: Name,
+    pub(crate) holder_count: usize,
+    /// The first holders.
+    pub(crate) holders: Vec<Participant>,
+    pub(crate) waiter_count: usize,
+    /// The first waiters.
+    pub(crate) waiters: Vec<Participant>,
+}
+
+/// Session that holds a lock or waits for it.
+pub(crate) struct Participant {
+    /// The number that its client uses; `None` if it has expired.
+    pub(crate) session: Option<SessionId>,
+    /// Token of a holder.
+    pub(crate) token: Option<Token>,
+    pub(crate) options: LockOptions,
+    /// Time since the grant or the request, if it is known.
+    pub(crate) age: Option<Duration>,
+}
+
+/// `LOCK.OPEN client-number ttl-ms`
+pub(super) fn open(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let client = number(request, 1, "client number")?;
+    let ttl = Ttl::new(millis(request, 2, "session TTL")?)
+        .ok_or_else(|| Value::error("ERR session TTL must be between 1 and 86400000 milliseconds"))?;
+    Ok(ParsedCommand::Lock(Command::Open { client, ttl }))
+}
+
+/// `LOCK.RENEW session`
+pub(super) fn renew(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Lock(Command::Renew { session: session(request)? }))
+}
+
+/// `LOCK.CLOSE session`
+pub(super) fn close(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Lock(Command::Close { session: session(request)? }))
+}
+
+/// `LOCK.ACQUIRE session name [wait-ms] [SHARED | LIMIT n] [VALUE value] [DELAY ms] [DETECT]`
+pub(super) fn acquire(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (session, name) = (session(request)?, name(request, 2)?);
+    let has_wait = request.len() > 3 && !OPTIONS.iter().any(|option| request.is(3, option));
+    let wait = match has_wait.then(|| millis(request, 3, "wait time")).transpose()? {
+        None => Wait::Unlimited,
+        Some(Duration::ZERO) => Wait::No,
+        Some(duration) => Wait::AtMost(duration),
+    };
+    let first = 3 + usize::from(has_wait);
+    Ok(ParsedCommand::Lock(if request.len() == first {
+        Command::Acquire { session, name, wait }
+    } else {
+        Command::AcquireWith { options: options(request, first)?.into(), session, name, wait }
+    }))
+}
+
+/// `LOCK.UPDATE session name token [SHARED | LIMIT n] [VALUE value] [DELAY ms]`
+pub(super) fn update(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (session, name) = (session(request)?, name(request, 2)?);
+    let (token, options) = (Token::new(number(request, 3, "token")?), options(request, 4)?.into());
+    Ok(ParsedCommand::Lock(Command::Update { options, session, name, token }))
+}
+
+/// `LOCK.OBSERVE name revision [wait-ms]`
+pub(super) fn observe(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (name, seen) = (name(request, 1)?, Revision::new(number(request, 2, "revision")?));
+    let wait = (request.len() > 3).then(|| millis(request, 3, "wait time")).transpose()?;
+    Ok(ParsedCommand::LockQuery(LockQuery::Observe { name, seen, wait }))
+}
+
+/// `LOCK.ACQUIREALL session wait-ms name [name ...]`
+pub(super) fn acquire_all(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (session, wait) = (session(request)?, millis(request, 2, "wait time")?);
+    let names = (3..request.len()).map(|index| name(request, index)).collect::<Result<_, _>>()?;
+    Ok(ParsedCommand::LockSet(LockSet { session, names, wait }))
+}
+
+/// `LOCK.LIST [prefix]`
+pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::LockQuery(LockQuery::List { prefix: name(request, 1)? }))
+}
+
+/// `LOCK.RELEASE session name token`
+pub(super) fn release(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (session, name) = (session(request)?, name(request, 2)?);
+    let token = Token::new(number(request, 3, "token")?);
+    Ok(ParsedCommand::Lock(Command::Release { session, name, token }))
+}
+
+/// `LOCK.CANCEL session name`
+pub(super) fn cancel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Lock(Command::Cancel { session: session(request)?, name: name(request, 2)? }))
+}
+
+/// The reply to the client for a reply of the lock table.
+pub(crate) fn reply_value(reply: &Reply) -> Value {
+    match reply {
+        Reply::Opened { session } => Value::integer(session.get()),
+        Reply::Granted { token } => Value::integer(token.get()),
+        Reply::Renewed | Reply::Closed => Value::OK,
+        // A queued session gets its reply at the end of its wait.
+        Reply::Held | Reply::Cancelled | Reply::Queued { .. } => Value::Null,
+        Reply::Released | Reply::Updated => Value::Integer(1),
+        Reply::NotHeld => Value::Integer(0),
+        Reply::SessionExpired => Value::error(
+            "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN",
+        ),
+        Reply::Full(limit) => limit_error(*limit),
+        Reply::Deadlock => cycle_error(Vec::new()),
+    }
+}
+
+/// The error reply when a request would wait for sessions that wait for it. It names them and their locks,
+/// unless they have stopped waiting meanwhile.
+pub(crate) fn cycle_error(cycle: Vec<(SessionId, Name)>) -> Value {
+    let waits = cycle.iter().map(|(session, name)| format!("session {} waits for '{name}'", session.get()));
+    let waits = waits.collect::<Vec<_>>().join(", ");
+    let colon = if waits.is_empty() { "" } else { ": " };
+    Value::error(format!(
+        "DEADLOCK sessions would wait for each other{colon}{waits}; release a lock of this session, then retry"
+    ))
+}
+
+/// The reply to `LOCK.OBSERVE`.
+pub(crate) fn observation_value(revision: Revision, lock: ListedLock) -> Value {
+    Value::Array(vec![Value::integer(revision.get()), participants_value(lock.holders)])
+}
+
+/// A lock in the reply to `LOCK.LIST`.
+pub(crate) fn lock_value(lock: ListedLock) -> Value {
+    Value::Array(vec![
+        Value::Bulk((&*lock.name).into()),
+        Value::integer(lock.holder_count as u64),
+        participants_value(lock.holders),
+        Value::integer(lock.waiter_count as u64),
+        participants_value(lock.waiters),
+    ])
+}
+
+fn participants_value(participants: Vec<Participant>) -> Value {
+    let value = |Participant { session, token, options, age }| {
+        let limit = Some(options.max_holders).filter(|limit| *limit != NonZeroU32::MAX);
+        Value::Array(vec![
+            session.map_or(Value::Null, |session: SessionId| Value::integer(session.get())),
+            token.map_or(Value::Null, |token: Token| Value::integer(token.get())),
+            limit.map_or(Value::Null, |limit| Value::integer(limit.get().into())),
+            Value::Bulk(options.value.as_deref().unwrap_or_default().into()),
+            age.map_or(Value::Null, |age: Duration| {
+                Value::integer(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+            }),
+        ])
+    };
+    Value::Array(participants.into_iter().map(value).collect())
+}
+
+/// The error reply when a limit is reached.
+fn limit_error(limit: Limit) -> Value {
+    Value::error(match limit {
+        Limit::Sessions => {
+            format!("OOM limit of {SESSIONS} open lock sessions reached; close sessions or let them expire")
+        }
+        Limit::Locks => {
+            format!("OOM limit of {LOCKS} held locks reached; release locks or let sessions expire")
+        }
+        Limit::Waiters => format!("OOM limit of {WAITERS} waiting lock sessions reached; try again later"),
+    })
+}
+
+fn session(request: &Request<'_>) -> Result<SessionId, Value> {
+    number(request, 1, "session").map(SessionId::new)
+}
+
+fn name(request: &Request<'_>, index: usize) -> Result<Name, Value> {
+    if is_reserved(request.part(index)) {
+        return Err(Value::error("ERR lock names that begin with \\0quorate:branch: are reserved"));
+    }
+    let too_long = || Value::error(format!("ERR lock name is longer than {} bytes", <Name>::LONGEST));
+    Name::new(request.part(index)).ok_or_else(too_long)
+}
+
+/// The options from this part on.
+fn options(request: &Request<'_>, first: usize) -> Result<LockOptions, Value> {
+    let (mut options, mut parts) = (LockOptions::default(), first..request.len());
+    while let Some(option) = parts.next() {
+        let mut argument = || parts.next().ok_or_else(syntax_error);
+        if request.is(option, "shared") {
+            options.max_holders = NonZeroU32::MAX;
+        } else if request.is(option, "limit") {
+            let limit =
+                request.integer(argument()?).and_then(|limit| NonZeroU32::new(limit.try_into().ok()?));
+            let invalid = || Value::error(format!("ERR LIMIT must be an integer from 1 to {}", u32::MAX));
+            options.max_holders = limit.ok_or_else(invalid)?;
+        } else if request.is(option, "value") {
+            let too_long =
+                || Value::error(format!("ERR VALUE is longer than {} bytes", HolderValue::LONGEST));
+            options.value = Some(HolderValue::new(request.part(argument()?)).ok_or_else(too_long)?);
+        } else if request.is(option, "delay") {
+            let invalid = || Value::error("ERR DELAY must be between 1 and 86400000 milliseconds");
+            options.delay = Some(Ttl::new(millis(request, argument()?, "DELAY")?).ok_or_else(invalid)?);
+        } else if request.is(option, "detect") {
+            options.detect_deadlock = true;
+        } else {
+            let unknown = escaped_excerpt(request.part(option));
+            return Err(Value::error(format!(
+                "ERR unknown option '{unknown}'; the options are SHARED, LIMIT n, VALUE value, DELAY ms and DETECT"
+            )));
+        }
+    }
+    Ok(options)
+}
+
+pub(super) fn millis(request: &Request<'_>, index: usize, what: &str) -> Result<Duration, Value> {
+    number(request, index, what).map(Duration::from_millis)
+}
+
+pub(super) fn number(request: &Request<'_>, index: usize, what: &str) -> Result<u64, Value> {
+    let number = request.integer(index).and_then(|number| u64::try_from(number).ok());
+    number.ok_or_else(|| Value::error(format!("ERR {what} must be an integer from 0 to {}", i64::MAX)))
+}

@@ -1,0 +1,331 @@
+//! Valid requests.
+
+use super::script::ScriptCall;
+use super::{AnswerFormat, StreamRead, lock, saga};
+use crate::node::Database;
+use crate::node::pubsub::{ChannelKind, ChannelQuery, Channels};
+use crate::resp::Value;
+use quorate::{NodeId, TxId};
+use quorate_kv::keyspace::{
+    Blob, CollectionCommand, ListMove, Operation, OperationReply, Query, Remaining, ValueKind, WriteOperation,
+};
+use quorate_kv::service::LockCommand;
+use std::fmt;
+use std::time::Duration;
+
+/// A valid request.
+#[derive(Debug)]
+pub(crate) enum ParsedCommand {
+    /// Changes keys.
+    Write(WriteOperation, AnswerFormat),
+    /// Reads keys.
+    Query(Query, AnswerFormat),
+    /// `FENCE` with a value.
+    Fence(OwnFence),
+    /// A script or a procedure.
+    Script(ScriptCall),
+    /// A command that waits, at most for this time. `None` stands for no limit.
+    Wait(Awaited, Option<Duration>),
+    /// Goes through all keys.
+    Scan(Scan),
+    /// A command for the lock table.
+    Lock(LockCommand),
+    /// A query of the lock table.
+    LockQuery(lock::LockQuery),
+    /// Several locks at once.
+    LockSet(lock::LockSet),
+    /// A request about sagas.
+    Saga(saga::SagaRequest),
+    /// A reply that needs no state.
+    Reply(Value),
+    /// A command that reads or changes the state of the connection.
+    Connection(ConnectionCommand),
+    /// A command about the node and its cluster.
+    Node(NodeCommand),
+}
+
+impl ParsedCommand {
+    /// Changes the names of a database to keys in the keyspace, and counts the receivers of a message on this
+    /// node.
+    pub(crate) fn locate(&mut self, database: Database, channels: &Channels) {
+        let mut locate = |key: &mut Blob| *key = database.key(key);
+        match self {
+            Self::Write(WriteOperation::Publish(message), format) => {
+                *format = AnswerFormat::Receivers(channels.count_receivers(message))
+            }
+            _ if database == Database::default() => {}
+            Self::Write(write, _) => write.map_keys(&mut locate),
+            Self::Query(query, _) => query.map_keys(&mut locate),
+            Self::Fence(fence) => locate(&mut fence.key),
+            Self::Connection(ConnectionCommand::Watch(keys)) => keys.iter_mut().for_each(locate),
+            // The keys of each command in it are changed when it runs.
+            Self::Script(call) | Self::Wait(Awaited::Element(_, call), _) => call.database = database,
+            Self::Wait(Awaited::Entries(read), _) => read.keys.iter_mut().for_each(locate),
+            Self::Scan(scan) => scan.database = database,
+            Self::Lock(_)
+            | Self::LockQuery(_)
+            | Self::LockSet(_)
+            | Self::Saga(_)
+            | Self::Reply(_)
+            | Self::Connection(_)
+            | Self::Node(_) => {}
+        }
+    }
+}
+
+/// What a client waits for.
+#[derive(Debug)]
+pub(crate) enum Awaited {
+    /// An element of the first key of the call that has one. The call runs in `MULTI` and in scripts, where
+    /// nothing waits.
+    Element(Taking, ScriptCall),
+    /// Entries of streams.
+    Entries(StreamRead),
+}
+
+/// How a client takes an element.
+#[derive(Clone, Debug)]
+pub(crate) enum Taking {
+    /// With this command, from a list or a sorted set.
+    Pop(CollectionCommand),
+    /// To another list. Both have the names that the client uses.
+    Move(ListMove),
+}
+
+impl Taking {
+    /// The reply to a client that has popped from a key: its name, and an element or a member with its score.
+    /// `None` if there was none.
+    pub(crate) fn reply(name: &Blob, popped: OperationReply) -> Option<Value> {
+        let element = match AnswerFormat::SingleScore.value(popped) {
+            Value::Null => Vec::new(),
+            Value::Array(member) => member,
+            error @ Value::Error(_) => return Some(error),
+            element => vec![element],
+        };
+        (!element.is_empty()).then(|| Value::Array([vec![Value::Bulk(name.clone())], element].concat()))
+    }
+}
+
+/// `FENCE key value`: returns the fencing token of a key if the key still holds this value.
+#[derive(Clone, Debug)]
+pub(crate) struct OwnFence {
+    pub(crate) key: Blob,
+    pub(crate) value: Blob,
+}
+
+impl OwnFence {
+    /// Two queries that must run as one transaction: between them, another client could acquire the lock.
+    pub(crate) fn steps(self) -> [Operation; 2] {
+        let Self { key, value } = self;
+        [Query::RemainingIfEqual { key: key.clone(), value }.into(), Query::FencingToken { key }.into()]
+    }
+
+    /// The reply to the client, from the replies to both queries.
+    pub(crate) fn value(held: OperationReply, fence: OperationReply) -> Value {
+        match held {
+            OperationReply::Remaining(Remaining::Absent) => Value::Null,
+            OperationReply::Remaining(Remaining::Unlimited | Remaining::Millis(_) | Remaining::Until(_)) => {
+                AnswerFormat::Plain.value(fence)
+            }
+            refused => AnswerFormat::Plain.value(refused),
+        }
+    }
+}
+
+/// A command that reads or changes the state of the connection.
+#[derive(Debug)]
+pub(crate) enum ConnectionCommand {
+    /// `MULTI`.
+    Multi,
+    /// `EXEC`.
+    Exec,
+    /// `DISCARD`.
+    Discard,
+    /// `WATCH`.
+    Watch(Vec<Blob>),
+    /// `UNWATCH`.
+    Unwatch,
+    /// `AUTH`.
+    LogIn(Login),
+    /// `ACL WHOAMI`.
+    WhoAmI,
+    /// `HELLO`, with its optional arguments.
+    Hello {
+        /// Protocol version, 2 or 3.
+        version: Option<i64>,
+        /// Argument of `SETNAME`.
+        name: Option<Blob>,
+        /// Arguments of `AUTH`.
+        login: Option<Login>,
+    },
+    /// `CLIENT ID`.
+    ClientId,
+    /// `CLIENT SETNAME`.
+    SetName(Blob),
+    /// `CLIENT GETNAME`.
+    GetName,
+    /// `QUORATE.BACKUP`.
+    Backup,
+    /// `SELECT`.
+    Select(Database),
+    /// `SCRIPT LOAD`.
+    LoadScript(Blob),
+    /// `SUBSCRIBE`, `PSUBSCRIBE` and `SSUBSCRIBE`.
+    Subscribe(ChannelKind, Vec<Blob>),
+    /// `UNSUBSCRIBE`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`; without names, all subscriptions of this kind end.
+    Unsubscribe(ChannelKind, Vec<Blob>),
+    /// `RESET`.
+    Reset,
+    /// `QUIT`.
+    Quit,
+}
+
+/// A command about the node and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeCommand {
+    /// `INFO`.
+    Info,
+    /// `CLIENT LIST`.
+    Clients,
+    /// `CLUSTER`.
+    Cluster(ClusterQuery),
+    /// `SENTINEL`.
+    Sentinel(SentinelQuery),
+    /// `WAIT`.
+    CountReplicas,
+    /// `PUBSUB`.
+    Channels(ChannelQuery),
+    /// `ACL`.
+    Acl(AclCommand),
+    /// `CONFIG GET`: these settings, and that of keyspace notifications.
+    Settings(Vec<(&'static str, &'static str)>),
+    /// `CONFIG SET notify-keyspace-events`.
+    SetKeyEvents(String),
+    /// `QUORATE.STATUS`.
+    Status,
+    /// `QUORATE.MEMBERS`.
+    Members,
+    /// `QUORATE.NODES`.
+    Nodes,
+    /// `QUORATE.JOIN`.
+    Join,
+    /// `QUORATE.REMOVE`, `QUORATE.PROMOTE`, `QUORATE.DEMOTE` or `QUORATE.LEADERSHIP`.
+    Operate(quorate::cluster::Operation),
+    /// `QUORATE.UPGRADE`.
+    Upgrade,
+    /// `QUORATE.TRANSFER`.
+    Transfer {
+        /// Next leader of the groups that this node leads.
+        to: NodeId,
+    },
+    /// `QUORATE.TRANSACTIONS`.
+    Transactions,
+    /// `QUORATE.FORCE`.
+    DecideHeuristically {
+        /// Transaction to resolve.
+        tx: TxId,
+        /// True to commit, false to abort.
+        commit: bool,
+    },
+}
+
+impl NodeCommand {
+    /// Returns true if the command changes the users, the settings, the members or the version of the
+    /// cluster.
+    pub(crate) const fn changes_cluster(&self) -> bool {
+        matches!(
+            self,
+            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
+                | Self::SetKeyEvents(_)
+                | Self::Operate(_)
+                | Self::Upgrade
+        )
+    }
+}
+
+/// A command that goes through the keys of a database.
+#[derive(Clone, Debug)]
+pub(crate) struct Scan {
+    pub(crate) database: Database,
+    pub(crate) kind: ScanKind,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum ScanKind {
+    /// `SCAN`: some keys from a cursor on.
+    Some { cursor: u64, count: u32, pattern: Option<Blob>, kind: Option<ValueKind> },
+    /// `KEYS`.
+    All { pattern: Blob },
+    /// `DBSIZE`.
+    Count,
+    /// `FLUSHDB`, or `FLUSHALL`.
+    Delete { in_all_databases: bool },
+}
+
+impl ScanKind {
+    pub(crate) fn pattern_len(&self) -> usize {
+        match self {
+            Self::Some { pattern, .. } => pattern.as_ref().map_or(0, |pattern| pattern.len()),
+            Self::All { pattern } => pattern.len(),
+            Self::Count | Self::Delete { .. } => 0,
+        }
+    }
+}
+
+/// A subcommand of `CLUSTER`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClusterQuery {
+    Info,
+    MyId,
+    Nodes,
+    Shards,
+    Slots,
+}
+
+/// Name of the service, as in the documentation of Redis.
+pub(crate) const SERVICE: &str = "mymaster";
+
+/// A subcommand of `SENTINEL`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SentinelQuery {
+    MasterAddress,
+    Master,
+    Masters,
+    Replicas,
+    Sentinels,
+}
+
+/// A subcommand of `ACL`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum AclCommand {
+    SetUser {
+        name: Blob,
+        rules: Vec<Blob>,
+    },
+    GetUser(Blob),
+    DelUser(Vec<Blob>),
+    List,
+    Users,
+    Categories,
+    /// The commands of a category.
+    Category(Blob),
+    /// A password of this number of bits.
+    GeneratePassword(u16),
+    /// The latest refusals on this node, up to this number.
+    Log(usize),
+    ResetLog,
+}
+
+/// A name and a password.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Login {
+    /// `None` for the default user.
+    pub(crate) user: Option<Blob>,
+    pub(crate) password: Blob,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Login({:?})", self.user)
+    }
+}

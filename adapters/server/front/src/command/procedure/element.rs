@@ -1,0 +1,100 @@
+//! Procedures that find or take the elements of one collection.
+
+use super::{Keys, Outcome, error, integer};
+use crate::command::collections::parse_taking;
+use crate::command::{AnswerFormat, Taking, syntax_error};
+use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::resp::{Request, Value};
+use quorate_kv::keyspace::CollectionCommand::{Hash, Set, SortedSet};
+use quorate_kv::keyspace::{HashCommand, SetCommand, SortedSetCommand, ValueKind, WriteOperation};
+
+/// `HSCAN`, `SSCAN` and `ZSCAN`. A page goes through the whole collection, so it is not made on the thread of
+/// the node. Its size does not depend on `COUNT`.
+pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    if request.integer(2).is_none_or(i64::is_negative) {
+        return Err(error("invalid cursor"));
+    }
+    let (command, width) = match request.part(0).first().map(u8::to_ascii_lowercase) {
+        Some(b'h') => (Hash(HashCommand::Scan), 2),
+        Some(b's') => (Set(SetCommand::Scan), 1),
+        _ => (SortedSet(SortedSetCommand::Scan), 2),
+    };
+    let (mut pattern, mut shown, mut at) = (None, width, 3);
+    while at < request.len() {
+        if request.is(at, "novalues") && request.is(0, "hscan") {
+            (shown, at) = (1, at + 1);
+        } else if request.is(at, "match") && at + 1 < request.len() {
+            (pattern, at) = (Some(request.part(at + 1)), at + 2);
+        } else if request.is(at, "count") && integer(request, at + 1)? > 0 {
+            at += 2;
+        } else {
+            return Err(syntax_error().into());
+        }
+    }
+    let page = keys.read_values(&request.blob(1), command, vec![request.blob(2)])?;
+    let Some((cursor, parts)) = page.split_first() else {
+        unreachable!("a page begins with the next cursor")
+    };
+    let is_found = |name: &[u8]| {
+        pattern.is_none_or(|pattern| pattern.len() <= MAX_PATTERN_BYTES && is_match(pattern, name))
+    };
+    let found =
+        parts.chunks_exact(width).filter(|record| is_found(&record[0])).flat_map(|record| &record[..shown]);
+    Ok(Value::Array(vec![
+        Value::Bulk(cursor.clone()),
+        Value::Array(found.cloned().map(Value::Bulk).collect()),
+    ]))
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
+pub(crate) fn lpos(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    let (mut rank, mut count, mut compared) = (1, None, usize::MAX);
+    for at in (3..request.len()).step_by(2) {
+        // 0 stands for no limit.
+        let limit = |name| match usize::try_from(integer(request, at + 1)?) {
+            Ok(0) => Ok(usize::MAX),
+            limit => limit.map_err(|_| error(&format!("{name} can't be negative"))),
+        };
+        if request.is(at, "rank") {
+            rank = integer(request, at + 1)?;
+        } else if request.is(at, "count") {
+            count = Some(limit("COUNT")?);
+        } else if request.is(at, "maxlen") {
+            compared = limit("MAXLEN")?;
+        } else {
+            return Err(syntax_error().into());
+        }
+    }
+    if rank == 0 {
+        return Err(error(
+            "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative \
+             to start from the end of the list",
+        ));
+    }
+    let elements = keys.elements(&request.blob(1), ValueKind::List)?;
+    let positions =
+        (0..elements.len()).take(compared).map(|at| if rank > 0 { at } else { elements.len() - 1 - at });
+    let matches = positions.filter(|at| *elements[*at] == *request.part(2));
+    let mut found = matches.skip(rank.unsigned_abs() as usize - 1).map(|at| Value::integer(at as u64));
+    Ok(match count {
+        Some(count) => Value::Array(found.take(count).collect()),
+        None => found.next().unwrap_or(Value::Null),
+    })
+}
+
+/// A command that would wait for an element, where it must not.
+pub(crate) fn take(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    let command = match parse_taking(request)? {
+        Taking::Move(list_move) => {
+            return Ok(AnswerFormat::Plain.value(keys.execute(WriteOperation::Move(list_move))?));
+        }
+        Taking::Pop(command) => command,
+    };
+    for key in (1..request.len() - 1).map(|at| request.blob(at)) {
+        let pop = WriteOperation::Collection { key: key.clone(), command, arguments: Vec::new() };
+        if let Some(reply) = Taking::reply(&key, keys.execute(pop)?) {
+            return Ok(reply);
+        }
+    }
+    Ok(Value::NullArray)
+}

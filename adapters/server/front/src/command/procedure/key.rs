@@ -1,0 +1,59 @@
+//! Procedures on keys of any type.
+
+use super::{Keys, Outcome, error};
+use crate::command::keys::parse_restore;
+use crate::resp::{Request, Value};
+use quorate_kv::keyspace::limits::VALUE_BYTES;
+use quorate_kv::keyspace::{Blob, Expiry, Item, Remaining, TimeOfDay, WriteOperation};
+
+/// `RESTORE` without `REPLACE`.
+pub(crate) fn restore(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    if keys.item(&request.blob(1))?.is_some() {
+        return Err(Value::error("BUSYKEY Target key name already exists.").into());
+    }
+    keys.execute(parse_restore(request, keys.unix_millis)?)?;
+    Ok(Value::OK)
+}
+
+/// `COPY from to [REPLACE]`
+pub(crate) fn copy(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    let (from, to) = (request.blob(1), request.blob(2));
+    if (3..request.len()).any(|at| !request.is(at, "replace")) {
+        return Err(error("only the option REPLACE is supported"));
+    }
+    if from == to {
+        return Err(error("source and destination objects are the same"));
+    }
+    let has_room = request.len() > 3 || keys.item(&to)?.is_none();
+    let Some(item) = keys.item(&from)?.filter(|_| has_room) else { return Ok(Value::Integer(0)) };
+    keys.execute(copy_of(item, from, to))?;
+    Ok(Value::Integer(1))
+}
+
+/// `RENAME` and `RENAMENX`.
+pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    let (from, to, replaces) = (request.blob(1), request.blob(2), request.is(0, "rename"));
+    let item = keys.item(&from)?.ok_or_else(|| error("no such key"))?;
+    if !replaces && keys.item(&to)?.is_some() {
+        return Ok(Value::Integer(0));
+    }
+    if from != to {
+        keys.execute(copy_of(item, from.clone(), to))?;
+        keys.write_or_abort(WriteOperation::Delete { keys: vec![from] })?;
+    }
+    Ok(if replaces { Value::OK } else { Value::Integer(1) })
+}
+
+/// The operation that gives a key the value and the deadline of another one.
+fn copy_of(Item { value, remaining, .. }: Item, from: Blob, to: Blob) -> WriteOperation {
+    // It does not fit into an entry, so both keys have to be in one group.
+    if value.len() > VALUE_BYTES {
+        return WriteOperation::Copy { from, to };
+    }
+    let expiry = match remaining {
+        Remaining::Absent | Remaining::Unlimited => Expiry::Never,
+        Remaining::Millis(millis) => Expiry::In { millis: millis.max(1) },
+        Remaining::Until(time) => Expiry::At(TimeOfDay { millis: time.millis.max(1), ..time }),
+    };
+    WriteOperation::Restore { key: to, kind: value.kind(), value: value.encode(), expiry }
+}

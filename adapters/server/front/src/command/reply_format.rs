@@ -1,0 +1,314 @@
+//! Converts replies of the keyspace to replies of the Redis protocol.
+
+use super::OwnFence;
+use super::Scan;
+use super::StreamRead;
+use super::keys::dump_value;
+use super::script::ScriptCall;
+use crate::node::Unavailable;
+use crate::resp::Value;
+use quorate_kv::keyspace::limits::VALUE_BYTES;
+use quorate_kv::keyspace::{Blob, OperationError, OperationReply, Remaining, Reply, ReplyPart, parts};
+
+/// Reply format of a command in the log.
+#[derive(Debug)]
+pub(crate) enum ReplyFormat {
+    /// Reply to a single operation.
+    Single(AnswerFormat),
+    /// Reply to `FENCE` with a value.
+    Fence,
+    /// Replies to the requests of a `MULTI` transaction.
+    Transaction(Vec<QueuedReply>),
+}
+
+/// Reply to a request inside `MULTI`, sent by `EXEC`.
+#[derive(Debug)]
+pub(crate) enum QueuedReply {
+    /// Independent of the transaction.
+    Fixed(Value),
+    /// Converted from the reply to the next operation.
+    Answer(AnswerFormat),
+    /// Converted from the replies to both operations of an [`OwnFence`].
+    Fence,
+    /// Converted from the replies to the operations of a [`StreamRead`], one for each of these streams.
+    Streams(Vec<Blob>),
+    /// Result of a script, which the interpreter runs with the other requests.
+    Script(ScriptCall),
+    /// Names of keys, which the interpreter lists.
+    Scan(Scan),
+}
+
+impl QueuedReply {
+    /// Returns true if the groups cannot execute the request independently: a consumer group delivers entries
+    /// only if the other streams have it, too.
+    pub(crate) fn needs_interpreter(&self) -> bool {
+        match self {
+            Self::Script(_) | Self::Scan(_) => true,
+            Self::Streams(names) => names.len() > 1,
+            Self::Fixed(_) | Self::Answer(_) | Self::Fence => false,
+        }
+    }
+}
+
+impl ReplyFormat {
+    /// The reply to the client.
+    pub(crate) fn value(self, reply: Result<Reply, Unavailable>) -> Value {
+        match (self, reply) {
+            (_, Err(unavailable)) => unavailable.into(),
+            (_, Ok(Reply::Conflict)) => Value::NullArray,
+            (Self::Single(format), Ok(Reply::Operation(answer))) => format.value(answer),
+            (Self::Fence | Self::Transaction(_), Ok(Reply::Operation(answer))) => {
+                AnswerFormat::Plain.value(answer)
+            }
+            (Self::Transaction(queue), Ok(Reply::Transaction(answers))) => {
+                let mut answers = answers.into_iter();
+                let mut next = || answers.next().unwrap_or(OperationReply::ConditionFailed);
+                let value = |queued| match queued {
+                    QueuedReply::Fixed(value) => value,
+                    QueuedReply::Answer(format) => format.value(next()),
+                    QueuedReply::Fence => OwnFence::value(next(), next()),
+                    QueuedReply::Streams(names) => {
+                        let replies = names.iter().map(|_| next()).collect();
+                        StreamRead::value(&names, replies)
+                    }
+                    QueuedReply::Script(_) | QueuedReply::Scan(_) => {
+                        unreachable!("the interpreter runs these transactions")
+                    }
+                };
+                Value::Array(queue.into_iter().map(value).collect())
+            }
+            (Self::Fence, Ok(Reply::Transaction(answers))) => {
+                match <[OperationReply; 2]>::try_from(answers) {
+                    Ok([held, fence]) => OwnFence::value(held, fence),
+                    Err(answers) => unreachable!("two operations have two replies: {answers:?}"),
+                }
+            }
+            (Self::Single(_), Ok(Reply::Transaction(_))) => unreachable!("one operation has one reply"),
+        }
+    }
+}
+
+/// Reply format of an operation. Replies that a format does not convert use [`default_value`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AnswerFormat {
+    /// The default for each kind of reply.
+    Plain,
+    /// `SETNX`: 1 if the key was set, 0 otherwise.
+    WasSet,
+    /// `TTL` and `PTTL`: the time to live, rounded to a unit, at this Unix time.
+    TimeToLive { unit_millis: u64, unix_millis: u64 },
+    /// `EXPIRETIME` and `PEXPIRETIME`: the same as a Unix time.
+    Deadline { unit_millis: u64, unix_millis: u64 },
+    /// `STRLEN`: length of the value.
+    Length,
+    /// `TYPE`: name of the type.
+    TypeName,
+    /// `HMSET`: the number of fields is no part of the reply.
+    Done,
+    /// Alternating fields and values.
+    Map,
+    /// Members without an order.
+    Members,
+    /// A score.
+    Double,
+    /// A score or null for each member.
+    Doubles,
+    /// A number for each member.
+    Integers,
+    /// Alternating members and scores.
+    Scores,
+    /// A member and its score.
+    SingleScore,
+    /// Entries of a stream.
+    Entries,
+    /// `DUMP`: the kind and the value.
+    Dump,
+    /// The next position, the revision of the key, and elements from this position on.
+    DumpFrom(usize),
+    /// `MEMORY USAGE`: size of the value.
+    Size,
+    /// `PUBLISH`: number of clients of this node that get the message.
+    Receivers(usize),
+    /// Script that deletes one key: -1 if it was absent.
+    EqualOrAbsent,
+    /// Script that counts keys: 1 if there are any, 0 otherwise.
+    AnyCount,
+    /// Script that returns the remaining milliseconds of a lock: 0 if it is free or never expires.
+    HeldMillis,
+}
+
+impl AnswerFormat {
+    /// The reply to the client.
+    pub(crate) fn value(self, answer: OperationReply) -> Value {
+        match (self, answer) {
+            (Self::WasSet, OperationReply::Done) => Value::Integer(1),
+            (Self::WasSet, OperationReply::ConditionFailed) => Value::Integer(0),
+            (Self::TimeToLive { unit_millis, unix_millis }, OperationReply::Remaining(remaining)) => {
+                in_unit(remaining, unit_millis, |millis, end| {
+                    end.map_or(millis, |end| millis.min(end.saturating_sub(unix_millis)))
+                })
+            }
+            (Self::Deadline { unit_millis, unix_millis }, OperationReply::Remaining(remaining)) => {
+                in_unit(remaining, unit_millis, |millis, end| {
+                    end.unwrap_or(unix_millis.saturating_add(millis))
+                })
+            }
+            (Self::Length, OperationReply::Value(value)) => {
+                Value::integer(value.map_or(0, |value| value.len() as u64))
+            }
+            (Self::TypeName, OperationReply::Value(name)) => Value::Simple(
+                name.map_or("none".into(), |name| String::from_utf8_lossy(&name).into_owned().into()),
+            ),
+            (Self::Done, OperationReply::Integer(_)) => Value::OK,
+            (Self::Map, OperationReply::Values(values)) => Value::Map(pairs(values, value)),
+            (Self::Members, OperationReply::Values(values)) => {
+                Value::Set(values.into_iter().map(value).collect())
+            }
+            (Self::Double, OperationReply::Value(score)) => double(score),
+            (Self::Doubles, OperationReply::Values(scores)) => {
+                Value::Array(scores.into_iter().map(double).collect())
+            }
+            (Self::Integers, OperationReply::Values(flags)) => {
+                let flag = |flag: Option<Blob>| Value::Integer((flag.as_deref() == Some(b"1")).into());
+                Value::Array(flags.into_iter().map(flag).collect())
+            }
+            (Self::Scores, OperationReply::Values(values)) => Value::Pairs(pairs(values, double)),
+            (Self::SingleScore, OperationReply::Values(values)) => {
+                let pairs = pairs(values, double).into_iter();
+                Value::Array(pairs.flat_map(|(member, score)| [member, score]).collect())
+            }
+            (Self::Entries, OperationReply::Values(values)) => {
+                let entry = |[id, fields]: [Option<Blob>; 2]| {
+                    let fields = fields.iter().flat_map(|fields| parts(fields));
+                    Value::Array(vec![
+                        value(id),
+                        Value::Array(fields.map(|part| Value::Bulk(part.into())).collect()),
+                    ])
+                };
+                let mut values = values.into_iter();
+                let entries = std::iter::from_fn(|| Some([values.next()?, values.next()?]));
+                Value::Array(entries.map(entry).collect())
+            }
+            // Nor could `RESTORE` accept it.
+            (Self::Dump, OperationReply::Item(Some(item))) if item.value.len() > VALUE_BYTES => {
+                refusal_error(OperationError::ValueTooLong)
+            }
+            (Self::Dump, OperationReply::Item(Some(item))) => {
+                dump_value(item.value.kind(), &item.value.encode())
+            }
+            (Self::DumpFrom(position), OperationReply::Item(Some(item))) => {
+                let (part, next) = item.value.encode_from(position);
+                let revision = Value::integer(item.modified.get());
+                Value::Array(vec![
+                    Value::integer(next as u64),
+                    revision,
+                    dump_value(item.value.kind(), &part),
+                ])
+            }
+            (Self::Size, OperationReply::Item(Some(item))) => Value::integer(item.value.len() as u64),
+            (Self::Receivers(count), OperationReply::Done) => Value::integer(count as u64),
+            (Self::EqualOrAbsent, OperationReply::Compared { equal: 0, absent }) if absent > 0 => {
+                Value::Integer(-1)
+            }
+            (Self::AnyCount, OperationReply::Integer(count)) => Value::Integer(count.min(1)),
+            (Self::HeldMillis, OperationReply::Remaining(Remaining::Absent | Remaining::Unlimited)) => {
+                Value::Integer(0)
+            }
+            (_, answer) => default_value(answer),
+        }
+    }
+}
+
+/// `millis` gets the time to live, and the deadline if that is a time of day.
+fn in_unit(remaining: Remaining, unit_millis: u64, millis: impl Fn(u64, Option<u64>) -> u64) -> Value {
+    let millis = match remaining {
+        Remaining::Absent => return Value::Integer(-2),
+        Remaining::Unlimited => return Value::Integer(-1),
+        Remaining::Millis(left) => millis(left, None),
+        Remaining::Until(time) => millis(time.millis, Some(time.unix_millis)),
+    };
+    Value::integer(millis.saturating_add(unit_millis / 2) / unit_millis)
+}
+
+fn value(value: Option<Blob>) -> Value {
+    value.map_or(Value::Null, Value::Bulk)
+}
+
+fn double(score: Option<Blob>) -> Value {
+    score.map_or(Value::Null, Value::Double)
+}
+
+/// Converts alternating names and values. `second` converts the latter.
+fn pairs(values: Vec<Option<Blob>>, second: fn(Option<Blob>) -> Value) -> Vec<(Value, Value)> {
+    let mut values = values.into_iter();
+    std::iter::from_fn(|| Some((value(values.next()?), second(values.next()?)))).collect()
+}
+
+fn default_value(answer: OperationReply) -> Value {
+    match answer {
+        OperationReply::Done => Value::OK,
+        OperationReply::ConditionFailed => Value::Null,
+        OperationReply::Integer(number) => Value::Integer(number),
+        OperationReply::Value(one) => value(one),
+        OperationReply::Values(values) => Value::Array(values.into_iter().map(value).collect()),
+        OperationReply::Compared { equal, .. } => Value::Integer(equal.into()),
+        OperationReply::Remaining(remaining) => in_unit(remaining, 1, |millis, _| millis),
+        OperationReply::Revision(revision) => {
+            revision.map_or(Value::Null, |revision| Value::integer(revision.modified.get()))
+        }
+        OperationReply::FencingToken(token) => token.map_or(Value::Null, |token| Value::integer(token.get())),
+        OperationReply::Stats(stats) => Value::integer(stats.keys),
+        OperationReply::Keys { keys, .. } => Value::Array(keys.into_iter().map(Value::Bulk).collect()),
+        OperationReply::Item(item) => value(item.and_then(|item| item.value.string().cloned())),
+        OperationReply::Nested(parts) => nested(&mut parts.into_iter(), MAX_DEPTH).unwrap_or(Value::Null),
+        OperationReply::Error(refused) => refusal_error(refused),
+    }
+}
+
+/// Maximum number of lists around a part of a nested reply.
+const MAX_DEPTH: usize = 8;
+
+/// Converts the next part and, if it is a list or a map, those after it that belong to it.
+fn nested(parts: &mut impl Iterator<Item = ReplyPart>, depth: usize) -> Option<Value> {
+    let part = parts.next()?;
+    let mut next = || nested(parts, depth.checked_sub(1)?);
+    Some(match part {
+        ReplyPart::Null => Value::Null,
+        ReplyPart::NullList => Value::NullArray,
+        ReplyPart::Integer(number) => Value::Integer(number),
+        ReplyPart::Value(value) => Value::Bulk(value),
+        ReplyPart::List(len) => Value::Array((0..len).map_while(|_| next()).collect()),
+        ReplyPart::Map(len) => Value::Map((0..len).map_while(|_| Some((next()?, next()?))).collect()),
+    })
+}
+
+/// The error reply for an operation that was refused.
+pub(crate) fn refusal_error(refused: OperationError) -> Value {
+    let kind = match refused {
+        OperationError::Full => "OOM",
+        OperationError::WrongType => "WRONGTYPE",
+        OperationError::NoGroup => "NOGROUP",
+        OperationError::GroupExists => "BUSYGROUP",
+        OperationError::KeyTooLong
+        | OperationError::ValueTooLong
+        | OperationError::TooManyKeys
+        | OperationError::TooManyOperations
+        | OperationError::CommandTooLarge
+        | OperationError::ReplyTooLarge
+        | OperationError::NotAnInteger
+        | OperationError::Overflow
+        | OperationError::Syntax
+        | OperationError::NotAFloat
+        | OperationError::NoSuchKey
+        | OperationError::IndexOutOfRange
+        | OperationError::Malformed
+        | OperationError::IdTooLow
+        | OperationError::TooMuchWork
+        | OperationError::NoStream
+        | OperationError::StreamTooLong
+        | OperationError::CollectionTooLarge
+        | OperationError::CrossGroup => "ERR",
+        OperationError::Expiring => "TRYAGAIN",
+    };
+    Value::error(format!("{kind} {refused}"))
+}

@@ -1,0 +1,209 @@
+//! The description of a command.
+
+use super::{Context, ParseResult};
+use crate::resp::{Request, Value};
+
+/// All that the server knows about a command, or about a subcommand that differs from its command.
+#[derive(Debug)]
+pub(crate) struct Row {
+    /// Such as `get` or `acl|setuser`.
+    pub(crate) name: &'static str,
+    /// Minimum and maximum number of parts, including the name.
+    pub(crate) arity: (usize, usize),
+    pub(crate) keys: Keys,
+    pub(crate) categories: Categories,
+    pub(crate) order: Order,
+    pub(crate) parse: fn(&Request<'_>, &Context<'_>) -> ParseResult,
+}
+
+/// The use of a key by a command. The pattern of a user allows either or both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+}
+
+impl Access {
+    pub(crate) const READ: Self = Self { reads: true, writes: false };
+    pub(crate) const WRITE: Self = Self { reads: false, writes: true };
+    /// Changes a value, and reveals something of it.
+    pub(crate) const FULL: Self = Self { reads: true, writes: true };
+    /// Names a key, and no more.
+    pub(crate) const NONE: Self = Self { reads: false, writes: false };
+
+    pub(crate) const fn includes(self, needed: Self) -> bool {
+        (self.reads || !needed.reads) && (self.writes || !needed.writes)
+    }
+}
+
+/// Stands for the position of a key if a command may use any.
+pub(crate) const EVERY_KEY: usize = usize::MAX;
+
+/// Visits the position of each key of a request, with its use.
+type FindKeys = fn(&Request<'_>, &mut dyn FnMut(usize, Access));
+
+/// The names in a request for which a user needs a permission.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Keys {
+    pub(crate) kind: NameKind,
+    /// The first position, the last one, and the step, as `COMMAND` returns them. A negative one counts from
+    /// the end.
+    pub(super) positions: (usize, isize, usize),
+    /// The use of the first one, and of the others.
+    pub(super) access: (Access, Access),
+    /// Replaces both, if options or numbers in the request matter.
+    pub(super) find: Option<FindKeys>,
+}
+
+/// What the names in a request stand for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NameKind {
+    Key,
+    /// A lock, a saga or a queue. The patterns for keys apply.
+    Name,
+    Channel,
+    /// Clients of Redis Cluster take it for a key.
+    ShardChannel,
+    Pattern,
+}
+
+impl Keys {
+    pub(crate) fn visit(&self, request: &Request<'_>, visit: &mut dyn FnMut(usize, Access)) {
+        match (self.find, self.positions) {
+            (Some(find), _) => find(request, visit),
+            (None, (0, ..)) => {}
+            (None, (first, last, step)) => {
+                let last =
+                    usize::try_from(last).unwrap_or_else(|_| request.len().saturating_add_signed(last));
+                for at in (first..request.len().min(last + 1)).step_by(step) {
+                    visit(at, if at == first { self.access.0 } else { self.access.1 });
+                }
+            }
+        }
+    }
+}
+
+/// The categories of a command in rules such as `+@read`. They are those of Redis, and `lock` and `saga`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Categories(pub(super) u32);
+
+/// Defines a bit for each name.
+macro_rules! categories {
+    ($($constant:ident $name:literal)*) => {
+        #[allow(clippy::upper_case_acronyms, reason = "they number the constants")]
+        enum Bit { $($constant),* }
+        $(pub(super) const $constant: u32 = 1 << Bit::$constant as u32;)*
+        const NAMES: &[(&str, u32)] = &[$(($name, $constant)),*];
+    };
+}
+
+// The last two have no commands here, but rules for Redis name them.
+categories! {
+    READ "read" WRITE "write" STRING "string" BITMAP "bitmap" KEYSPACE "keyspace" LOCK "lock" SAGA "saga"
+    TRANSACTION "transaction" SCRIPTING "scripting" CONNECTION "connection" ADMIN "admin" DANGEROUS "dangerous"
+    BLOCKING "blocking" HASH "hash" LIST "list" PUBSUB "pubsub" SET "set" SORTEDSET "sortedset" STREAM "stream"
+    GEO "geo" HYPERLOGLOG "hyperloglog"
+}
+
+impl Categories {
+    pub(crate) const WRITE: Self = Self(WRITE);
+
+    pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+        NAMES.iter().map(|(name, _)| *name)
+    }
+
+    /// The category with this name, or all.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        let all = [("all", u32::MAX)];
+        all.iter()
+            .chain(NAMES)
+            .find(|(known, _)| name.eq_ignore_ascii_case(known))
+            .map(|(_, bits)| Self(*bits))
+    }
+
+    pub(crate) const fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+/// When a connection may handle a command. Its [class](crate::connection) then says what it may run beside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Order(pub(super) u8);
+
+/// When this node knows the users of the cluster, and the client is logged in.
+pub(super) const USUAL: u8 = 0;
+/// Also before this node knows the users: it needs no majority.
+pub(super) const LOCAL: u8 = 1;
+/// Also before the client is logged in.
+pub(super) const GUEST: u8 = 1 << 1;
+/// Also while a client of RESP2 is subscribed.
+pub(super) const SUBSCRIBED: u8 = 1 << 2;
+/// Not before the earlier requests have completed: it takes effect, or looks at what others change, when it
+/// is handled.
+pub(super) const AT_ONCE: u8 = 1 << 3;
+/// Not before this node has applied all writes that are complete, so that the client gets no old messages.
+pub(super) const CAUGHT_UP: u8 = 1 << 4;
+/// Never in a script, since it would not wait for the writes of that.
+pub(super) const NO_SCRIPT: u8 = 1 << 5;
+/// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users.
+pub(super) const AUDITED: u8 = 1 << 6 | NO_SCRIPT;
+
+impl Order {
+    pub(crate) const LOCAL: Self = Self(LOCAL);
+    pub(crate) const GUEST: Self = Self(GUEST);
+    pub(crate) const SUBSCRIBED: Self = Self(SUBSCRIBED);
+    pub(crate) const AT_ONCE: Self = Self(AT_ONCE);
+    pub(crate) const CAUGHT_UP: Self = Self(CAUGHT_UP);
+    pub(crate) const NO_SCRIPT: Self = Self(NO_SCRIPT);
+    pub(crate) const AUDITED: Self = Self(AUDITED);
+}
+
+impl Row {
+    /// The row of a request.
+    pub(crate) fn of(request: &Request<'_>) -> Option<&'static Self> {
+        Self::find(request.part(0), request.part(1))
+    }
+
+    /// The row of a subcommand, if that has one, or else of its command.
+    pub(crate) fn find(command: &[u8], subcommand: &[u8]) -> Option<&'static Self> {
+        let at = super::ROWS
+            .iter()
+            .position(|row| command.eq_ignore_ascii_case(row.name.as_bytes()) && !row.is_subcommand())?;
+        let mut subcommands =
+            super::ROWS[at + 1..].iter().map_while(|row| Some((row, row.name.split_once('|')?.1)));
+        let found = subcommands.find(|(_, name)| subcommand.eq_ignore_ascii_case(name.as_bytes()));
+        Some(found.map_or(&super::ROWS[at], |(row, _)| row))
+    }
+
+    /// The name without that of a subcommand.
+    pub(crate) fn command(&self) -> &'static str {
+        self.name.split_once('|').map_or(self.name, |(command, _)| command)
+    }
+
+    pub(crate) fn is_subcommand(&self) -> bool {
+        self.name.contains('|')
+    }
+
+    pub(crate) const fn has(&self, order: Order) -> bool {
+        self.order.0 & order.0 == order.0
+    }
+
+    /// The entry in the reply to `COMMAND`. Clients choose a node by its flags and positions.
+    pub(super) fn describe(&self) -> Value {
+        let ((min, max), Keys { kind, positions, find, .. }) = (self.arity, self.keys);
+        let is_in = |category| self.categories.intersects(Categories(category));
+        let (first, last, step) =
+            if matches!(kind, NameKind::Key | NameKind::ShardChannel) { positions } else { (0, 0, 0) };
+        let flags = [
+            ("readonly", is_in(READ)),
+            ("write", is_in(WRITE)),
+            ("pubsub", is_in(PUBSUB) && self.name != "pubsub"),
+            ("movablekeys", find.is_some() && is_in(SCRIPTING | STREAM | SORTEDSET) && self.name != "zadd"),
+        ];
+        let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| Value::simple(flag));
+        let arity = min as i64 * if min == max { 1 } else { -1 };
+        let mut entry = vec![Value::text(self.name), Value::Integer(arity), Value::Array(flags.collect())];
+        entry.extend([first as i64, last as i64, step as i64].map(Value::Integer));
+        Value::Array(entry)
+    }
+}

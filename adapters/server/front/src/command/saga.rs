@@ -1,0 +1,239 @@
+//! Commands about sagas.
+
+use super::lock::{millis, number};
+use super::{Context, ParseResult, ParsedCommand, syntax_error};
+use crate::resp::{Request, Value};
+use quorate::lock_service::{Token, Ttl};
+use quorate::saga::{
+    Answer, Command, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Work,
+};
+use quorate_kv::keyspace::Blob;
+use quorate_kv::service::{SAGA_LENGTH, SAGA_STEPS, SagaCommand};
+use std::time::Duration;
+
+/// Maximum length of the names of sagas, queues and workers.
+const NAME_BYTES: usize = 64;
+/// Maximum length of a payload, a result or a reason.
+const TEXT_BYTES: usize = 1024;
+/// Time for which an ended saga is kept, unless `KEEP` sets another.
+const DEFAULT_KEEP: Duration = Duration::from_secs(600);
+/// Longest time for which a claim waits.
+const MAX_WAIT: Duration = Duration::from_secs(86_400);
+
+/// A valid request about sagas.
+#[derive(Debug)]
+pub(crate) enum SagaRequest {
+    /// Starts a saga.
+    Start(Blob, Box<SagaCommand>),
+    /// Changes a saga.
+    Change(Blob, Box<SagaCommand>),
+    /// Claims a step from a queue in any group.
+    Claim {
+        queue: Blob,
+        worker: Blob,
+        ttl: Ttl,
+        /// Time to wait for a step.
+        wait: Duration,
+    },
+    /// Returns a saga and its steps.
+    Get(Blob),
+    /// Lists the sagas of all groups, or those with this status.
+    List(Option<SagaStatus>),
+}
+
+/// `SAGA.START saga [KEEP ms] STEP queue payload [PIVOT] [STEP ...]`
+pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (saga, mut steps, mut pivot) = (name(request, 1, "saga name")?, Vec::new(), None);
+    let (mut keep, mut at) = (DEFAULT_KEEP, 2);
+    while at < request.len() {
+        let arguments = request.len() - at - 1;
+        if request.is(at, "step") && arguments >= 2 {
+            let queue = name(request, at + 1, "queue name")?;
+            steps.push(Step { queue, payload: text(request, at + 2, "payload")? });
+            at += 3;
+        } else if request.is(at, "pivot") && !steps.is_empty() && pivot.is_none() {
+            pivot = u32::try_from(steps.len() - 1).ok();
+            at += 1;
+        } else if request.is(at, "keep") && arguments >= 1 {
+            keep = millis(request, at + 1, "time to keep the saga")?;
+            at += 2;
+        } else {
+            return Err(syntax_error());
+        }
+    }
+    match steps.len() {
+        0 => Err(syntax_error()),
+        1..=SAGA_LENGTH => {
+            let steps = steps.into_iter().collect();
+            let start = Command::Start { saga: saga.clone(), steps, pivot, keep };
+            Ok(ParsedCommand::Saga(SagaRequest::Start(saga, Box::new(start))))
+        }
+        _ => Err(Value::error(format!("ERR a saga has at most {SAGA_LENGTH} steps"))),
+    }
+}
+
+/// `SAGA.CLAIM queue worker ttl-ms [wait-ms]`
+pub(super) fn claim(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (queue, worker) = (name(request, 1, "queue name")?, name(request, 2, "worker name")?);
+    let wait = if request.len() > 4 { millis(request, 4, "wait time")? } else { Duration::ZERO };
+    let (ttl, wait) = (ttl(request, 3)?, wait.min(MAX_WAIT));
+    Ok(ParsedCommand::Saga(SagaRequest::Claim { queue, worker, ttl, wait }))
+}
+
+/// `SAGA.TAKE saga worker ttl-ms`
+pub(super) fn take(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (worker, ttl) = (name(request, 2, "worker name")?, ttl(request, 3)?);
+    change(request, |saga| Command::Claim { worker, ttl, work: Work::Saga(saga) })
+}
+
+/// `SAGA.RENEW saga token ttl-ms`
+pub(super) fn renew(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (token, ttl) = (token(request)?, ttl(request, 3)?);
+    change(request, |saga| Command::Renew { saga, token, ttl })
+}
+
+/// `SAGA.DONE saga token [result]`
+pub(super) fn done(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (token, result) = (token(request)?, optional_text(request, 3, "result")?);
+    change(request, |saga| Command::Answer { saga, token, answer: Answer::Done(result) })
+}
+
+/// `SAGA.FAIL saga token RETRY|FINAL [reason]`
+pub(super) fn fail(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (token, reason) = (token(request)?, optional_text(request, 4, "reason")?);
+    let answer = match (request.is(3, "retry"), request.is(3, "final")) {
+        (true, _) => Answer::Retry(reason),
+        (_, true) => Answer::Failed(reason),
+        _ => return Err(syntax_error()),
+    };
+    change(request, |saga| Command::Answer { saga, token, answer })
+}
+
+/// `SAGA.ABORT saga`
+pub(super) fn abort(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    change(request, |saga| Command::Abort { saga })
+}
+
+/// `SAGA.GET saga`
+pub(super) fn get(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Saga(SagaRequest::Get(name(request, 1, "saga name")?)))
+}
+
+/// `SAGA.LIST [status]`
+pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    use SagaStatus::{Compensating, Done, Running, Stuck, Undone};
+    if request.len() == 1 {
+        return Ok(ParsedCommand::Saga(SagaRequest::List(None)));
+    }
+    let status =
+        [Running, Compensating, Stuck, Done, Undone].into_iter().find(|one| request.is(1, status_name(*one)));
+    let unknown = || Value::error("ERR status must be running, compensating, stuck, done or undone");
+    Ok(ParsedCommand::Saga(SagaRequest::List(Some(status.ok_or_else(unknown)?))))
+}
+
+/// The reply to the client for a reply of the saga table.
+pub(crate) fn reply_value(reply: Reply<Blob>) -> Value {
+    match reply {
+        Reply::Started => Value::OK,
+        Reply::Claimed(Task { saga, step, operation, token, payload, result }) => {
+            let operation = match operation {
+                Operation::Action => "action",
+                Operation::Compensation => "compensation",
+            };
+            Value::Array(vec![
+                Value::Bulk(saga),
+                Value::integer(step.into()),
+                Value::text(operation),
+                Value::integer(token.get()),
+                Value::Bulk(payload),
+                optional(result),
+            ])
+        }
+        Reply::Idle => Value::Null,
+        Reply::Accepted => Value::Integer(1),
+        Reply::Stale | Reply::TooLate => Value::Integer(0),
+        Reply::Exists => Value::error("ERR a saga with this name and other steps exists"),
+        Reply::Full => Value::error(format!(
+            "OOM limit of {SAGA_STEPS} saga steps reached; add workers, or keep ended sagas for a shorter time"
+        )),
+    }
+}
+
+/// The reply to `SAGA.GET`.
+pub(crate) fn saga_value(
+    summary: SagaSummary<Blob>,
+    steps: impl IntoIterator<Item = StepState<Blob>>,
+) -> Value {
+    let step = |StepState { step: Step { queue, payload }, status, result, error }| {
+        let status = match status {
+            StepStatus::Waiting => "waiting",
+            StepStatus::Started => "started",
+            StepStatus::Done => "done",
+            StepStatus::Failed => "failed",
+            StepStatus::Undone => "undone",
+        };
+        let (result, error) = (optional(result), optional(error));
+        Value::Array(vec![Value::Bulk(queue), Value::Bulk(payload), Value::text(status), result, error])
+    };
+    let SagaSummary { status, attempts, worker, .. } = summary;
+    Value::Array(vec![
+        Value::text(status_name(status)),
+        Value::integer(attempts.into()),
+        optional(worker),
+        Value::Array(steps.into_iter().map(step).collect()),
+    ])
+}
+
+/// An element of the reply to `SAGA.LIST`.
+pub(crate) fn summary_value(summary: SagaSummary<Blob>) -> Value {
+    let SagaSummary { saga, status, attempts, worker } = summary;
+    let (status, attempts) = (Value::text(status_name(status)), Value::integer(attempts.into()));
+    Value::Array(vec![Value::Bulk(saga), status, attempts, optional(worker)])
+}
+
+const fn status_name(status: SagaStatus) -> &'static str {
+    match status {
+        SagaStatus::Running => "running",
+        SagaStatus::Compensating => "compensating",
+        SagaStatus::Stuck => "stuck",
+        SagaStatus::Done => "done",
+        SagaStatus::Undone => "undone",
+    }
+}
+
+fn change(request: &Request<'_>, command: impl FnOnce(Blob) -> SagaCommand) -> ParseResult {
+    let saga = name(request, 1, "saga name")?;
+    Ok(ParsedCommand::Saga(SagaRequest::Change(saga.clone(), Box::new(command(saga)))))
+}
+
+fn token(request: &Request<'_>) -> Result<Token, Value> {
+    number(request, 2, "token").map(Token::new)
+}
+
+fn ttl(request: &Request<'_>, index: usize) -> Result<Ttl, Value> {
+    let ttl = Ttl::new(millis(request, index, "lease TTL")?);
+    ttl.ok_or_else(|| Value::error("ERR lease TTL must be between 1 and 86400000 milliseconds"))
+}
+
+fn name(request: &Request<'_>, index: usize, what: &str) -> Result<Blob, Value> {
+    limited(request, index, what, NAME_BYTES)
+}
+
+fn text(request: &Request<'_>, index: usize, what: &str) -> Result<Blob, Value> {
+    limited(request, index, what, TEXT_BYTES)
+}
+
+fn optional_text(request: &Request<'_>, index: usize, what: &str) -> Result<Blob, Value> {
+    if index < request.len() { text(request, index, what) } else { Ok("".into()) }
+}
+
+fn limited(request: &Request<'_>, index: usize, what: &str, max: usize) -> Result<Blob, Value> {
+    match request.part(index).len() {
+        length if length <= max => Ok(request.blob(index)),
+        _ => Err(Value::error(format!("ERR {what} is longer than {max} bytes"))),
+    }
+}
+
+fn optional(text: Option<Blob>) -> Value {
+    text.map_or(Value::Null, Value::Bulk)
+}

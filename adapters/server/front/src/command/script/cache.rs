@@ -1,0 +1,185 @@
+//! The scripts that clients have sent.
+
+use super::known::{self, LockScript};
+use crate::sync::Mutex;
+use quorate_kv::keyspace::Blob;
+use sha1::{Digest, Sha1};
+use std::collections::BTreeMap;
+
+/// Maximum number of scripts of either origin, and their total size.
+const MAX_LOADED: usize = 1024;
+const MAX_LOADED_BYTES: usize = 16 << 20;
+
+/// Maximum size of the text of a script. The compiler of Lua takes quadratic time, and nothing can interrupt
+/// it.
+pub(crate) const MAX_SOURCE_BYTES: usize = 64 << 10;
+
+/// The SHA-1 of a body, in lower-case hexadecimal digits.
+pub(crate) fn digest(body: &[u8]) -> String {
+    format!("{:x}", Sha1::digest(body))
+}
+
+/// A script that clients can call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Script {
+    /// Replaced by an operation.
+    Lock(LockScript),
+    /// Runs in the interpreter.
+    Lua(Blob),
+}
+
+/// The scripts that clients have sent, by SHA-1.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptCache {
+    /// Those of `SCRIPT LOAD`. Their clients may never send them again, so no other script takes their room.
+    loaded: Mutex<Scripts>,
+    /// Those of `EVAL`.
+    evaluated: Mutex<Scripts>,
+}
+
+#[derive(Debug, Default)]
+struct Scripts {
+    by_digest: BTreeMap<String, Script>,
+    bytes: usize,
+}
+
+impl Scripts {
+    fn add(&mut self, digest: &str, body: &[u8]) -> Script {
+        if let Some(script) = self.by_digest.get(digest) {
+            return script.clone();
+        }
+        if self.by_digest.len() == MAX_LOADED || self.bytes + body.len() > MAX_LOADED_BYTES {
+            // Clients send a script again if it is missing.
+            *self = Self::default();
+        }
+        let known = if body.len() > MAX_SOURCE_BYTES {
+            None
+        } else {
+            known::by_digest(digest).or_else(|| known::by_body(body))
+        };
+        self.bytes += body.len();
+        let script = known.map_or_else(|| Script::Lua(body.into()), Script::Lock);
+        self.by_digest.entry(digest.to_owned()).or_insert(script).clone()
+    }
+}
+
+impl ScriptCache {
+    /// The script with this SHA-1.
+    pub(crate) fn find(&self, digest: &[u8]) -> Option<Script> {
+        let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
+        let find = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
+        known::by_digest(&digest)
+            .map(Script::Lock)
+            .or_else(|| find(&self.loaded))
+            .or_else(|| find(&self.evaluated))
+    }
+
+    /// Stores a script of `SCRIPT LOAD`, and returns its SHA-1.
+    pub(crate) fn load(&self, body: &[u8]) -> String {
+        let digest = digest(body);
+        self.loaded.lock().add(&digest, body);
+        digest
+    }
+
+    /// Stores a script of `EVAL`.
+    pub(super) fn evaluate(&self, body: &[u8]) -> Script {
+        self.evaluated.lock().add(&digest(body), body)
+    }
+
+    /// Removes all scripts that clients have sent.
+    pub(super) fn flush(&self) {
+        (*self.loaded.lock(), *self.evaluated.lock()) = Default::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::known::ScriptKind;
+    use super::*;
+
+    fn kind(script: Script) -> Option<ScriptKind> {
+        match script {
+            Script::Lock(script) => Some(script.kind),
+            Script::Lua(_) => None,
+        }
+    }
+
+    #[test]
+    fn script_is_recognised_in_any_layout() {
+        let unlock = r#"if redis.call("get",KEYS[1]) == ARGV[1] then
+            return redis.call("del",KEYS[1])
+        else
+            return 0 -- held by another
+        end"#;
+        let scripts = ScriptCache::default();
+        let (digest, script) = (scripts.load(unlock.as_bytes()), scripts.evaluate(unlock.as_bytes()));
+        assert_eq!(kind(script.clone()), Some(ScriptKind::Delete));
+        let line = unlock.replace('"', "'").replace("-- held by another", "").replace("'get'", "'GET'");
+        let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(scripts.evaluate(line.as_bytes()), script);
+        assert_eq!(kind(scripts.evaluate(line.replace("KEYS", "keys").as_bytes())), None, "it fails in Lua");
+        assert_eq!(scripts.find(digest.to_uppercase().as_bytes()), Some(script));
+    }
+
+    #[test]
+    fn each_version_of_redis_py_extends_and_reacquires_by_digest_and_by_body() {
+        let head = "
+        local token = redis.call('get', KEYS[1])
+        if not token or token ~= ARGV[1] then
+            return 0
+        end
+";
+        let extend = |guard: &str| {
+            format!(
+                "{head}        local expiration = redis.call('pttl', KEYS[1])
+        if not expiration then
+            expiration = 0
+        end
+        if expiration < 0 then
+            return 0
+        end
+
+        local newttl = ARGV[2]
+        if ARGV[3] == \"0\" then
+            newttl = ARGV[2] + expiration
+        end
+{guard}        redis.call('pexpire', KEYS[1], newttl)
+        return 1
+    "
+            )
+        };
+        let reacquire = |expire: &str| format!("{head}{expire}        return 1\n    ");
+        let guard = "        if tonumber(newttl) <= 0 then\n            return 1\n        end\n";
+        let guarded = "        if tonumber(ARGV[2]) > 0 then
+            redis.call('pexpire', KEYS[1], ARGV[2])
+        end\n";
+        for (body, sha, action) in [
+            (extend(""), "a4e8783852e6b949f9ef3a97212805108459a890", ScriptKind::Extend),
+            (extend(guard), "f335028e570b0f7f958d558097d9857b8dd9b09b", ScriptKind::ExtendIfPositive),
+            (
+                reacquire("        redis.call('pexpire', KEYS[1], ARGV[2])\n"),
+                "1cac51482acf5858da00f6d685d68f886cd6b6b2",
+                ScriptKind::Expire,
+            ),
+            (reacquire(guarded), "86adac77e1e4eac7090cbbe12386ad98a2b4124c", ScriptKind::ExpireIfPositive),
+        ] {
+            let scripts = ScriptCache::default();
+            assert_eq!(digest(body.as_bytes()), sha);
+            assert_eq!(scripts.find(sha.as_bytes()).and_then(kind), Some(action));
+            // A later version may rename its variables.
+            let renamed = body.replace("token", "holder").replace("newttl", "ttl");
+            assert_eq!(kind(scripts.evaluate(renamed.as_bytes())), Some(action));
+        }
+    }
+
+    #[test]
+    fn evaluated_scripts_evict_only_each_other() {
+        let scripts = ScriptCache::default();
+        let loaded = scripts.load(b"return 'loaded'");
+        (0..=MAX_LOADED).for_each(|number| _ = scripts.evaluate(format!("return {number}").as_bytes()));
+        assert_eq!(scripts.find(digest(b"return 0").as_bytes()), None);
+        assert!(scripts.find(loaded.as_bytes()).is_some());
+        scripts.flush();
+        assert_eq!(scripts.find(loaded.as_bytes()), None);
+    }
+}

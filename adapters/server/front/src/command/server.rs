@@ -1,0 +1,320 @@
+//! Commands about the connection and the server.
+
+use super::{ClusterQuery, EVERY_KEY, Login, NameKind, ROWS, Row, SERVICE, SentinelQuery};
+use super::{
+    ConnectionCommand, Context, NodeCommand, ParseResult, ParsedCommand, escaped_excerpt, not_an_integer,
+    syntax_error, unknown_subcommand, wrong_arity,
+};
+use crate::node::Database;
+use crate::resp::{Parts, Request, Value};
+use quorate::cluster::{Leadership, Operation, Role};
+use quorate::{NodeId, TxId};
+use quorate_kv::keyspace::Blob;
+use quorate_kv::keyspace::limits::KEY_BYTES;
+
+pub(super) fn watch(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Connection(ConnectionCommand::Watch(request.blobs(1))))
+}
+
+pub(super) fn ping(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Reply(match request.len() {
+        1 => Value::simple("PONG"),
+        _ => Value::Bulk(request.blob(1)),
+    }))
+}
+
+pub(super) fn echo(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Reply(Value::Bulk(request.blob(1))))
+}
+
+/// The time of day on this node.
+pub(super) fn time(_: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    let now = context.unix;
+    let parts = [now.as_secs(), now.subsec_micros().into()];
+    Ok(ParsedCommand::Reply(Value::Array(parts.map(|part| Value::text(&part.to_string())).into())))
+}
+
+pub(super) fn auth(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let user = (request.len() > 2).then(|| request.blob(1));
+    let login = Login { user, password: request.blob(request.len() - 1) };
+    Ok(ParsedCommand::Connection(ConnectionCommand::LogIn(login)))
+}
+
+pub(super) fn select(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let number = request.integer(1).ok_or_else(not_an_integer)?;
+    let database = Database::new(number).ok_or_else(|| Value::error("ERR DB index is out of range"))?;
+    Ok(ParsedCommand::Connection(ConnectionCommand::Select(database)))
+}
+
+pub(super) fn hello(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let (mut version, mut name, mut login, mut at) = (None, None, None, 1);
+    if request.len() > 1 {
+        let Some(number @ 2..=3) = request.integer(1) else {
+            return Err(Value::error("NOPROTO unsupported protocol version"));
+        };
+        (version, at) = (Some(number), 2);
+    }
+    while at < request.len() {
+        if request.is(at, "setname") && at + 1 < request.len() {
+            name = Some(client_name(request, at + 1)?);
+            at += 2;
+        } else if request.is(at, "auth") && at + 2 < request.len() {
+            login = Some(Login { user: Some(request.blob(at + 1)), password: request.blob(at + 2) });
+            at += 3;
+        } else {
+            return Err(syntax_error());
+        }
+    }
+    Ok(ParsedCommand::Connection(ConnectionCommand::Hello { version, name, login }))
+}
+
+/// Client names have the length limit of keys, since the connection keeps them, and no spaces, since `CLIENT
+/// LIST` has them.
+fn client_name(request: &Request<'_>, index: usize) -> Result<Blob, Value> {
+    match request.part(index) {
+        name if name.len() > KEY_BYTES => {
+            Err(Value::error(format!("ERR client name is longer than {KEY_BYTES} bytes")))
+        }
+        name if !name.iter().all(u8::is_ascii_graphic) => {
+            Err(Value::error("ERR Client names cannot contain spaces, newlines or special characters."))
+        }
+        _ => Ok(request.blob(index)),
+    }
+}
+
+pub(super) fn client(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let exactly =
+        |parts, action| if request.len() == parts { Ok(action) } else { Err(wrong_arity("client")) };
+    if request.is(1, "id") {
+        exactly(2, ParsedCommand::Connection(ConnectionCommand::ClientId))
+    } else if request.is(1, "setname") {
+        exactly(3, ParsedCommand::Connection(ConnectionCommand::SetName(client_name(request, 2)?)))
+    } else if request.is(1, "getname") {
+        exactly(2, ParsedCommand::Connection(ConnectionCommand::GetName))
+    } else if request.is(1, "list") {
+        exactly(2, ParsedCommand::Node(NodeCommand::Clients))
+    } else if request.is(1, "setinfo") {
+        exactly(4, ParsedCommand::Reply(Value::OK))
+    } else if request.is(1, "no-evict") || request.is(1, "no-touch") {
+        // No key is ever evicted.
+        exactly(3, ParsedCommand::Reply(Value::OK))
+    } else {
+        Err(unknown_subcommand(request))
+    }
+}
+
+pub(super) fn command(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let commands = || ROWS.iter().filter(|row| !row.is_subcommand());
+    match request.len() {
+        1 => Ok(ParsedCommand::Reply(Value::Array(commands().map(Row::describe).collect()))),
+        _ if request.is(1, "getkeys") => {
+            find_keys(&Parts::of((2..request.len()).map(|at| request.part(at))).request())
+        }
+        _ if request.is(1, "count") => Ok(ParsedCommand::Reply(Value::Integer(commands().count() as i64))),
+        _ if request.is(1, "docs") => Ok(ParsedCommand::Reply(Value::Map(Vec::new()))),
+        _ => Err(unknown_subcommand(request)),
+    }
+}
+
+/// `COMMAND GETKEYS`, of the request that follows these words.
+fn find_keys(request: &Request<'_>) -> ParseResult {
+    let row = Row::of(request).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
+    let mut keys = Vec::new();
+    row.keys
+        .visit(request, &mut |at, _| keys.extend((at != EVERY_KEY).then(|| Value::Bulk(request.blob(at)))));
+    if request.len() < row.arity.0 {
+        Err(Value::error("ERR Invalid arguments specified for command"))
+    } else if row.keys.kind == NameKind::Key && (row.keys.find.is_some() || !keys.is_empty()) {
+        Ok(ParsedCommand::Reply(Value::Array(keys)))
+    } else {
+        Err(Value::error("ERR The command has no key arguments"))
+    }
+}
+
+/// The subcommands that clients of a Redis Cluster use to find its nodes.
+pub(super) fn cluster(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let queries = [
+        ("slots", ClusterQuery::Slots),
+        ("shards", ClusterQuery::Shards),
+        ("nodes", ClusterQuery::Nodes),
+        ("info", ClusterQuery::Info),
+        ("myid", ClusterQuery::MyId),
+    ];
+    let query = queries.into_iter().find(|(name, _)| request.is(1, name));
+    let (_, query) = query.ok_or_else(|| unknown_subcommand(request))?;
+    Ok(ParsedCommand::Node(NodeCommand::Cluster(query)))
+}
+
+/// The subcommands that clients use to find the nodes.
+pub(super) fn sentinel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let queries = [
+        ("get-master-addr-by-name", SentinelQuery::MasterAddress),
+        ("master", SentinelQuery::Master),
+        ("masters", SentinelQuery::Masters),
+        ("replicas", SentinelQuery::Replicas),
+        ("slaves", SentinelQuery::Replicas),
+        ("sentinels", SentinelQuery::Sentinels),
+    ];
+    let query = queries.into_iter().find(|(name, _)| request.is(1, name));
+    let (_, query) = query.ok_or_else(|| unknown_subcommand(request))?;
+    match query {
+        SentinelQuery::Masters => {}
+        _ if request.part(2) == SERVICE.as_bytes() => {}
+        SentinelQuery::MasterAddress => return Ok(ParsedCommand::Reply(Value::NullArray)),
+        _ => return Err(Value::error(format!("ERR No such master with that name; it is '{SERVICE}'"))),
+    }
+    Ok(ParsedCommand::Node(NodeCommand::Sentinel(query)))
+}
+
+/// Every node accepts writes.
+pub(super) fn role(_: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let role = vec![Value::text("master"), Value::Integer(0), Value::Array(Vec::new())];
+    Ok(ParsedCommand::Reply(Value::Array(role)))
+}
+
+/// `WAIT replicas milliseconds`
+pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    match (request.integer(1), request.integer(2)) {
+        (Some(_), Some(0..)) => Ok(ParsedCommand::Node(NodeCommand::CountReplicas)),
+        (Some(_), Some(_)) => Err(Value::error("ERR timeout is negative")),
+        _ => Err(not_an_integer()),
+    }
+}
+
+/// Settings that tools read at their start. That of keyspace notifications can be changed.
+pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    const SETTINGS: &[(&str, &str)] = &[
+        ("save", ""),
+        ("appendonly", "yes"),
+        ("appendfsync", "always"),
+        ("databases", "16"),
+        ("maxmemory", "0"),
+        ("maxmemory-policy", "noeviction"),
+        ("timeout", "0"),
+    ];
+    const EVENTS: &str = "notify-keyspace-events";
+    if request.is(1, "set") && request.len() == 4 && request.is(2, EVENTS) {
+        let classes = parse_classes(request.part(3));
+        let classes = classes.ok_or_else(|| {
+            Value::error("ERR the classes of events are g, $, l, s, h, z, x, e, t, d, A for all, K and E")
+        })?;
+        return Ok(ParsedCommand::Node(NodeCommand::SetKeyEvents(classes)));
+    }
+    if !request.is(1, "get") {
+        return Err(Value::error(format!(
+            "ERR 'config {}' is not supported",
+            escaped_excerpt(request.part(1))
+        )));
+    }
+    let requested =
+        |name: &str| (2..request.len()).any(|index| request.is(index, name) || request.part(index) == b"*");
+    let settings = SETTINGS.iter().filter(|(name, _)| requested(name));
+    if requested(EVENTS) {
+        return Ok(ParsedCommand::Node(NodeCommand::Settings(settings.copied().collect())));
+    }
+    Ok(ParsedCommand::Reply(Value::map(settings.map(|(name, value)| (*name, Value::text(value))))))
+}
+
+/// `QUORATE.PROMOTE node [replaced-node]`
+pub(super) fn promote(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let spare = node_id(request, 1)?;
+    Ok(operate(match request.len() {
+        2 => Operation::SetRole(spare, Role::Voter),
+        _ => Operation::Replace { spare, replaced: node_id(request, 2)? },
+    }))
+}
+
+/// `QUORATE.DEMOTE node`
+pub(super) fn demote(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(operate(Operation::SetRole(node_id(request, 1)?, Role::Learner)))
+}
+
+/// `QUORATE.LEADERSHIP node preferred|normal|avoided`
+pub(super) fn leadership(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let mut all = [Leadership::Preferred, Leadership::Normal, Leadership::Avoided].into_iter();
+    let leadership = all.find(|leadership| request.is(2, leadership_name(*leadership)));
+    let leadership = leadership
+        .ok_or_else(|| Value::error("ERR leadership must be 'preferred', 'normal' or 'avoided'"))?;
+    Ok(operate(Operation::SetLeadership(node_id(request, 1)?, leadership)))
+}
+
+/// `QUORATE.TRANSFER node`
+pub(super) fn transfer(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Node(NodeCommand::Transfer { to: node_id(request, 1)? }))
+}
+
+/// `QUORATE.REMOVE node`
+pub(super) fn remove(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(operate(Operation::Remove(node_id(request, 1)?)))
+}
+
+const fn operate(operation: Operation) -> ParsedCommand {
+    ParsedCommand::Node(NodeCommand::Operate(operation))
+}
+
+fn node_id(request: &Request<'_>, index: usize) -> Result<NodeId, Value> {
+    let id =
+        request.integer(index).and_then(|number| u64::try_from(number).ok()).filter(|number| *number > 0);
+    id.map(NodeId::new).ok_or_else(|| Value::error("ERR node IDs are integers from 1"))
+}
+
+/// `QUORATE.FORCE transaction commit|abort`
+pub(super) fn decide_heuristically(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let unknown = || {
+        Value::error(format!(
+            "ERR '{}' is not a transaction ID such as n1.17",
+            escaped_excerpt(request.part(1))
+        ))
+    };
+    let tx = parse_transaction_id(request.part(1)).ok_or_else(unknown)?;
+    let commit = request.is(2, "commit");
+    if !commit && !request.is(2, "abort") {
+        return Err(Value::error("ERR outcome must be 'commit' or 'abort'"));
+    }
+    Ok(ParsedCommand::Node(NodeCommand::DecideHeuristically { tx, commit }))
+}
+
+/// Parses a transaction ID such as `n1.17`.
+fn parse_transaction_id(text: &[u8]) -> Option<TxId> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The classes of events for which `A` stands.
+const ALL: &str = "g$lshzxetd";
+
+/// Brings the classes of a setting into the order of Redis. `None` if there is no such class.
+fn parse_classes(classes: &[u8]) -> Option<String> {
+    if !classes.iter().all(|class| b"AKE".contains(class) || ALL.as_bytes().contains(class)) {
+        return None;
+    }
+    let has = |class: &char| classes.contains(&(*class as u8));
+    let mut sorted: String = ALL.chars().filter(has).collect();
+    if has(&'A') || sorted == ALL {
+        sorted = "A".to_owned();
+    }
+    sorted.extend(['K', 'E'].iter().filter(|scope| has(scope)));
+    Some(sorted)
+}
+
+pub(crate) const fn leadership_name(leadership: Leadership) -> &'static str {
+    match leadership {
+        Leadership::Preferred => "preferred",
+        Leadership::Normal => "normal",
+        Leadership::Avoided => "avoided",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_classes;
+
+    #[test]
+    fn classes_are_sorted_and_checked() {
+        for (setting, sorted) in
+            [("", ""), ("KEA", "AKE"), ("Exg", "gxE"), ("KExg$lshzetd", "AKE"), ("lKA", "AK")]
+        {
+            assert_eq!(parse_classes(setting.as_bytes()).as_deref(), Some(sorted));
+        }
+        assert_eq!(parse_classes(b"KEn"), None);
+    }
+}

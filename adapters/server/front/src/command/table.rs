@@ -1,0 +1,395 @@
+//! One row for each command. Parsing, permissions, the order of a pipeline, `COMMAND` and the documentation
+//! come from it.
+
+use super::AnswerFormat::{Done, Double, Doubles, Entries, Integers, Length, Map, Members, Plain, Scores};
+use super::ParsedCommand::{Connection, Node, Reply};
+use super::collections::{add_entry, now, pop, random, range, read, write};
+use super::procedure::{bits, element, key, run, set, sort, string};
+use super::row::NameKind::{Channel, Pattern, ShardChannel};
+use super::row::*;
+use super::{ConnectionCommand as C, Context, NodeCommand as N, ParseResult};
+use super::{acl, channels, collections, keys, lock, saga, script, server, stream};
+use crate::node::pubsub::ChannelKind;
+use crate::resp::{Request, Value};
+use quorate_kv::keyspace::CollectionCommand::{Hash, List, Set, SortedSet, Stream};
+use quorate_kv::keyspace::{
+    GroupCommand as G, HashCommand as H, ListCommand as L, SetCommand as S, SortedSetCommand as Z,
+    StreamCommand as X,
+};
+
+/// Only the limit for requests applies.
+const ANY: usize = crate::resp::MAX_PARTS;
+const R: Access = Access::READ;
+const W: Access = Access::WRITE;
+const RW: Access = Access::FULL;
+
+/// Name, arity, keys with their access, categories, order, function. Frequent commands come first, and
+/// subcommands follow their command.
+#[rustfmt::skip]
+pub(crate) static ROWS: &[Row] = &[
+    row("set",                  (3, ANY), found(1, of_set),           WRITE | STRING, USUAL, keys::set),
+    row("get",                  (2, 2),   key(R),                     READ | STRING, USUAL, keys::get),
+    row("evalsha",              (3, ANY), found(0, of_script),        SCRIPTING, USUAL, script::eval),
+    row("eval",                 (3, ANY), found(0, of_script),        SCRIPTING, USUAL, script::eval),
+    row("del",                  (2, ANY), keys(1, -1, W, W),          WRITE | KEYSPACE, USUAL, keys::del),
+    row("incr",                 (2, 2),   key(RW),                    WRITE | STRING, USUAL, keys::incr),
+    row("fence",                (2, 3),   key(R),                     READ | STRING, USUAL, keys::fence),
+    row("pttl",                 (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::ttl),
+    row("ttl",                  (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::ttl),
+    row("mset",                 (3, ANY), PAIRS,                      WRITE | STRING, USUAL, keys::mset),
+    row("exists",               (2, ANY), keys(1, -1, R, R),          READ | KEYSPACE, USUAL, keys::exists),
+    row("mget",                 (2, ANY), keys(1, -1, R, R),          READ | STRING, USUAL, keys::mget),
+    row("pexpire",              (3, ANY), key(W),                     WRITE | KEYSPACE, USUAL, keys::expire),
+    row("expire",               (3, ANY), key(W),                     WRITE | KEYSPACE, USUAL, keys::expire),
+    row("pexpireat",            (3, ANY), key(W),                     WRITE | KEYSPACE, USUAL, keys::expire),
+    row("expireat",             (3, ANY), key(W),                     WRITE | KEYSPACE, USUAL, keys::expire),
+    row("persist",              (2, 2),   key(W),                     WRITE | KEYSPACE, USUAL, keys::persist),
+    row("incrby",               (3, 3),   key(RW),                    WRITE | STRING, USUAL, keys::incrby),
+    row("decr",                 (2, 2),   key(RW),                    WRITE | STRING, USUAL, keys::decr),
+    row("decrby",               (3, 3),   key(RW),                    WRITE | STRING, USUAL, keys::decrby),
+    row("setnx",                (3, 3),   key(W),                     WRITE | STRING, USUAL, keys::setnx),
+    row("setex",                (4, 4),   key(W),                     WRITE | STRING, USUAL, keys::setex),
+    row("psetex",               (4, 4),   key(W),                     WRITE | STRING, USUAL, keys::setex),
+    row("getset",               (3, 3),   key(RW),                    WRITE | STRING, USUAL, keys::getset),
+    row("getdel",               (2, 2),   key(RW),                    WRITE | STRING, USUAL, keys::getdel),
+    row("strlen",               (2, 2),   key(R),                     READ | STRING, USUAL, keys::strlen),
+    row("unlink",               (2, ANY), keys(1, -1, W, W),          WRITE | KEYSPACE, USUAL, keys::del),
+    row("type",                 (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::type_of),
+    row("scan",                 (2, 8),   NONE,                       READ | KEYSPACE, USUAL, keys::scan),
+    row("keys",                 (2, 2),   NONE,                       READ | KEYSPACE | DANGEROUS, USUAL, keys::keys),
+    row("flushdb",              (1, 2),   found(0, every_key),        WRITE | KEYSPACE | DANGEROUS, USUAL, keys::flush),
+    row("flushall",             (1, 2),   found(0, every_key),        WRITE | KEYSPACE | DANGEROUS, USUAL, keys::flush),
+    row("dump",                 (2, 4),   key(R),                     READ | KEYSPACE, USUAL, keys::dump),
+    row("restore",              (4, 6),   key(W),                     WRITE | KEYSPACE, USUAL, keys::restore),
+    row("rename",               (3, 3),   keys(1, 2, RW, W),          WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
+    row("renamenx",             (3, 3),   keys(1, 2, RW, W),          WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
+    row("copy",                 (3, 6),   keys(1, 2, R, W),           WRITE | KEYSPACE, USUAL, |r, _| run(r, key::copy)),
+    row("touch",                (2, ANY), keys(1, -1, R, R),          READ | KEYSPACE, USUAL, keys::exists),
+    row("getex",                (2, ANY), key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::getex)),
+    row("msetnx",               (3, ANY), PAIRS,                      WRITE | STRING, USUAL, |r, _| run(r, string::msetnx)),
+    row("append",               (3, 3),   key(W),                     WRITE | STRING, USUAL, |r, _| run(r, string::append)),
+    row("getrange",             (4, 4),   key(R),                     READ | STRING, USUAL, |r, _| run(r, string::getrange)),
+    row("substr",               (4, 4),   key(R),                     READ | STRING, USUAL, |r, _| run(r, string::getrange)),
+    row("setrange",             (4, 4),   key(W),                     WRITE | STRING, USUAL, |r, _| run(r, string::setrange)),
+    row("getbit",               (3, 3),   key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::getbit)),
+    row("setbit",               (4, 4),   key(RW),                    WRITE | BITMAP, USUAL, |r, _| run(r, bits::setbit)),
+    row("bitcount",             (2, 5),   key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::bitcount)),
+    row("bitfield",             (2, ANY), key(RW),                    WRITE | BITMAP, USUAL, |r, _| run(r, bits::bitfield)),
+    row("bitfield_ro",          (2, ANY), key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::bitfield)),
+    row("memory",               (2, 5),   keys(2, 2, R, R),           READ, USUAL, keys::memory_usage),
+    row("incrbyfloat",          (3, 3),   key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::incrbyfloat)),
+    row("delifeq",              (3, 3),   key(RW),                    WRITE | STRING, USUAL, keys::delifeq),
+    row("delex",                (2, 4),   key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::delex)),
+    row("expiretime",           (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::expiretime),
+    row("pexpiretime",          (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::expiretime),
+    row("publish",              (3, 3),   channels(Channel, 1),       PUBSUB, USUAL, |r, _| channels::publish(r, false)),
+    row("spublish",             (3, 3),   channels(ShardChannel, 1),  PUBSUB, USUAL, |r, _| channels::publish(r, true)),
+    row("subscribe",            (2, ANY), channels(Channel, -1),      PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::Channel)),
+    row("psubscribe",           (2, ANY), channels(Pattern, -1),      PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::Pattern)),
+    row("ssubscribe",           (2, ANY), channels(ShardChannel, -1), PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::ShardChannel)),
+    row("unsubscribe",          (1, ANY), NONE,                       PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::Channel)),
+    row("punsubscribe",         (1, ANY), NONE,                       PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::Pattern)),
+    row("sunsubscribe",         (1, ANY), SHARD_ROUTE,                PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::ShardChannel)),
+    row("pubsub",               (2, ANY), NONE,                       PUBSUB, USUAL, channels::pubsub),
+    row("dbsize",               (1, 1),   NONE,                       READ | KEYSPACE, USUAL, keys::dbsize),
+    row("multi",                (1, 1),   NONE,                       TRANSACTION, USUAL, |_, _| Ok(Connection(C::Multi))),
+    row("exec",                 (1, 1),   NONE,                       TRANSACTION, USUAL, |_, _| Ok(Connection(C::Exec))),
+    row("discard",              (1, 1),   NONE,                       TRANSACTION, USUAL, |_, _| Ok(Connection(C::Discard))),
+    row("watch",                (2, ANY), keys(1, -1, R, R),          TRANSACTION, USUAL, server::watch),
+    row("unwatch",              (1, 1),   NONE,                       TRANSACTION, USUAL, |_, _| Ok(Connection(C::Unwatch))),
+    row("ping",                 (1, 2),   NONE,                       CONNECTION, LOCAL, server::ping),
+    row("echo",                 (2, 2),   NONE,                       CONNECTION, LOCAL, server::echo),
+    row("time",                 (1, 1),   NONE,                       CONNECTION, LOCAL | AT_ONCE, server::time),
+    row("hello",                (1, ANY), NONE,                       CONNECTION, LOCAL | GUEST | AT_ONCE, server::hello),
+    row("auth",                 (2, 3),   NONE,                       CONNECTION, LOCAL | GUEST, server::auth),
+    row("select",               (2, 2),   NONE,                       CONNECTION, LOCAL, server::select),
+    row("client",               (2, ANY), NONE,                       CONNECTION, LOCAL | AT_ONCE, server::client),
+    row("client|list",          (2, ANY), NONE,                       CONNECTION | ADMIN | DANGEROUS, LOCAL | AT_ONCE, server::client),
+    row("eval_ro",              (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),
+    row("evalsha_ro",           (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),
+    row("script",               (2, ANY), NONE,                       SCRIPTING, AT_ONCE | NO_SCRIPT, script::script),
+    row("function",             (2, 3),   NONE,                       SCRIPTING, NO_SCRIPT, script::function),
+    row("cluster",              (2, 2),   NONE,                       CONNECTION, USUAL, server::cluster),
+    row("sentinel",             (2, 3),   NONE,                       CONNECTION, LOCAL, server::sentinel),
+    row("role",                 (1, 1),   NONE,                       CONNECTION, LOCAL, server::role),
+    row("wait",                 (3, 3),   NONE,                       CONNECTION | BLOCKING, USUAL, server::wait),
+    row("readonly",             (1, 1),   NONE,                       CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),
+    row("readwrite",            (1, 1),   NONE,                       CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),
+    row("command",              (1, ANY), NONE,                       CONNECTION, LOCAL, server::command),
+    row("config",               (2, ANY), NONE,                       ADMIN | DANGEROUS, LOCAL, server::config),
+    row("config|set",           (2, ANY), NONE,                       ADMIN | DANGEROUS, AUDITED, server::config),
+    row("acl",                  (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
+    row("acl|cat",              (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
+    row("acl|deluser",          (2, ANY), NONE,                       ADMIN | DANGEROUS, AUDITED, acl::acl),
+    row("acl|genpass",          (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
+    row("acl|getuser",          (2, ANY), NONE,                       ADMIN | DANGEROUS, USUAL, acl::acl),
+    row("acl|help",             (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
+    row("acl|list",             (2, ANY), NONE,                       ADMIN | DANGEROUS, USUAL, acl::acl),
+    row("acl|log",              (2, ANY), NONE,                       ADMIN | DANGEROUS, USUAL, acl::acl),
+    row("acl|setuser",          (2, ANY), NONE,                       ADMIN | DANGEROUS, AUDITED, acl::acl),
+    row("acl|users",            (2, ANY), NONE,                       ADMIN | DANGEROUS, USUAL, acl::acl),
+    row("acl|whoami",           (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
+    row("info",                 (1, ANY), NONE,                       DANGEROUS, LOCAL, |_, _| Ok(Node(N::Info))),
+    row("lock.renew",           (2, 2),   NONE,                       WRITE | LOCK, USUAL, lock::renew),
+    row("lock.acquire",         (3, 11),  names(2, 2, RW),            WRITE | LOCK | BLOCKING, USUAL, lock::acquire),
+    row("lock.release",         (4, 4),   names(2, 2, RW),            WRITE | LOCK, USUAL, lock::release),
+    row("lock.open",            (3, 3),   NONE,                       WRITE | LOCK, USUAL, lock::open),
+    row("lock.close",           (2, 2),   NONE,                       WRITE | LOCK, USUAL, lock::close),
+    row("lock.cancel",          (3, 3),   names(2, 2, RW),            WRITE | LOCK, USUAL, lock::cancel),
+    row("lock.update",          (4, 10),  names(2, 2, RW),            WRITE | LOCK, USUAL, lock::update),
+    row("lock.observe",         (3, 4),   names(1, 1, R),             READ | LOCK | BLOCKING, USUAL, lock::observe),
+    row("lock.acquireall",      (4, 67),  names(3, -1, RW),           WRITE | LOCK | BLOCKING, USUAL, lock::acquire_all),
+    row("lock.list",            (1, 2),   NONE,                       READ | LOCK, USUAL, lock::list),
+    row("saga.claim",           (4, 5),   names(1, 1, R),             WRITE | SAGA | BLOCKING, USUAL, saga::claim),
+    row("saga.done",            (3, 4),   names(1, 1, RW),            WRITE | SAGA, USUAL, saga::done),
+    row("saga.start",           (5, ANY), SAGA_STEPS,                 WRITE | SAGA, USUAL, saga::start),
+    row("saga.renew",           (4, 4),   names(1, 1, RW),            WRITE | SAGA, USUAL, saga::renew),
+    row("saga.fail",            (4, 5),   names(1, 1, RW),            WRITE | SAGA, USUAL, saga::fail),
+    row("saga.abort",           (2, 2),   names(1, 1, RW),            WRITE | SAGA, USUAL, saga::abort),
+    row("saga.get",             (2, 2),   names(1, 1, R),             READ | SAGA, USUAL, saga::get),
+    row("saga.list",            (1, 2),   NONE,                       READ | SAGA, USUAL, saga::list),
+    row("saga.take",            (4, 4),   names(1, 1, RW),            WRITE | SAGA, USUAL, saga::take),
+    row("quit",                 (1, ANY), NONE,                       CONNECTION, LOCAL | GUEST | SUBSCRIBED, |_, _| Ok(Connection(C::Quit))),
+    row("reset",                (1, 1),   NONE,                       CONNECTION, LOCAL | GUEST | SUBSCRIBED | AT_ONCE, |_, _| Ok(Connection(C::Reset))),
+    row("quorate.status",       (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Status))),
+    row("quorate.members",      (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Members))),
+    row("quorate.nodes",        (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Nodes))),
+    row("quorate.join",         (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL | AUDITED, |_, _| Ok(Node(N::Join))),
+    row("quorate.upgrade",      (1, 1),   NONE,                       ADMIN | DANGEROUS, AUDITED, |_, _| Ok(Node(N::Upgrade))),
+    row("quorate.remove",       (2, 2),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::remove),
+    row("quorate.promote",      (2, 3),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::promote),
+    row("quorate.demote",       (2, 2),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::demote),
+    row("quorate.leadership",   (3, 3),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::leadership),
+    row("quorate.transfer",     (2, 2),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::transfer),
+    row("quorate.transactions", (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Transactions))),
+    row("quorate.backup",       (1, 1),   NONE,                       ADMIN | DANGEROUS, USUAL, |_, _| Ok(Connection(C::Backup))),
+    row("quorate.force",        (3, 3),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::decide_heuristically),
+    row("hset",                 (4, ANY), key(W),                     WRITE | HASH, USUAL, |r, _| write(r, Hash(H::Set), Plain, &[])),
+    row("hget",                 (3, 3),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Get), Plain, &[])),
+    row("hgetall",              (2, 2),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Items), Map, &[])),
+    row("hdel",                 (3, ANY), key(W),                     WRITE | HASH, USUAL, |r, _| write(r, Hash(H::Delete), Plain, &[])),
+    row("hmset",                (4, ANY), key(W),                     WRITE | HASH, USUAL, |r, _| write(r, Hash(H::Set), Done, &[])),
+    row("hmget",                (3, ANY), key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::GetEach), Plain, &[])),
+    row("hexists",              (3, 3),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Contains), Plain, &[])),
+    row("hincrby",              (4, 4),   key(RW),                    WRITE | HASH, USUAL, |r, _| write(r, Hash(H::Add), Plain, &[])),
+    row("hincrbyfloat",         (4, 4),   key(RW),                    WRITE | HASH, USUAL, |r, _| write(r, Hash(H::AddFloat), Plain, &[])),
+    row("hsetnx",               (4, 4),   key(W),                     WRITE | HASH, USUAL, |r, _| write(r, Hash(H::SetIfAbsent), Plain, &[])),
+    row("hlen",                 (2, 2),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Length), Plain, &[])),
+    row("hkeys",                (2, 2),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Fields), Plain, &[])),
+    row("hvals",                (2, 2),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Values), Plain, &[])),
+    row("hstrlen",              (3, 3),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Get), Length, &[])),
+    row("lpush",                (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushFront), Plain, &[])),
+    row("rpush",                (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushBack), Plain, &[])),
+    row("lpop",                 (2, 3),   key(RW),                    WRITE | LIST, USUAL, |r, _| write(r, List(L::PopFront), Plain, &[])),
+    row("rpop",                 (2, 3),   key(RW),                    WRITE | LIST, USUAL, |r, _| write(r, List(L::PopBack), Plain, &[])),
+    row("llen",                 (2, 2),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Length), Plain, &[])),
+    row("lrange",               (4, 4),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Range), Plain, &[])),
+    row("lindex",               (3, 3),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Get), Plain, &[])),
+    row("lpushx",               (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushFrontIfPresent), Plain, &[])),
+    row("rpushx",               (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushBackIfPresent), Plain, &[])),
+    row("lset",                 (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Set), Plain, &[])),
+    row("lrem",                 (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Remove), Plain, &[])),
+    row("ltrim",                (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Trim), Plain, &[])),
+    row("linsert",              (5, 5),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Insert), Plain, &[])),
+    row("lpos",                 (3, ANY), key(R),                     READ | LIST, USUAL, collections::lpos),
+    row("sadd",                 (3, ANY), key(W),                     WRITE | SET, USUAL, |r, _| write(r, Set(S::Add), Plain, &[])),
+    row("srem",                 (3, ANY), key(W),                     WRITE | SET, USUAL, |r, _| write(r, Set(S::Remove), Plain, &[])),
+    row("sismember",            (3, 3),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Contains), Plain, &[])),
+    row("smismember",           (3, ANY), key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::ContainsEach), Integers, &[])),
+    row("scard",                (2, 2),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Length), Plain, &[])),
+    row("smembers",             (2, 2),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Members), Members, &[])),
+    row("spop",                 (2, 3),   key(RW),                    WRITE | SET, USUAL, |r, c| write(r, Set(S::Pop), Members, &[&random(c)])),
+    row("srandmember",          (2, 3),   key(R),                     READ | SET, USUAL, |r, c| read(r, Set(S::Random), Plain, &[&random(c)])),
+    row("zadd",                 (4, ANY), found(1, of_zadd),          WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Add), Double, &[])),
+    row("zincrby",              (4, 4),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Increment), Double, &[])),
+    row("zrem",                 (3, ANY), key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Remove), Plain, &[])),
+    row("zcard",                (2, 2),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Length), Plain, &[])),
+    row("zscore",               (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Score), Double, &[])),
+    row("zmscore",              (3, ANY), key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::ScoreEach), Doubles, &[])),
+    row("zrank",                (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Rank), Plain, &[])),
+    row("zrevrank",             (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::ReverseRank), Plain, &[])),
+    row("zrange",               (4, 10),  key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &[])),
+    row("zrevrange",            (4, 5),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["rev"])),
+    row("zrangebyscore",        (4, 8),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore"])),
+    row("zrevrangebyscore",     (4, 8),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore", "rev"])),
+    row("zrangebylex",          (4, 7),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["bylex"])),
+    row("zrevrangebylex",       (4, 7),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["bylex", "rev"])),
+    row("zcount",               (4, 4),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Count), Plain, &["byscore"])),
+    row("zlexcount",            (4, 4),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Count), Plain, &["bylex"])),
+    row("zremrangebyrank",      (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &[])),
+    row("zremrangebyscore",     (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &["byscore"])),
+    row("zremrangebylex",       (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &["bylex"])),
+    row("zpopmin",              (2, 3),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| pop(r, SortedSet(Z::PopMin), Scores, &[])),
+    row("zpopmax",              (2, 3),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| pop(r, SortedSet(Z::PopMax), Scores, &[])),
+    row("xadd",                 (5, ANY), key(W),                     WRITE | STREAM, USUAL, |r, c| add_entry(r, Stream(X::Add), Plain, &[&now(c)])),
+    row("xlen",                 (2, 2),   key(R),                     READ | STREAM, USUAL, |r, _| read(r, Stream(X::Length), Plain, &[])),
+    row("xrange",               (4, 6),   key(R),                     READ | STREAM, USUAL, |r, _| read(r, Stream(X::Range), Entries, &[])),
+    row("xrevrange",            (4, 6),   key(R),                     READ | STREAM, USUAL, |r, _| read(r, Stream(X::ReverseRange), Entries, &[])),
+    row("xdel",                 (3, ANY), key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Delete), Plain, &[])),
+    row("xtrim",                (4, 7),   key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Trim), Plain, &[])),
+    row("xread",                (4, ANY), found(0, of_streams),       READ | BLOCKING | STREAM, USUAL, stream::read),
+    row("xreadgroup",           (7, ANY), found(0, of_streams),       WRITE | BLOCKING | STREAM, USUAL, stream::read),
+    row("xack",                 (4, ANY), key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Groups(G::Acknowledge)), Plain, &[])),
+    row("xpending",             (3, 9),   key(R),                     READ | STREAM, USUAL, |r, c| read(r, Stream(X::Groups(G::Pending)), Plain, &[&now(c)])),
+    row("xclaim",               (6, ANY), key(RW),                    WRITE | STREAM, USUAL, |r, c| write(r, Stream(X::Groups(G::Claim)), Plain, &[&now(c)])),
+    row("xautoclaim",           (6, 9),   key(RW),                    WRITE | STREAM, USUAL, |r, c| write(r, Stream(X::Groups(G::ClaimNext)), Plain, &[&now(c)])),
+    row("xgroup",               (2, ANY), keys(2, 2, W, W),           WRITE | STREAM, USUAL, stream::change_groups),
+    row("xinfo",                (2, ANY), keys(2, 2, R, R),           READ | STREAM, USUAL, stream::describe),
+    row("hscan",                (3, ANY), key(R),                     READ | HASH, USUAL, |r, _| run(r, element::scan)),
+    row("sscan",                (3, ANY), key(R),                     READ | SET, USUAL, |r, _| run(r, element::scan)),
+    row("zscan",                (3, ANY), key(R),                     READ | SORTEDSET, USUAL, |r, _| run(r, element::scan)),
+    row("smove",                (4, 4),   keys(1, 2, RW, W),          WRITE | SET, USUAL, |r, _| run(r, set::smove)),
+    row("sunion",               (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sinter",               (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sdiff",                (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sunionstore",          (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sinterstore",          (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sdiffstore",           (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
+    row("sort",                 (2, ANY), found(1, of_sort),          WRITE | DANGEROUS | LIST | SET | SORTEDSET, USUAL, |r, _| run(r, sort::sort)),
+    row("sort_ro",              (2, ANY), found(1, of_sort),          READ | DANGEROUS | LIST | SET | SORTEDSET, USUAL, |r, _| run(r, sort::sort)),
+    row("zunionstore",          (4, ANY), found(1, of_combination),   WRITE | SORTEDSET, USUAL, |r, _| run(r, set::combine_scores)),
+    row("zinterstore",          (4, ANY), found(1, of_combination),   WRITE | SORTEDSET, USUAL, |r, _| run(r, set::combine_scores)),
+    row("rpoplpush",            (3, 3),   keys(1, 2, RW, W),          WRITE | LIST, USUAL, collections::lmove),
+    row("lmove",                (5, 5),   keys(1, 2, RW, W),          WRITE | LIST, USUAL, collections::lmove),
+    row("blpop",                (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | LIST, USUAL, collections::wait),
+    row("brpop",                (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | LIST, USUAL, collections::wait),
+    row("brpoplpush",           (4, 4),   keys(1, 2, RW, W),          WRITE | BLOCKING | LIST, USUAL, collections::wait),
+    row("blmove",               (6, 6),   keys(1, 2, RW, W),          WRITE | BLOCKING | LIST, USUAL, collections::wait),
+    row("bzpopmin",             (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | SORTEDSET, USUAL, collections::wait),
+    row("bzpopmax",             (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | SORTEDSET, USUAL, collections::wait),
+];
+
+const fn row(
+    name: &'static str,
+    arity: (usize, usize),
+    keys: Keys,
+    categories: u32,
+    order: u8,
+    parse: fn(&Request<'_>, &Context<'_>) -> ParseResult,
+) -> Row {
+    Row { name, arity, keys, categories: Categories(categories), order: Order(order), parse }
+}
+
+const NONE: Keys = Keys { kind: NameKind::Key, positions: (0, 0, 0), access: (R, R), find: None };
+/// Keys, each before its value.
+const PAIRS: Keys = Keys { positions: (1, -1, 2), access: (W, W), ..NONE };
+/// Clients choose a node by these channels, and need no permission.
+const SHARD_ROUTE: Keys = Keys { find: Some(|_, _| {}), ..channels(ShardChannel, -1) };
+const SAGA_STEPS: Keys = Keys { kind: NameKind::Name, ..found(0, of_saga) };
+
+const fn key(access: Access) -> Keys {
+    keys(1, 1, access, access)
+}
+
+const fn keys(first: usize, last: isize, of_first: Access, of_others: Access) -> Keys {
+    Keys { positions: (first, last, 1), access: (of_first, of_others), ..NONE }
+}
+
+const fn names(first: usize, last: isize, access: Access) -> Keys {
+    Keys { kind: NameKind::Name, ..keys(first, last, access, access) }
+}
+
+const fn channels(kind: NameKind, last: isize) -> Keys {
+    Keys { kind, ..keys(1, last, R, R) }
+}
+
+/// `first` is the position of a key that is always there, or 0.
+const fn found(first: usize, find: fn(&Request<'_>, &mut Visit<'_>)) -> Keys {
+    Keys { positions: (first, first as isize, first), find: Some(find), ..NONE }
+}
+
+type Visit<'v> = dyn FnMut(usize, Access) + 'v;
+
+fn every_key(_: &Request<'_>, visit: &mut Visit<'_>) {
+    visit(EVERY_KEY, RW);
+}
+
+fn of_set(request: &Request<'_>, visit: &mut Visit<'_>) {
+    let reveals = |at| ["get", "ifeq", "ifne"].iter().any(|option| request.is(at, option));
+    visit(1, if (3..request.len()).any(reveals) { RW } else { W });
+}
+
+/// The options stand before the first score.
+fn of_zadd(request: &Request<'_>, visit: &mut Visit<'_>) {
+    let is_option =
+        |at: &usize| ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| request.is(*at, option));
+    visit(1, if (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr")) { RW } else { W });
+}
+
+/// As in Redis, a pattern needs the permission for all keys.
+fn of_sort(request: &Request<'_>, visit: &mut Visit<'_>) {
+    visit(1, R);
+    for at in 3..request.len() {
+        if request.is(at - 1, "store") {
+            visit(at, W);
+        } else if (request.is(at - 1, "by") || request.is(at - 1, "get")) && request.part(at).contains(&b'*')
+        {
+            visit(EVERY_KEY, R);
+        }
+    }
+}
+
+/// The positions after a number of keys in the third part.
+fn counted(request: &Request<'_>) -> std::ops::Range<usize> {
+    let count = request.integer(2).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
+    3..request.len().min(count.saturating_add(3))
+}
+
+fn of_combination(request: &Request<'_>, visit: &mut Visit<'_>) {
+    visit(1, W);
+    counted(request).for_each(|at| visit(at, R));
+}
+
+/// Each command of the script is checked, too.
+fn of_script(request: &Request<'_>, visit: &mut Visit<'_>) {
+    counted(request).for_each(|at| visit(at, Access::NONE));
+}
+
+fn of_streams(request: &Request<'_>, visit: &mut Visit<'_>) {
+    let first = stream::first_key(request);
+    (first..first + request.len().saturating_sub(first) / 2).for_each(|at| visit(at, R));
+}
+
+fn of_saga(request: &Request<'_>, visit: &mut Visit<'_>) {
+    visit(1, RW);
+    let mut at = 2;
+    while at + 1 < request.len() {
+        let is_step = request.is(at, "step");
+        if is_step {
+            visit(at + 1, W);
+        }
+        at += if is_step { 3 } else { 1 };
+    }
+}
+
+/// The commands of each category, as a table in Markdown.
+#[must_use]
+pub fn command_table() -> String {
+    let line = |category: &str| {
+        let rows = ROWS
+            .iter()
+            .filter(|row| Categories::named(category).is_some_and(|one| row.categories.intersects(one)));
+        let mut names: Vec<_> =
+            rows.map(|row| format!("`{}`", row.name.replace('|', " ").to_uppercase())).collect();
+        names.sort_by_key(|name| name.replace('`', ""));
+        (!names.is_empty()).then(|| format!("| `@{category}` | {} |\n", names.join(" ")))
+    };
+    format!(
+        "| category | commands |\n|---|---|\n{}",
+        Categories::names().filter_map(line).collect::<String>()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_row_is_found_by_its_name() {
+        for row in ROWS {
+            let (command, subcommand) = row.name.split_once('|').unwrap_or((row.name, ""));
+            let found = Row::find(command.to_uppercase().as_bytes(), subcommand.as_bytes());
+            assert!(found.is_some_and(|found| std::ptr::eq(found, row)), "{}", row.name);
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! One client connection: executes pipelined requests, and has their replies in order.
+//!
+//! Requests are in flight together as far as their [order](ordering) allows. Messages for a subscriber go
+//! between the replies.
+//!
+//! While a client does not read, the connection buffers its further requests, as far as all connections have
+//! room for that. Large requests and replies need a permit of the server, too. This bounds the memory of all
+//! connections.
+
+mod call;
+mod dispatch;
+mod multi;
+mod ordering;
+mod output;
+mod server;
+mod state;
+
+pub(crate) use server::Server;
+
+use crate::acl::{Client, Permissions, Session};
+use crate::command::{Order, Row};
+use crate::node::Unavailable;
+use crate::node::waits::{Subscription, Topic};
+use crate::resp::{Parts, RequestDecoder, Value};
+use crate::sync::{Permit, Sleep, Time};
+use bytes::BytesMut;
+use call::Call;
+use dispatch::{PendingReply, QueryBatch, Step};
+use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
+use ordering::InFlight;
+use output::{Output, SMALL_BYTES, Share};
+use quorate::Instant;
+use quorate_kv::service::Pipeline;
+use server::BackupStream;
+use state::ConnectionState;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+/// Size of one read.
+const READ_BYTES: usize = 16 * 1024;
+/// Turns in one poll. Then other connections go first.
+const MAX_TURNS: usize = 256;
+/// Time in which a client has to send the rest of a request, or to take a reply.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which a client has to ask for the next block of a backup. Meanwhile, the node can make no other
+/// one, and keeps old values in memory.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for a client to log in, and the size of a request before that.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+const GUEST_BYTES: usize = 16 * 1024;
+/// Time between two attempts to get room for a backlog.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a connection has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The client or the server has closed it, and the client has all its replies.
+    Closed,
+    /// Its socket has failed.
+    Failed,
+    /// The client took too long to log in, to send a request, or to take a reply.
+    TimedOut,
+    /// Other clients had all permits for large requests or replies, or this one has missed messages.
+    Overloaded,
+}
+
+/// A client connection: bytes in, bytes out.
+///
+/// Its driver calls [`poll`](Self::poll), sends the [`output`](Self::output), fills the
+/// [`input`](Self::input), and polls again if either has moved bytes. Its deadlines are among those of the
+/// [`Front`](crate::Front).
+pub struct Connection {
+    server: Arc<Server>,
+    state: ConnectionState,
+    /// Wakes the connection if the users change, or the server stops.
+    changes: Subscription,
+    input: Input,
+    output: Output,
+    /// The request that waits for the earlier ones.
+    next: Option<Next>,
+    step: Option<Step>,
+    replies: FuturesOrdered<PendingReply>,
+    /// Queries that have not been sent yet.
+    batch: QueryBatch,
+    /// The class of the requests in `replies` and `batch`.
+    in_flight: InFlight,
+    pipeline: Pipeline,
+    /// A request has failed, and may still take effect.
+    has_unknown_outcome: bool,
+    /// The cluster could not be asked. The other requests in the buffer fail at once, and not each after its
+    /// own timeout.
+    outage: Option<Unavailable>,
+    /// The permissions of the user were reduced while the step ran.
+    is_reduced: bool,
+    backup: Option<BackupStream>,
+    /// No further request begins.
+    is_closing: bool,
+    /// It ends without further output.
+    failure: Option<End>,
+    received_at: Instant,
+    /// The time of the last bytes from the client, or of the last reply.
+    active_at: Instant,
+    /// The last time at which the client was logged in, or else its first one.
+    logged_in_at: Instant,
+    /// Since then, the client has had to send the rest of a request, and to take the output.
+    stalled_at: [Option<Instant>; 2],
+    timer: Option<Sleep>,
+}
+
+/// The requests that were received and not handled yet.
+#[derive(Default)]
+struct Input {
+    requests: RequestDecoder,
+    /// They end before a request does.
+    is_starved: bool,
+    has_room: bool,
+    has_ended: bool,
+    large_request: Share,
+    /// One for each [`SMALL_BYTES`] while the client does not read.
+    backlog: Vec<Permit>,
+}
+
+enum Next {
+    /// It is handled when no other one is in flight.
+    Request(Parts),
+    Call(Call),
+}
+
+impl Connection {
+    pub(crate) fn new(server: Arc<Server>, client: Client) -> Self {
+        let (node, session) =
+            (&server.node, Session::new(Arc::clone(&server.users), server.clients.add(client)));
+        let now = node.timers.now();
+        Self {
+            state: ConnectionState::new(session, Arc::clone(&node.channels)),
+            changes: node.waits.subscribe(Topic::Connections),
+            input: Input::default(),
+            output: Output::default(),
+            next: None,
+            step: None,
+            replies: FuturesOrdered::new(),
+            batch: QueryBatch::default(),
+            in_flight: InFlight::default(),
+            pipeline: Pipeline(node.random_number() as u32),
+            has_unknown_outcome: false,
+            outage: None,
+            is_reduced: false,
+            backup: None,
+            is_closing: false,
+            failure: None,
+            received_at: now,
+            active_at: now,
+            logged_in_at: now,
+            stalled_at: [None; 2],
+            timer: None,
+            server,
+        }
+    }
+
+    /// The buffer to which one read of the socket appends. `None` while the connection takes no bytes.
+    pub fn input(&mut self) -> Option<&mut BytesMut> {
+        let buffer = self.input.has_room.then(|| self.input.requests.buffer())?;
+        buffer.reserve(READ_BYTES);
+        Some(buffer)
+    }
+
+    /// Bytes were appended to the input.
+    pub fn on_received(&mut self, now: Instant) {
+        (self.input.is_starved, self.input.has_room, self.outage) = (false, false, None);
+        (self.received_at, self.active_at, self.stalled_at[1]) = (now, now, None);
+    }
+
+    /// The client sends no more. It gets the replies to its requests, up to the first one that has to wait.
+    pub fn on_end_of_input(&mut self) {
+        (self.input.has_ended, self.input.has_room) = (true, false);
+    }
+
+    /// The socket has failed. The driver goes on polling, so that the client leaves the queues of locks.
+    pub fn on_failure(&mut self) {
+        self.fail(End::Failed);
+    }
+
+    /// The bytes for the client.
+    #[must_use]
+    pub fn output(&self) -> &[u8] {
+        self.output.bytes()
+    }
+
+    /// The socket has taken the first `count` bytes of the output.
+    pub fn on_sent(&mut self, count: usize) {
+        self.output.on_sent(count);
+        if self.output.bytes().is_empty() {
+            self.stalled_at[1] = None;
+        }
+    }
+
+    /// Approximate size of the requests and replies in its buffers.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.input.requests.len() + self.output.size_bytes()
+    }
+
+    /// Executes requests as far as that is possible now. Ready when the connection has ended.
+    pub fn poll(&mut self, time: Time, context: &mut Context<'_>) -> Poll<End> {
+        self.server.node.timers.set(time);
+        let _ = self.changes.poll_notified(context);
+        for _ in 0..MAX_TURNS {
+            if let Some(end) = self.failure {
+                return self
+                    .step
+                    .as_mut()
+                    .map_or(Poll::Ready(end), |step| step.future.poll_unpin(context).map(|_| end));
+            }
+            match self.turn(context) {
+                Ok(true) => {}
+                Ok(false) if self.is_closing && self.is_idle() && self.output.is_empty() => {
+                    return Poll::Ready(End::Closed);
+                }
+                Ok(false) => return Poll::Pending,
+                Err(end) => self.fail(end),
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Returns true if there may be more to do.
+    fn turn(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+        let mut has_moved = false;
+        while let Poll::Ready(Some((value, info))) = self.replies.poll_next_unpin(context) {
+            self.reply(value, info);
+        }
+        if let Some(Poll::Ready(done)) = self.step.as_mut().map(|step| step.future.poll_unpin(context)) {
+            (self.step, self.is_reduced, has_moved) = (None, false, true);
+            self.on_done(done);
+        }
+        has_moved |= self.follow_changes();
+        self.take_messages(context)?;
+        has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
+        if self.step.is_none() && self.output.has_room() {
+            has_moved |= self.advance();
+        }
+        if !has_moved {
+            self.make_room(context)?;
+            self.check_time(context)?;
+        }
+        Ok(has_moved)
+    }
+
+    /// Reacts to the permissions, the server and the end of the input. Returns true if a wait has ended.
+    fn follow_changes(&mut self) -> bool {
+        let (permissions, is_stopping) =
+            (self.state.refresh_permissions(), self.server.is_stopping.load(Ordering::Relaxed));
+        self.is_closing |= is_stopping || permissions == Permissions::Withdrawn;
+        let wait = self.step.as_ref().and_then(|step| step.wait.as_ref());
+        self.state.client().is_blocked.store(wait.is_some(), Ordering::Relaxed);
+        let Some(wait) = wait else { return false };
+        // The user may have lost the permission for this request.
+        self.is_reduced |= permissions != Permissions::Kept;
+        let must_end = self.input.has_ended || (is_stopping || self.is_reduced) && !wait.is_taking();
+        if must_end {
+            self.interrupt((is_stopping && !self.input.has_ended).then_some(Unavailable::Stopped));
+        }
+        must_end
+    }
+
+    fn take_messages(&mut self, context: &Context<'_>) -> Result<(), End> {
+        let subscriber = self.state.subscriber();
+        if subscriber.is_subscribed() && subscriber.has_overflowed(context.waker()) {
+            return Err(End::Overloaded);
+        }
+        // The confirmation of a subscription comes before its messages.
+        let is_confirmed = !matches!(self.next, Some(Next::Call(Call::Push(_))));
+        if subscriber.is_subscribed() && is_confirmed && !self.is_closing && self.output.has_room() {
+            subscriber
+                .take_messages()
+                .into_iter()
+                .for_each(|message| self.output.push(message, self.state.protocol()));
+        }
+        Ok(())
+    }
+
+    /// Handles or starts the next request. Returns false if it has to wait.
+    fn advance(&mut self) -> bool {
+        let next = match self.next.take() {
+            Some(next @ Next::Call(Call::Close(_))) => Some(next),
+            _ if self.is_closing => None,
+            next => next.or_else(|| self.decode()),
+        };
+        match next {
+            Some(Next::Request(request)) if self.is_idle() => self.prepare(request),
+            Some(Next::Call(call)) => {
+                let must_settle = self.has_unknown_outcome && ordering::uses_cluster(&call);
+                let joined = self.in_flight.join(InFlight::of(&call)).filter(|_| !must_settle);
+                let Some(in_flight) = (if self.is_idle() { Some(InFlight::of(&call)) } else { joined })
+                else {
+                    self.next = Some(Next::Call(call));
+                    return self.start_batch();
+                };
+                self.in_flight = in_flight;
+                if must_settle { self.settle(call) } else { self.start(call) }
+            }
+            next => {
+                self.next = next;
+                return self.start_batch();
+            }
+        }
+        true
+    }
+
+    /// Takes the next request from the input, and handles it unless it has to wait for that.
+    fn decode(&mut self) -> Option<Next> {
+        // `RESET` logs the client out.
+        if self.state.caller().is_some() {
+            self.logged_in_at = self.server.node.timers.now();
+        }
+        let (is_idle, state, server) = (self.is_idle(), &mut self.state, &self.server);
+        let next = self.input.requests.next(|request| {
+            let row = Row::of(request);
+            let has = |order| row.is_some_and(|row| row.has(order));
+            if state.needs_users(row) || has(Order::CAUGHT_UP) || has(Order::AT_ONCE) && !is_idle {
+                Next::Request(request.to_parts())
+            } else {
+                Next::Call(state.handle(request, row, server))
+            }
+        });
+        let error = match next {
+            Ok(Some(next)) => {
+                self.stalled_at[0] = None;
+                return Some(next);
+            }
+            Ok(None) if self.input.requests.len() > GUEST_BYTES && self.state.caller().is_none() => {
+                Value::error("NOAUTH a client that is not logged in has sent a large request")
+            }
+            Ok(None) => {
+                self.input.is_starved = true;
+                self.is_closing |= self.input.has_ended;
+                return None;
+            }
+            Err(error) => Value::error(error.to_string()),
+        };
+        Some(Next::Call(Call::Close(error)))
+    }
+
+    /// Decides whether the connection takes further bytes.
+    fn make_room(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        let (Input { requests, is_starved, has_room, has_ended, large_request, backlog }, server) =
+            (&mut self.input, &self.server);
+        let length = requests.len();
+        if length < SMALL_BYTES {
+            *large_request = Share::None;
+            if !std::mem::take(backlog).is_empty() {
+                *requests.buffer() = BytesMut::from(&requests.buffer()[..]);
+            }
+        }
+        *has_room = if *has_ended || self.is_closing {
+            false
+        } else if length < READ_BYTES {
+            true
+        } else if *is_starved {
+            length < SMALL_BYTES
+                || large_request.acquire(&server.large_requests, &server.node.timers, context)?
+        } else if !self.output.has_room() && self.state.caller().is_some() {
+            // Many clients send a whole pipeline before they read.
+            let needed = (length / SMALL_BYTES + 1).saturating_sub(backlog.len());
+            backlog.extend((0..needed).map_while(|_| server.backlogs.try_acquire(1)));
+            backlog.len() > length / SMALL_BYTES
+        } else {
+            false
+        };
+        Ok(())
+    }
+
+    /// Fails if the client has taken too long.
+    fn check_time(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        let timers = &self.server.node.timers;
+        let (now, length) = (timers.now(), self.input.requests.len());
+        let awaits_input = self.input.is_starved && self.is_idle() && self.output.is_empty();
+        // The end of the connection would not be noticed behind many requests.
+        let is_hidden = length >= READ_BYTES && self.step.as_ref().is_some_and(|step| step.wait.is_some());
+        let is_stalled = [awaits_input && length > 0 || is_hidden, !self.output.bytes().is_empty()];
+        for (since, is_stalled) in self.stalled_at.iter_mut().zip(is_stalled) {
+            *since = since.or(Some(now)).filter(|_| is_stalled);
+        }
+        // Subscribers only listen.
+        let idle_timeout = if self.backup.is_some() {
+            Some(BACKUP_TIMEOUT)
+        } else {
+            self.server.idle_timeout.filter(|_| !self.state.is_subscribed())
+        };
+        let limits = [
+            self.stalled_at.into_iter().flatten().min().map(|since| since.after(CLIENT_TIMEOUT)),
+            self.state.caller().is_none().then(|| self.logged_in_at.after(LOGIN_TIMEOUT)),
+            idle_timeout.filter(|_| awaits_input && length == 0).map(|timeout| self.active_at.after(timeout)),
+        ];
+        let limit = limits.into_iter().flatten().min();
+        if limit.is_some_and(|limit| limit <= now) {
+            return Err(End::TimedOut);
+        }
+        let retry = (!self.input.has_room && !self.output.has_room()).then(|| now.after(BACKLOG_INTERVAL));
+        let Some(time) = limit.into_iter().chain(retry).min() else { return Ok(()) };
+        // Most limits end before they are reached, and an early wake-up is harmless.
+        self.timer.take_if(|timer| timer.until <= now || timer.until > time);
+        let _ = self.timer.get_or_insert_with(|| timers.sleep_until(time)).poll_unpin(context);
+        Ok(())
+    }
+
+    fn is_idle(&self) -> bool {
+        self.step.is_none() && self.replies.is_empty() && self.batch.queries.is_empty()
+    }
+
+    fn fail(&mut self, end: End) {
+        if self.failure.is_none() {
+            self.step.take_if(|step| step.wait.is_none() && !self.is_closing);
+            self.interrupt(None);
+            (self.failure, self.input, self.output) = (Some(end), Input::default(), Output::default());
+        }
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Connection({})", self.state.client().id)
+    }
+}

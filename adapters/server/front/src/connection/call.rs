@@ -1,0 +1,131 @@
+//! What a connection has to do for a request.
+
+use crate::command::lock::{LockQuery, LockSet};
+use crate::command::saga::SagaRequest;
+use crate::command::{AnswerFormat, Awaited, Login, NodeCommand, ReplyFormat, Scan, refusal_error};
+use crate::node::Placement;
+use crate::resp::Value;
+use crate::script::ScriptTransaction;
+use quorate::GroupId;
+use quorate_kv::keyspace::{Blob, Command, ListMove, Query, ReplyMerge, Split, WriteSet};
+use quorate_kv::service::{LockCommand, SagaCommand};
+use std::time::Duration;
+
+/// The call that executes a request, on the node or on the connection itself.
+#[derive(Debug)]
+pub(crate) enum Call {
+    /// The reply is known.
+    Reply(Value),
+    /// A command for one group.
+    Command(GroupId, Command, ReplyFormat),
+    /// A query for one group.
+    Query(GroupId, Query, AnswerFormat),
+    /// A command or query for several groups.
+    Transaction(SplitCommand),
+    /// The move of an element between lists.
+    Move(ListMove),
+    /// A script, or a transaction with scripts, for the interpreter.
+    Script(ScriptTransaction),
+    /// A command that goes through all keys.
+    Scan(Scan),
+    /// The renewal of a lock session.
+    Renew(LockCommand),
+    /// The start of a saga.
+    StartSaga(GroupId, Box<SagaCommand>),
+    /// A command about the node.
+    Node(NodeCommand),
+    /// A call that completes before the next request is handled.
+    Blocking(BlockingCall),
+    /// Messages of channels, and confirmations of subscriptions.
+    Push(Vec<Value>),
+    /// Send a reply and close the connection.
+    Close(Value),
+}
+
+/// A call that may take long, or that changes the connection.
+#[derive(Debug)]
+pub(crate) enum BlockingCall {
+    /// A command that waits, at most for this time.
+    Wait(Awaited, Option<Duration>),
+    /// A command of the lock table.
+    Lock(LockCommand),
+    /// A query of the lock table.
+    LockQuery(LockQuery),
+    /// Several locks at once.
+    LockSet(LockSet),
+    /// A request about sagas.
+    Saga(SagaRequest),
+    /// Check and store a script.
+    LoadScript(Blob),
+    /// Query the revisions of these keys and pass them to the state.
+    Watch(Vec<Blob>),
+    /// The next block of a backup.
+    Backup,
+    /// Check a login. If it succeeds, pass it to the state.
+    LogIn(Login, Option<Hello>),
+}
+
+/// The arguments of `HELLO`, apart from the login.
+#[derive(Debug)]
+pub(crate) struct Hello {
+    pub(super) version: Option<i64>,
+    pub(super) name: Option<Blob>,
+}
+
+impl Call {
+    /// Returns true if the call can make a keyspace or a saga table larger.
+    pub(crate) fn adds_data(&self) -> bool {
+        match self {
+            Self::Command(_, command, _) => command.adds_data(),
+            Self::Transaction(split) => split.parts.iter().any(|(_, part)| part.transaction.adds_data()),
+            Self::StartSaga(..) => true,
+            Self::Reply(_)
+            | Self::Query(..)
+            // These check it when they commit.
+            | Self::Move(_)
+            | Self::Script(_)
+            | Self::Scan(_)
+            | Self::Renew(_)
+            | Self::Node(_)
+            | Self::Blocking(_)
+            | Self::Push(_)
+            | Self::Close(_) => false,
+        }
+    }
+}
+
+/// A command or query whose keys are in several groups, with one write set for each group.
+#[derive(Debug)]
+pub(crate) struct SplitCommand {
+    pub(crate) parts: Vec<(GroupId, WriteSet)>,
+    pub(crate) merge: ReplyMerge,
+    pub(crate) format: ReplyFormat,
+}
+
+/// The call for a command: one group, or a transaction over several.
+pub(super) fn route_command(command: Command, format: ReplyFormat, placement: &Placement) -> Call {
+    if let Err(refused) = command.check_limits() {
+        return Call::Reply(refusal_error(refused));
+    }
+    if let Some(group) = placement.single_group() {
+        return Call::Command(group, command, format);
+    }
+    match command.split(|key| placement.group(key)) {
+        Ok(Split::SingleGroup(group, command)) => Call::Command(group, command, format),
+        Ok(Split::MultiGroup(parts, merge)) => Call::Transaction(SplitCommand { parts, merge, format }),
+        Err(refused) => Call::Reply(refusal_error(refused)),
+    }
+}
+
+/// The call for a query: one group, or a read-only transaction over several.
+pub(super) fn route_query(query: Query, format: AnswerFormat, placement: &Placement) -> Call {
+    if let Err(refused) = query.check_limits() {
+        return Call::Reply(refusal_error(refused));
+    }
+    match query.split(|key| placement.group(key)) {
+        Split::SingleGroup(group, query) => Call::Query(group, query, format),
+        Split::MultiGroup(parts, merge) => {
+            Call::Transaction(SplitCommand { parts, merge, format: ReplyFormat::Single(format) })
+        }
+    }
+}

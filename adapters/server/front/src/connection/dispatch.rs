@@ -1,0 +1,403 @@
+//! Starts the calls of a connection, and takes their results.
+
+use super::call::{BlockingCall, Call, Hello, SplitCommand};
+use super::server::BackupStream;
+use super::{Connection, Next, Server, ordering};
+use crate::acl::User;
+use crate::command::{self, AnswerFormat, Order, Row, refusal_error};
+use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
+use crate::operation::{blocking, keyspace, lock, moves, saga, scan};
+use crate::resp::{Parts, Protocol, Value};
+use crate::{acl::Permissions, admin};
+use futures_util::future::{BoxFuture, FutureExt};
+use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
+use quorate::transaction::Transactional;
+use quorate::{GroupId, Index, Instant};
+use quorate_kv::keyspace::{Blob, Keyspace, OperationReply, Query};
+use quorate_kv::lock_sessions::with_attempt;
+use quorate_kv::service::LockCommand;
+use std::future::ready;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Data about a request that the connection needs when it gets the reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestInfo {
+    protocol: Protocol,
+    kind: RequestKind,
+    received_at: Instant,
+}
+
+/// The reply to a request in flight.
+pub(super) type PendingReply = BoxFuture<'static, (Value, RequestInfo)>;
+
+/// Consecutive queries of one group, which are executed at one moment.
+#[derive(Debug, Default)]
+pub(super) struct QueryBatch {
+    group: GroupId,
+    pub(super) queries: Vec<Query>,
+    formats: Vec<(AnswerFormat, RequestInfo)>,
+}
+
+/// The step that has to complete before the next request begins.
+pub(super) struct Step {
+    pub(super) future: BoxFuture<'static, Done>,
+    /// If the step may take any time.
+    pub(super) wait: Option<LongWait>,
+}
+
+/// A request that ends early if its client disconnects or loses permissions, or if the server stops.
+pub(super) struct LongWait {
+    info: RequestInfo,
+    /// While it takes an element, only the client ends it: otherwise, nobody would get the element.
+    is_taking: Option<Arc<AtomicBool>>,
+    /// The attempt of a session at some locks.
+    attempt: Option<(SessionId, Vec<Name>, u64)>,
+}
+
+impl LongWait {
+    pub(super) fn is_taking(&self) -> bool {
+        self.is_taking.as_ref().is_some_and(|is_taking| is_taking.load(Ordering::Relaxed))
+    }
+}
+
+/// The result of a [`Step`].
+pub(super) enum Done {
+    /// This node knows what it has to know before a request can be handled.
+    Prepared(Parts, Result<(), Unavailable>),
+    /// No earlier request can take effect any more.
+    Settled(Box<Call>, Result<(), Unavailable>),
+    /// A command has its place in the order of its group.
+    Submitted(PendingReply),
+    Replied(Value, RequestInfo),
+    Queried(Vec<(AnswerFormat, RequestInfo)>, Result<Vec<OperationReply>, Unavailable>),
+    LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
+    Watched(Vec<(Blob, Option<Index>)>, RequestInfo),
+    Block(Value, Option<BackupStream>, RequestInfo),
+    Abandoned,
+}
+
+impl Connection {
+    /// Has this node learn what a request needs, and then handles it. No request is in flight.
+    pub(super) fn prepare(&mut self, request: Parts) {
+        let row = Row::of(&request.request());
+        let needs_users = self.state.needs_users(row);
+        // Rule connection.subscribe: A client gets no message that was published before it subscribed.
+        let catches_up = row.is_some_and(|row| row.has(Order::CAUGHT_UP)) && self.state.caller().is_some();
+        if !needs_users && !catches_up {
+            return self.on_done(Done::Prepared(request, Ok(())));
+        }
+        if let Some(outage) = self.outage {
+            return self.on_done(Done::Prepared(request, Err(outage)));
+        }
+        self.begin(None, |server| async move {
+            let mut result = if needs_users { server.users.refresh().await } else { Ok(()) };
+            if catches_up && result.is_ok() {
+                result = keyspace::await_decisions(&server.node).await;
+            }
+            Done::Prepared(request, result)
+        });
+    }
+
+    /// Waits until the requests whose outcome is unknown can no longer take effect, and then starts a call.
+    pub(super) fn settle(&mut self, call: Call) {
+        match (Box::new(call), self.outage) {
+            (call, Some(outage)) => self.on_done(Done::Settled(call, Err(outage))),
+            (call, None) => {
+                self.begin(
+                    None,
+                    |server| async move { Done::Settled(call, keyspace::settle(&server.node).await) },
+                )
+            }
+        }
+    }
+
+    /// Starts a call that may run beside those in flight.
+    pub(super) fn start(&mut self, call: Call) {
+        let info = RequestInfo {
+            protocol: self.state.protocol(),
+            kind: ordering::kind(&call),
+            received_at: self.received_at,
+        };
+        let (pipeline, caller) = (self.pipeline, || self.state.caller().cloned());
+        match call {
+            call if call.adds_data() && self.server.node.refuses_data() => {
+                self.reply_in_turn(Value::error(DISKS_FULL), info)
+            }
+            Call::Command(group, command, format) => self.begin(None, |server| async move {
+                server.node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
+                submitted(
+                    server.node.pipelined_command(group, pipeline, command).await,
+                    |reply| format.value(reply),
+                    info,
+                )
+            }),
+            Call::StartSaga(group, start) => self.begin(None, |server| async move {
+                submitted(
+                    server.node.saga_command(group, start).await,
+                    |reply| reply.map_or_else(Value::from, command::saga::reply_value),
+                    info,
+                )
+            }),
+            Call::Query(group, query, format) => {
+                self.batch.group = group;
+                self.batch.queries.push(query);
+                self.batch.formats.push((format, info));
+            }
+            Call::Renew(renew) => {
+                let (node, caller) = (Arc::clone(&self.server.node), caller());
+                self.replies.push_back(
+                    async move { (lock::execute(&node, caller.as_deref(), renew).await, info) }.boxed(),
+                );
+            }
+            Call::Transaction(SplitCommand { parts, merge, format }) => {
+                self.run(info, None, |server| async move {
+                    format.value(keyspace::transaction(&server.node, parts, merge).await)
+                });
+            }
+            Call::Move(list_move) => {
+                self.run(info, None, |server| async move { moves::execute(&server.node, list_move).await })
+            }
+            Call::Script(script) => {
+                let caller = caller();
+                self.run(info, None, |server| async move {
+                    server.scripts.execute(script.into(), caller).await.unwrap_or_else(|aborted| aborted.0)
+                });
+            }
+            Call::Scan(command) => {
+                let caller = caller();
+                self.run(
+                    info,
+                    None,
+                    |server| async move { scan::execute(&server.node, command, caller).await },
+                );
+            }
+            Call::Node(command) => self.run(info, None, |server| async move {
+                admin::execute(&server.node, &server.users, &server.clients, command).await
+            }),
+            Call::Blocking(call) => self.start_blocking(call, info),
+            Call::Push(messages) => {
+                messages.into_iter().for_each(|message| self.output.push(message, info.protocol))
+            }
+            Call::Reply(value) => self.reply_in_turn(value, info),
+            Call::Close(value) => {
+                self.reply(value, info);
+                self.is_closing = true;
+            }
+        }
+    }
+
+    fn start_blocking(&mut self, call: BlockingCall, info: RequestInfo) {
+        let (caller, wait) =
+            (self.state.caller().cloned(), LongWait { info, is_taking: None, attempt: None });
+        match call {
+            BlockingCall::Lock(command) => {
+                let id = self.server.node.random_number();
+                let attempt = command.acquires().map(|(session, name)| (session, vec![name.clone()], id));
+                let command = match command {
+                    LockCommand::Acquire { wait: Wait::No, .. } => command,
+                    // If the lock is granted while the client disconnects, the session keeps it.
+                    command => with_attempt(command, Attempt { id, grant: Grant::Final }),
+                };
+                let wait = attempt.is_some().then_some(LongWait { attempt, ..wait });
+                self.run(info, wait, |server| async move {
+                    lock::execute(&server.node, caller.as_deref(), command).await
+                });
+            }
+            BlockingCall::LockSet(set) => {
+                let id = self.server.node.random_number();
+                let wait = LongWait { attempt: Some((set.session, set.names.clone(), id)), ..wait };
+                self.run(info, Some(wait), |server| async move {
+                    lock::sets::acquire(&server.node, caller.as_deref(), &set, id).await
+                });
+            }
+            BlockingCall::LockQuery(query) => self.run(info, Some(wait), |server| async move {
+                lock::queries::execute(&server.node, caller, query).await
+            }),
+            // If the client disconnects, the lease of a step that it has claimed expires.
+            BlockingCall::Saga(request) => self.run(info, Some(wait), |server| async move {
+                saga::execute(&server.node, request, caller).await
+            }),
+            // As in Redis, an element is lost if the client disconnects in the moment in which it is taken.
+            BlockingCall::Wait(awaited, timeout) => {
+                let is_taking = Arc::<AtomicBool>::default();
+                self.run(
+                    info,
+                    Some(LongWait { is_taking: Some(Arc::clone(&is_taking)), ..wait }),
+                    |server| async move {
+                        blocking::execute(&server.node, awaited, timeout, &is_taking)
+                            .await
+                            .unwrap_or_else(Value::from)
+                    },
+                );
+            }
+            BlockingCall::LogIn(login, hello) => {
+                let client = Arc::clone(self.state.client());
+                self.begin(Some(wait), |server| async move {
+                    let user = server.users.log_in(&login, &client).await;
+                    user.map_or_else(
+                        |refusal| Done::Replied(refusal, info),
+                        |(name, user)| Done::LoggedIn(name, user, hello, info),
+                    )
+                });
+            }
+            BlockingCall::Backup => {
+                let stream = self.backup.take();
+                self.begin(Some(wait), |server| async move {
+                    let (block, rest) = server.next_block(stream).await.unwrap_or_else(|error| (error, None));
+                    Done::Block(block, rest, info)
+                });
+            }
+            BlockingCall::LoadScript(body) => self.run(info, None, |server| async move {
+                server.scripts.load(body).await.unwrap_or_else(|error| error)
+            }),
+            BlockingCall::Watch(keys) => self.begin(None, |server| async move {
+                revisions(&server.node, keys)
+                    .await
+                    .map_or_else(|error| Done::Replied(error, info), |keys| Done::Watched(keys, info))
+            }),
+        }
+    }
+
+    /// Executes the queries that were collected. Returns false if there are none.
+    pub(super) fn start_batch(&mut self) -> bool {
+        let QueryBatch { group, queries, formats } = mem::take(&mut self.batch);
+        let has_queries = !queries.is_empty();
+        if has_queries {
+            self.begin(None, |server| async move {
+                Done::Queried(formats, server.node.query_batch(group, queries).await)
+            });
+        }
+        has_queries
+    }
+
+    pub(super) fn on_done(&mut self, done: Done) {
+        match done {
+            Done::Prepared(parts, result) => {
+                let request = parts.request();
+                self.outage = result.err();
+                self.next = Some(Next::Call(match (result, self.state.refresh_permissions()) {
+                    (_, Permissions::Withdrawn) => {
+                        Call::Close(Value::error("NOAUTH the permissions of this connection were withdrawn"))
+                    }
+                    (Ok(()), _) => self.state.handle(&request, Row::of(&request), &self.server),
+                    (Err(unavailable), _) => self.state.handle_without_users(
+                        &request,
+                        unavailable.into(),
+                        &self.server.node.placement,
+                    ),
+                }));
+            }
+            Done::Settled(call, result) => {
+                (self.outage, self.has_unknown_outcome) = (result.err(), result.is_err());
+                self.next = Some(Next::Call(
+                    result.map_or_else(|unavailable| Call::Reply(unavailable.into()), |()| *call),
+                ));
+            }
+            Done::Submitted(reply) => self.replies.push_back(reply),
+            Done::Replied(value, info) => self.reply(value, info),
+            Done::Queried(formats, Ok(answers)) => {
+                formats
+                    .into_iter()
+                    .zip(answers)
+                    .for_each(|((format, info), answer)| self.reply(format.value(answer), info));
+            }
+            Done::Queried(formats, Err(unavailable)) => {
+                formats.into_iter().for_each(|(_, info)| self.reply(unavailable.into(), info))
+            }
+            Done::LoggedIn(name, user, hello, info) => {
+                let reply = self.state.log_in(name, user, hello);
+                // `HELLO` can change the protocol.
+                self.reply(reply, RequestInfo { protocol: self.state.protocol(), ..info });
+            }
+            Done::Watched(keys, info) => {
+                keys.into_iter().for_each(|(key, revision)| self.state.watch(key, revision));
+                self.reply(Value::OK, info);
+            }
+            Done::Block(block, rest, info) => {
+                self.backup = rest;
+                self.reply(block, info);
+            }
+            Done::Abandoned => {}
+        }
+    }
+
+    /// Ends a long wait, and then the connection. A client that gets a `reason` reconnects to another node,
+    /// so its session stays in the wait queue.
+    pub(super) fn interrupt(&mut self, reason: Option<Unavailable>) {
+        let Some(Step { wait: Some(wait), .. }) = self.step.take_if(|step| step.wait.is_some()) else {
+            return;
+        };
+        self.is_closing = true;
+        match (reason, wait.attempt) {
+            (Some(reason), _) => self.reply(reason.into(), wait.info),
+            (None, Some((session, names, id))) => self.begin(None, |server| async move {
+                // If this fails, the wait lasts until its own time is over, or the session ends.
+                let _ = lock::sessions(&server.node).abandon(session, &names, id).await;
+                Done::Abandoned
+            }),
+            (None, None) => {}
+        }
+    }
+
+    pub(super) fn reply(&mut self, value: Value, info: RequestInfo) {
+        let (node, now) = (&self.server.node, self.server.node.timers.now());
+        node.host.on_reply(info.kind, now.since(info.received_at), &value);
+        // Rule connection.unknown: No request begins while an earlier one may still take effect.
+        self.has_unknown_outcome |= matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN"));
+        self.active_at = now;
+        self.output.push(value, info.protocol);
+    }
+
+    /// Replies after the requests in flight.
+    fn reply_in_turn(&mut self, value: Value, info: RequestInfo) {
+        if self.replies.is_empty() {
+            self.reply(value, info)
+        } else {
+            self.replies.push_back(ready((value, info)).boxed())
+        }
+    }
+
+    /// Begins a step that ends with the reply to a request.
+    fn run<F: Future<Output = Value> + Send + 'static>(
+        &mut self,
+        info: RequestInfo,
+        wait: Option<LongWait>,
+        reply: impl FnOnce(Arc<Server>) -> F,
+    ) {
+        self.begin(wait, |server| reply(server).map(move |value| Done::Replied(value, info)));
+    }
+
+    fn begin<F: Future<Output = Done> + Send + 'static>(
+        &mut self,
+        wait: Option<LongWait>,
+        step: impl FnOnce(Arc<Server>) -> F,
+    ) {
+        self.step = Some(Step { future: step(Arc::clone(&self.server)).boxed(), wait });
+    }
+}
+
+/// The end of a submission, with the reply that follows.
+fn submitted<T>(
+    outcome: Result<impl Future<Output = T> + Send + 'static, Unavailable>,
+    format: impl FnOnce(T) -> Value + Send + 'static,
+    info: RequestInfo,
+) -> Done {
+    Done::Submitted(match outcome {
+        Ok(outcome) => outcome.map(move |outcome| (format(outcome), info)).boxed(),
+        Err(unavailable) => ready((unavailable.into(), info)).boxed(),
+    })
+}
+
+async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<Index>)>, Value> {
+    let mut revisions = Vec::new();
+    for key in keys {
+        match node.query(node.placement.group(&key), Query::Revision { key: key.clone() }).await? {
+            OperationReply::Revision(revision) => revisions.push((key, revision.map(|at| at.modified))),
+            OperationReply::Error(refused) => return Err(refusal_error(refused)),
+            _ => unreachable!("a revision query returns a revision"),
+        }
+    }
+    Ok(revisions)
+}

@@ -1,0 +1,127 @@
+//! The requests between `MULTI` and `EXEC`.
+
+use crate::command::{
+    Awaited, NOT_INSIDE_MULTI, NodeCommand, ParsedCommand, QueuedReply, Scan, ScanKind, refusal_error,
+};
+use crate::node::Placement;
+use crate::resp::Value;
+use quorate::Command as _;
+use quorate_kv::keyspace::limits::{COMMAND_BYTES, OPERATIONS};
+use quorate_kv::keyspace::{Command, Operation, OperationError, Transaction, WriteOperation};
+
+/// The result of such a script depends on all its keys, so the groups cannot execute their parts
+/// independently.
+const SCRIPT_SPANS_GROUPS: &str = "ERR keys of this script are in several groups, which is not supported inside \
+                                   MULTI: run it by itself, or give its keys the same {tag}";
+
+/// Requests since `MULTI`, limited to the size of one command.
+#[derive(Debug, Default)]
+pub(super) struct QueuedTransaction {
+    pub(super) steps: Vec<Operation>,
+    pub(super) replies: Vec<QueuedReply>,
+    bytes: usize,
+    /// A request was invalid, so `EXEC` aborts.
+    pub(super) has_errors: bool,
+}
+
+impl QueuedTransaction {
+    /// Lets `EXEC` fail, so nothing is kept.
+    pub(super) fn abort(&mut self) {
+        *self = Self { has_errors: true, ..Self::default() };
+    }
+
+    /// Queues a command and returns the reply. If the command is invalid, `EXEC` aborts.
+    pub(super) fn enqueue(&mut self, command: Result<ParsedCommand, Value>, placement: &Placement) -> Value {
+        match command.and_then(|command| self.try_enqueue(command, placement)) {
+            Ok(()) if !self.has_errors => Value::simple("QUEUED"),
+            queued => {
+                self.abort();
+                queued.map_or_else(|error| error, |()| Value::simple("QUEUED"))
+            }
+        }
+    }
+
+    fn try_enqueue(&mut self, command: ParsedCommand, placement: &Placement) -> Result<(), Value> {
+        let reply = match command {
+            ParsedCommand::Connection(_)
+            | ParsedCommand::Lock(_)
+            | ParsedCommand::LockQuery(_)
+            | ParsedCommand::LockSet(_)
+            | ParsedCommand::Saga(_)
+            | ParsedCommand::Scan(Scan { kind: ScanKind::Delete { .. }, .. }) => {
+                return Err(Value::error(NOT_INSIDE_MULTI));
+            }
+            _ if self.replies.len() == OPERATIONS => {
+                return Err(refusal_error(OperationError::TooManyOperations));
+            }
+            ParsedCommand::Write(write, format) => {
+                check_groups(&write, placement)?;
+                self.push(vec![write.into()])?;
+                QueuedReply::Answer(format)
+            }
+            ParsedCommand::Query(query, format) => {
+                self.push(vec![query.into()])?;
+                QueuedReply::Answer(format)
+            }
+            ParsedCommand::Fence(fence) => {
+                self.push(fence.steps().into())?;
+                QueuedReply::Fence
+            }
+            ParsedCommand::Reply(value) => {
+                self.bytes += value.weight();
+                QueuedReply::Fixed(value)
+            }
+            // As in Redis, nothing waits inside a transaction.
+            ParsedCommand::Wait(Awaited::Entries(read), _) => {
+                self.push(read.operations())?;
+                QueuedReply::Streams(read.names)
+            }
+            ParsedCommand::Script(call) | ParsedCommand::Wait(Awaited::Element(_, call), _) => {
+                self.bytes += call.size_bytes();
+                QueuedReply::Script(call)
+            }
+            ParsedCommand::Scan(scan) => {
+                self.bytes += scan.kind.pattern_len();
+                QueuedReply::Scan(scan)
+            }
+            ParsedCommand::Node(command)
+                if command.changes_cluster()
+                    || matches!(
+                        command,
+                        NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
+                    ) =>
+            {
+                return Err(Value::error(NOT_INSIDE_MULTI));
+            }
+            // It only reads, so the transaction is whole without it.
+            ParsedCommand::Node(_) => QueuedReply::Fixed(Value::error(NOT_INSIDE_MULTI)),
+        };
+        if self.bytes > COMMAND_BYTES {
+            return Err(refusal_error(OperationError::CommandTooLarge));
+        }
+        self.replies.push(reply);
+        Ok(())
+    }
+
+    fn push(&mut self, steps: Vec<Operation>) -> Result<(), Value> {
+        if self.steps.len() + steps.len() > OPERATIONS {
+            return Err(refusal_error(OperationError::TooManyOperations));
+        }
+        let alone = Command::Transaction(Transaction { watched: Vec::new(), operations: steps.clone() });
+        alone.check_limits().map_err(refusal_error)?;
+        self.bytes += alone.size_bytes();
+        self.steps.extend(steps);
+        Ok(())
+    }
+}
+
+/// Rejects a write that depends on keys of several groups, since the groups execute their parts
+/// independently.
+fn check_groups(write: &WriteOperation, placement: &Placement) -> Result<(), Value> {
+    let WriteOperation::CreateAll { keys, .. } = write else {
+        return Ok(());
+    };
+    let mut groups = keys.iter().map(|key| placement.group(key));
+    let first = groups.next();
+    if groups.all(|group| Some(group) == first) { Ok(()) } else { Err(Value::error(SCRIPT_SPANS_GROUPS)) }
+}

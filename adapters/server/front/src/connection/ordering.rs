@@ -1,0 +1,192 @@
+//! The order of pipelined requests: those of a connection take effect in the order in which they were sent.
+//!
+//! A request starts when the earlier ones have completed, unless all are of one [class](CallClass) that keeps
+//! their order. Groups have no common order, so no class has requests for two of them.
+//!
+//! A request that has timed out may still take effect. So the next one that uses the cluster waits until that
+//! is [settled](crate::operation::keyspace::settle), and is refused if it cannot be.
+
+use super::call::{BlockingCall, Call};
+use crate::node::RequestKind;
+use quorate::GroupId;
+use quorate_kv::keyspace::limits::ITEM_BYTES;
+use quorate_kv::keyspace::{
+    CollectionCommand, Command, GroupCommand, HashCommand, ListCommand, Operation, Query, SetCommand,
+    SortedSetCommand, StreamCommand, Transaction, WriteOperation,
+};
+
+/// Fields of a hash that are returned like single values.
+const FEW_FIELDS: usize = 16;
+
+/// Maximum number of concurrent requests of a connection.
+const IN_FLIGHT: usize = 128;
+/// A request for the elements of a collection counts as so many: its reply takes some MiB until the client
+/// has read the earlier ones.
+const LIST_SHARE: usize = 16;
+/// A query counts once more for this size of its keys, so that the keys of a batch fit into a log entry if it
+/// has to lock them.
+const KEY_BYTES_PER_SHARE: usize = 4096;
+
+/// Requests that may be in flight together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallClass {
+    /// They are submitted one after the other, as one [pipeline](quorate_kv::service::Pipeline).
+    Commands(GroupId),
+    /// They are submitted one after the other, and never wait in the group.
+    SagaStarts(GroupId),
+    /// They are executed as one batch.
+    Queries(GroupId),
+    /// Their order makes no difference.
+    Renewals,
+    /// The reply is known, and only has to wait for the earlier ones.
+    Reply,
+    /// The request completes before the connection handles the next one.
+    Alone,
+}
+
+impl CallClass {
+    pub(super) const fn of(call: &Call) -> Self {
+        match call {
+            Call::Command(group, ..) => Self::Commands(*group),
+            Call::StartSaga(group, _) => Self::SagaStarts(*group),
+            Call::Query(group, ..) => Self::Queries(*group),
+            Call::Renew(_) => Self::Renewals,
+            Call::Reply(_) => Self::Reply,
+            Call::Transaction(_)
+            | Call::Move(_)
+            | Call::Script(_)
+            | Call::Scan(_)
+            | Call::Node(_)
+            | Call::Blocking(_)
+            | Call::Push(_)
+            | Call::Close(_) => Self::Alone,
+        }
+    }
+}
+
+/// The requests in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InFlight {
+    /// `None` if there are only known replies.
+    class: Option<CallClass>,
+    shares: usize,
+}
+
+impl InFlight {
+    /// One request.
+    pub(super) fn of(call: &Call) -> Self {
+        let mut key_bytes = 0;
+        if let Call::Query(_, query, _) = call {
+            query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
+        }
+        let shares = if lists_elements(call) { LIST_SHARE } else { 1 + key_bytes / KEY_BYTES_PER_SHARE };
+        Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), shares }
+    }
+
+    /// These requests and the next one, or `None` if that must wait for them.
+    pub(super) fn join(self, next: Self) -> Option<Self> {
+        let class = match (self.class, next.class) {
+            (Some(CallClass::Alone), _) | (_, Some(CallClass::Alone)) => return None,
+            // The replies to a batch are written after all others.
+            (Some(CallClass::Queries(_)), None) => return None,
+            (None, class) | (class, None) => class,
+            // Rule connection.order: Requests of different classes or groups are not in flight together.
+            (Some(class), Some(next)) => Some((class == next).then_some(class)?),
+        };
+        let shares = self.shares + next.shares;
+        (shares <= IN_FLIGHT).then_some(Self { class, shares })
+    }
+}
+
+/// The kind of a request in the metrics.
+pub(super) const fn kind(call: &Call) -> RequestKind {
+    match call {
+        Call::Command(..) | Call::StartSaga(..) | Call::Renew(_) => RequestKind::Write,
+        Call::Query(..) => RequestKind::Read,
+        Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
+        Call::Blocking(_) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
+        Call::Reply(_) | Call::Node(_) => RequestKind::Local,
+    }
+}
+
+/// Returns true if a request has to wait for earlier ones whose outcome is unknown. The others concern this
+/// node, or show and repair a cluster that does not work.
+pub(super) const fn uses_cluster(call: &Call) -> bool {
+    match call {
+        Call::Node(command) => command.changes_cluster(),
+        Call::Reply(_)
+        | Call::Push(_)
+        | Call::Close(_)
+        | Call::Blocking(BlockingCall::LogIn(..) | BlockingCall::LoadScript(_)) => false,
+        Call::Command(..)
+        | Call::StartSaga(..)
+        | Call::Renew(_)
+        | Call::Query(..)
+        | Call::Transaction(_)
+        | Call::Move(_)
+        | Call::Script(_)
+        | Call::Scan(_)
+        | Call::Blocking(_) => true,
+    }
+}
+
+/// Returns true if the reply can have many elements, each of which takes more memory than where it is stored.
+fn lists_elements(call: &Call) -> bool {
+    let any = |transaction: &Transaction| {
+        transaction.operations.iter().any(|operation| match operation {
+            Operation::Write(WriteOperation::Collection { command, arguments, .. })
+            | Operation::Query(Query::Collection { command, arguments, .. }) => {
+                returns_elements(*command, arguments.len())
+            }
+            Operation::Write(_) | Operation::Query(_) => false,
+        })
+    };
+    match call {
+        Call::Query(_, Query::Collection { command, arguments, .. }, _)
+        | Call::Command(_, Command::Write(WriteOperation::Collection { command, arguments, .. }), _) => {
+            returns_elements(*command, arguments.len())
+        }
+        // The copy of a large value.
+        Call::Query(_, Query::Item { .. }, _) => true,
+        Call::Command(_, Command::Transaction(transaction), _) => any(transaction),
+        Call::Command(..)
+        | Call::Query(..)
+        | Call::Renew(_)
+        | Call::StartSaga(..)
+        | Call::Reply(_)
+        // These run alone.
+        | Call::Transaction(_)
+        | Call::Node(_)
+        | Call::Move(_)
+        | Call::Script(_)
+        | Call::Scan(_)
+        | Call::Blocking(_)
+        | Call::Push(_)
+        | Call::Close(_) => false,
+    }
+}
+
+const fn returns_elements(command: CollectionCommand, arguments: usize) -> bool {
+    match command {
+        CollectionCommand::Hash(HashCommand::GetEach) => arguments > FEW_FIELDS,
+        // They return one element, unless the arguments have a number.
+        CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)
+        | CollectionCommand::SortedSet(SortedSetCommand::PopMin | SortedSetCommand::PopMax) => arguments > 0,
+        CollectionCommand::Set(SetCommand::Pop | SetCommand::Random) => arguments > 1,
+        CollectionCommand::Hash(
+            HashCommand::Fields | HashCommand::Values | HashCommand::Items | HashCommand::Scan,
+        )
+        | CollectionCommand::List(ListCommand::Range)
+        | CollectionCommand::Set(SetCommand::Members | SetCommand::Scan)
+        | CollectionCommand::SortedSet(
+            SortedSetCommand::Range | SortedSetCommand::Items | SortedSetCommand::Scan,
+        )
+        | CollectionCommand::Stream(
+            StreamCommand::Range
+            | StreamCommand::ReverseRange
+            | StreamCommand::Describe
+            | StreamCommand::Groups(GroupCommand::Pending | GroupCommand::Claim | GroupCommand::ClaimNext),
+        ) => true,
+        _ => false,
+    }
+}

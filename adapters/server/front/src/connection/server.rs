@@ -1,0 +1,95 @@
+//! What all connections of a node share.
+
+use super::output::SMALL_BYTES;
+use crate::acl::{ClientList, Users};
+use crate::admin::members;
+use crate::node::{Backup, Node, Unavailable};
+use crate::operation::backup::freeze_groups;
+use crate::resp::Value;
+use crate::script::{ScriptLimits, Scripts};
+use crate::sync::{Permit, Semaphore};
+use futures_util::stream::{BoxStream, StreamExt};
+use quorate::codec::BufferFull;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// Maximum number of large requests that clients send at the same time, and of large replies that they
+/// receive. Each takes up to two or four MiB.
+const MAX_LARGE: usize = 64;
+/// Maximum size of the pipelines whose clients do not read yet.
+const BACKLOGS_BYTES: usize = 128 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) node: Arc<Node>,
+    pub(crate) users: Arc<Users>,
+    pub(crate) is_stopping: AtomicBool,
+    pub(super) scripts: Scripts,
+    pub(super) clients: ClientList,
+    /// Time after which a silent client is disconnected.
+    pub(super) idle_timeout: Option<Duration>,
+    pub(super) large_requests: Semaphore,
+    pub(super) large_replies: Semaphore,
+    /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
+    pub(super) backlogs: Semaphore,
+    /// A copy of the state keeps old values in memory, so there is one at a time.
+    backups: Semaphore,
+}
+
+/// A backup on its way to a client.
+pub(super) struct BackupStream {
+    blocks: BoxStream<'static, Result<Vec<u8>, BufferFull>>,
+    _permit: Permit,
+}
+
+impl Server {
+    pub(crate) fn new(node: Arc<Node>, idle_timeout: Option<Duration>, limits: ScriptLimits) -> Self {
+        Self {
+            users: Arc::new(Users::new(Arc::clone(&node))),
+            is_stopping: AtomicBool::new(false),
+            scripts: Scripts::new(Arc::clone(&node), limits),
+            clients: ClientList::default(),
+            idle_timeout,
+            large_requests: Semaphore::new(MAX_LARGE),
+            large_replies: Semaphore::new(MAX_LARGE),
+            backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
+            backups: Semaphore::new(1),
+            node,
+        }
+    }
+
+    /// Returns the next block of a backup and the rest, or null after the last one. Without a stream, begins
+    /// one.
+    pub(super) async fn next_block(
+        &self,
+        stream: Option<BackupStream>,
+    ) -> Result<(Value, Option<BackupStream>), Value> {
+        let refusal =
+            || Value::error("TRYAGAIN this node does not lead all groups, or is sending another backup");
+        let mut stream = match stream {
+            Some(stream) => stream,
+            None => self.begin_backup().await?.ok_or_else(refusal)?,
+        };
+        match stream.blocks.next().await {
+            Some(Ok(block)) => Ok((Value::Bulk(block.into()), Some(stream))),
+            Some(Err(BufferFull)) => Err(Value::error("ERR the state cannot be encoded")),
+            None => Ok((Value::Null, None)),
+        }
+    }
+
+    async fn begin_backup(&self) -> Result<Option<BackupStream>, Unavailable> {
+        let Some(permit) = self.backups.try_acquire(1) else { return Ok(None) };
+        let Some(groups) = freeze_groups(&self.node).await? else { return Ok(None) };
+        let (cluster, members) = (self.node.cluster(), members::applied(&self.node).await?);
+        let members = members.iter().flat_map(|(_, members)| members).map(|member| member.id);
+        let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(members).collect();
+        let backup = Backup {
+            cluster: members::cluster_name(&cluster),
+            created: self.node.timers.unix(),
+            nodes,
+            groups,
+        };
+        Ok(Some(BackupStream { blocks: self.node.host.encode_backup(backup), _permit: permit }))
+    }
+}

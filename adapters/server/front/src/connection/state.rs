@@ -1,0 +1,387 @@
+//! What the requests of a connection have set: its login, protocol version, subscriptions and transaction.
+
+use super::Server;
+use super::call::{BlockingCall, Call, Hello, route_command, route_query};
+use super::multi::QueuedTransaction;
+use crate::acl::{self, Caller, Client, Permissions, Place, Session, User};
+use crate::command::saga::SagaRequest;
+use crate::command::{
+    ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
+};
+use crate::node::pubsub::{ChannelKind, Channels, Subscriber};
+use crate::node::{Database, Placement};
+use crate::resp::{Protocol, Request, Value};
+use crate::script::ScriptTransaction;
+use quorate::Index;
+use quorate_kv::keyspace::limits::KEYS;
+use quorate_kv::keyspace::{Blob, Command, Operation, OperationError, Transaction, WriteOperation, WriteSet};
+use quorate_kv::service::LockCommand;
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+
+const NOT_WHILE_SUBSCRIBED: &str = "ERR Can't execute this command: only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+                                    allowed in this context";
+const MULTI_REFUSED: &str =
+    "ERR MULTI was refused, so the commands of its transaction are not executed; end it with DISCARD";
+
+/// Keys, and their revisions when they were watched.
+type WatchedKeys = Vec<(Blob, Option<Index>)>;
+
+/// The state that requests change.
+#[derive(Debug)]
+pub(crate) struct ConnectionState {
+    session: Session,
+    protocol: Protocol,
+    database: Database,
+    watched: WatchedKeys,
+    transaction: Option<QueuedTransaction>,
+    /// While there are any, no transaction takes effect.
+    unmet: BTreeSet<Precondition>,
+    subscriber: Subscriber,
+}
+
+/// A request on which a transaction relies. Libraries send it together with the transaction, so they learn
+/// too late that it was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Precondition {
+    Multi,
+    Select,
+    /// The hash of a key.
+    Watch(u64),
+}
+
+impl Precondition {
+    fn watch(key: &[u8]) -> Self {
+        Self::Watch(BuildHasherDefault::<DefaultHasher>::default().hash_one(key))
+    }
+}
+
+impl ConnectionState {
+    pub(crate) fn new(session: Session, channels: Arc<Channels>) -> Self {
+        Self {
+            session,
+            protocol: Protocol::Resp2,
+            database: Database::default(),
+            watched: Vec::new(),
+            transaction: None,
+            unmet: BTreeSet::new(),
+            subscriber: Subscriber::new(channels),
+        }
+    }
+
+    /// Receives the messages of the channels to which the client subscribes.
+    pub(crate) const fn subscriber(&self) -> &Subscriber {
+        &self.subscriber
+    }
+
+    /// Protocol version for the reply to the last handled request.
+    pub(crate) const fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriber.is_subscribed()
+    }
+
+    pub(crate) fn client(&self) -> &Arc<Client> {
+        self.session.client()
+    }
+
+    /// The user who is logged in.
+    pub(crate) const fn caller(&self) -> Option<&Arc<Caller>> {
+        self.session.caller()
+    }
+
+    /// Takes over changes of the user's permissions.
+    pub(crate) fn refresh_permissions(&mut self) -> Permissions {
+        let permissions = self.session.refresh();
+        if permissions != Permissions::Reduced {
+            return permissions;
+        }
+        // The permissions for its commands were checked before.
+        self.transaction.iter_mut().for_each(QueuedTransaction::abort);
+        let is_allowed = |(kind, name): (ChannelKind, &Blob)| {
+            self.caller().is_some_and(|caller| caller.user.allows_channel(name, kind == ChannelKind::Pattern))
+        };
+        if self.subscriber.subscriptions().all(is_allowed) { permissions } else { Permissions::Withdrawn }
+    }
+
+    /// Completes an `AUTH` or `HELLO`.
+    pub(crate) fn log_in(&mut self, name: String, user: Arc<User>, hello: Option<Hello>) -> Value {
+        self.session.log_in(name, user);
+        // The client starts again after `NOAUTH`.
+        self.unmet.clear();
+        hello.map_or(Value::OK, |hello| self.hello(hello))
+    }
+
+    /// Returns true if a request cannot be handled before this node has read the users of the cluster.
+    pub(crate) fn needs_users(&self, row: Option<&Row>) -> bool {
+        // The users may log this client in by its certificate. Its next commands would then use the wrong
+        // database.
+        let is_refused_select =
+            || self.session.caller().is_none() && row.is_some_and(|row| row.name == "select");
+        !self.session.is_confirmed() && (!row.is_some_and(|row| row.has(Order::LOCAL)) || is_refused_select())
+    }
+
+    /// Handles a request for which this node could not read the users. A transaction begins and ends
+    /// nevertheless, as the client expects. Its commands and its `EXEC` are checked.
+    pub(crate) fn handle_without_users(
+        &mut self,
+        request: &Request<'_>,
+        error: Value,
+        placement: &Placement,
+    ) -> Call {
+        // Rule connection.multi: A transaction begins also if this node cannot reach the others.
+        if request.is(0, "multi") {
+            self.handle_connection_command(ConnectionCommand::Multi, placement)
+        } else if request.is(0, "discard") {
+            self.handle_connection_command(ConnectionCommand::Discard, placement)
+        } else {
+            self.refuse(request, error)
+        }
+    }
+
+    /// Handles a request, and returns the call that executes it.
+    pub(crate) fn handle(
+        &mut self,
+        request: &Request<'_>,
+        row: Option<&'static Row>,
+        server: &Server,
+    ) -> Call {
+        let (node, placement) = (&server.node, &*server.node.placement);
+        if self.protocol == Protocol::Resp2 && self.subscriber.is_subscribed() {
+            if request.is(0, "ping") {
+                return Call::Reply(Value::Array(vec![Value::text("pong"), Value::Bulk(request.blob(1))]));
+            }
+            if !row.is_some_and(|row| row.has(Order::SUBSCRIBED)) {
+                return Call::Reply(Value::error(NOT_WHILE_SUBSCRIBED));
+            }
+        }
+        let place = if self.transaction.is_some() { Place::Multi } else { Place::TopLevel };
+        let context = (&server.scripts.cache, node.timers.unix(), node.random_number());
+        let mut command = match acl::parse(request, row, self.caller().map(Arc::as_ref), place, context) {
+            Ok(command) => command,
+            Err(error) => return self.refuse(request, error),
+        };
+        command.locate(self.database, &node.channels);
+        match (command, &mut self.transaction) {
+            (ParsedCommand::Connection(command), _) => self.handle_connection_command(command, placement),
+            (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
+            (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
+            (ParsedCommand::Reply(value), None) => Call::Reply(value),
+            (_, None) if self.unmet.contains(&Precondition::Multi) => {
+                Call::Reply(Value::error(MULTI_REFUSED))
+            }
+            (ParsedCommand::Write(WriteOperation::Move(list_move), _), None) => Call::Move(list_move),
+            (ParsedCommand::Write(write, format), None) => {
+                route_command(Command::Write(write), ReplyFormat::Single(format), placement)
+            }
+            (ParsedCommand::Fence(fence), None) => {
+                let transaction = Transaction { watched: Vec::new(), operations: fence.steps().into() };
+                route_command(Command::Transaction(transaction), ReplyFormat::Fence, placement)
+            }
+            (ParsedCommand::Script(call), None) => Call::Script(ScriptTransaction::Script(call)),
+            (ParsedCommand::Wait(awaited, timeout), None) => {
+                Call::Blocking(BlockingCall::Wait(awaited, timeout))
+            }
+            (ParsedCommand::Scan(scan), None) => Call::Scan(scan),
+            (ParsedCommand::Lock(renew @ LockCommand::Renew { .. }), None) => Call::Renew(renew),
+            (ParsedCommand::Lock(command), None) => Call::Blocking(BlockingCall::Lock(command)),
+            (ParsedCommand::LockQuery(query), None) => Call::Blocking(BlockingCall::LockQuery(query)),
+            (ParsedCommand::LockSet(set), None) => Call::Blocking(BlockingCall::LockSet(set)),
+            (ParsedCommand::Saga(SagaRequest::Start(saga, start)), None) => {
+                Call::StartSaga(placement.group(&saga), start)
+            }
+            (ParsedCommand::Saga(request), None) => Call::Blocking(BlockingCall::Saga(request)),
+            (ParsedCommand::Node(command), None) => Call::Node(command),
+        }
+    }
+
+    /// Adds a key with its current revision to the watched keys.
+    pub(crate) fn watch(&mut self, key: Blob, revision: Option<Index>) {
+        self.unmet.remove(&Precondition::watch(&key));
+        self.watched.push((key, revision));
+    }
+
+    /// Notes that the client relies on these keys being watched.
+    fn expect_watched(&mut self, keys: &[Blob]) {
+        // No client can watch more keys, so that one of them stays unmet.
+        let room = (2 * KEYS).saturating_sub(self.unmet.len());
+        self.unmet.extend(keys.iter().take(room).map(|key| Precondition::watch(key)));
+    }
+
+    /// Replies to a request that is not executed. No part of the transaction to which it belongs takes
+    /// effect.
+    fn refuse(&mut self, request: &Request<'_>, error: Value) -> Call {
+        let reason = if let Value::Error(reason) = &error { &**reason } else { "" };
+        let is_in_transaction = self.is_in_transaction();
+        if request.is(0, "exec") && is_in_transaction {
+            self.end_transaction();
+            return Call::Reply(Value::error(format!(
+                "EXECABORT Transaction discarded because of: {reason}"
+            )));
+        }
+        match &mut self.transaction {
+            Some(transaction) => transaction.abort(),
+            // As in Redis, an invalid request counts as not sent.
+            None if reason.starts_with("ERR") => {}
+            None if request.is(0, "multi") => _ = self.unmet.insert(Precondition::Multi),
+            None if request.is(0, "select") => _ = self.unmet.insert(Precondition::Select),
+            None if request.is(0, "watch") => {
+                let keys: Vec<_> = request.blobs(1).iter().map(|name| self.database.key(name)).collect();
+                self.expect_watched(&keys);
+            }
+            None if request.is(0, "discard") && is_in_transaction => _ = self.end_transaction(),
+            None => {}
+        }
+        Call::Reply(error)
+    }
+
+    /// Returns true after `MULTI`, also if that was refused.
+    fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some() || self.unmet.contains(&Precondition::Multi)
+    }
+
+    /// Returns the transaction and its watched keys, unless it must not take effect.
+    fn end_transaction(&mut self) -> Option<(QueuedTransaction, WatchedKeys)> {
+        let (watched, unmet) = (std::mem::take(&mut self.watched), std::mem::take(&mut self.unmet));
+        let transaction = self.transaction.take().filter(|queued| !queued.has_errors && unmet.is_empty())?;
+        Some((transaction, watched))
+    }
+
+    fn handle_connection_command(&mut self, command: ConnectionCommand, placement: &Placement) -> Call {
+        let is_in_transaction = self.is_in_transaction();
+        Call::Reply(match (command, &mut self.transaction) {
+            (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
+            (ConnectionCommand::Multi, transaction @ None) => {
+                *transaction = Some(QueuedTransaction::default());
+                self.unmet.remove(&Precondition::Multi);
+                Value::OK
+            }
+            (ConnectionCommand::Exec, _) if is_in_transaction => return self.exec(placement),
+            (ConnectionCommand::Exec, _) => Value::error("ERR EXEC without MULTI"),
+            (ConnectionCommand::Discard, _) if is_in_transaction => {
+                self.end_transaction();
+                Value::OK
+            }
+            (ConnectionCommand::Discard, _) => Value::error("ERR DISCARD without MULTI"),
+            (ConnectionCommand::Watch(_), Some(_)) => Value::error("ERR WATCH inside MULTI is not allowed"),
+            (ConnectionCommand::Watch(keys), None) => {
+                self.expect_watched(&keys);
+                if self.watched.len() + keys.len() <= KEYS {
+                    return Call::Blocking(BlockingCall::Watch(keys));
+                }
+                refusal_error(OperationError::TooManyKeys)
+            }
+            // `UNWATCH` inside `MULTI` has no effect on its transaction, as in Redis.
+            (ConnectionCommand::Unwatch, Some(transaction)) => {
+                transaction.enqueue(Ok(ParsedCommand::Reply(Value::OK)), placement)
+            }
+            (ConnectionCommand::Unwatch, None) => {
+                self.watched.clear();
+                self.unmet.retain(|unmet| !matches!(unmet, Precondition::Watch(_)));
+                Value::OK
+            }
+            (ConnectionCommand::Reset, _) => {
+                let mut session = self.session.clone();
+                session.reset();
+                session.client().rename(None);
+                *self = Self::new(session, Arc::clone(self.subscriber.channels()));
+                Value::simple("RESET")
+            }
+            (ConnectionCommand::Quit, _) => return Call::Close(Value::OK),
+            (
+                ConnectionCommand::Hello { .. }
+                | ConnectionCommand::LogIn(_)
+                | ConnectionCommand::WhoAmI
+                | ConnectionCommand::ClientId
+                | ConnectionCommand::SetName(_)
+                | ConnectionCommand::Select(_)
+                | ConnectionCommand::Subscribe(..)
+                | ConnectionCommand::Unsubscribe(..)
+                | ConnectionCommand::GetName
+                | ConnectionCommand::LoadScript(_)
+                | ConnectionCommand::Backup,
+                Some(transaction),
+            ) => transaction.enqueue(Err(Value::error(NOT_INSIDE_MULTI)), placement),
+            (ConnectionCommand::Subscribe(topic, names), None) => {
+                return Call::Push(self.subscriber.subscribe(topic, names));
+            }
+            (ConnectionCommand::Unsubscribe(topic, names), None) => {
+                return Call::Push(self.subscriber.unsubscribe(topic, names));
+            }
+            (ConnectionCommand::Hello { version, name, login: Some(login) }, None) => {
+                return Call::Blocking(BlockingCall::LogIn(login, Some(Hello { version, name })));
+            }
+            (ConnectionCommand::Hello { .. }, None) if self.session.caller().is_none() => Value::error(
+                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
+                 <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
+            ),
+            (ConnectionCommand::Hello { version, name, login: None }, None) => {
+                self.hello(Hello { version, name })
+            }
+            (ConnectionCommand::LogIn(login), None) => {
+                return Call::Blocking(BlockingCall::LogIn(login, None));
+            }
+            (ConnectionCommand::WhoAmI, None) => {
+                self.session.caller().map_or(Value::Null, |caller| Value::text(&caller.name))
+            }
+            (ConnectionCommand::ClientId, None) => Value::Integer(self.session.client().id),
+            (ConnectionCommand::SetName(name), None) => {
+                self.client().rename(Some(name).filter(|name| !name.is_empty()));
+                Value::OK
+            }
+            (ConnectionCommand::Select(database), None) => {
+                self.database = database;
+                self.unmet.remove(&Precondition::Select);
+                Value::OK
+            }
+            (ConnectionCommand::LoadScript(body), None) => {
+                return Call::Blocking(BlockingCall::LoadScript(body));
+            }
+            (ConnectionCommand::Backup, None) => return Call::Blocking(BlockingCall::Backup),
+            (ConnectionCommand::GetName, None) => self.client().name().map_or(Value::Null, Value::Bulk),
+        })
+    }
+
+    fn exec(&mut self, placement: &Placement) -> Call {
+        let Some((QueuedTransaction { steps: operations, replies, .. }, watched)) = self.end_transaction()
+        else {
+            return Call::Reply(Value::error("EXECABORT Transaction discarded because of previous errors."));
+        };
+        let is_move = |operation: &Operation| matches!(operation, Operation::Write(WriteOperation::Move(_)));
+        let needs_interpreter =
+            replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
+        let transaction = Transaction { watched, operations };
+        if needs_interpreter {
+            let write_set = WriteSet { transaction, requires_all: false };
+            return Call::Script(ScriptTransaction::Multi { write_set, replies });
+        }
+        route_command(Command::Transaction(transaction), ReplyFormat::Transaction(replies), placement)
+    }
+
+    fn hello(&mut self, Hello { version, name }: Hello) -> Value {
+        match version {
+            Some(3) => self.protocol = Protocol::Resp3,
+            Some(_) => self.protocol = Protocol::Resp2,
+            None => (),
+        }
+        if name.is_some() {
+            self.client().rename(name);
+        }
+        let version = match self.protocol {
+            Protocol::Resp2 => 2,
+            Protocol::Resp3 => 3,
+        };
+        Value::map([
+            ("server", Value::text("quorate")),
+            ("version", Value::text(env!("CARGO_PKG_VERSION"))),
+            ("proto", Value::Integer(version)),
+            ("id", Value::Integer(self.client().id)),
+            ("mode", Value::text("standalone")),
+            ("role", Value::text("master")),
+            ("modules", Value::Array(Vec::new())),
+        ])
+    }
+}

@@ -1,0 +1,172 @@
+//! The patterns of Redis for keys and channels.
+
+use std::ops::RangeInclusive;
+
+/// Maximum length of a pattern, since each key may be compared with all of it for each of its bytes.
+pub(crate) const MAX_PATTERN_BYTES: usize = 256;
+
+/// Compares a text with a pattern as Redis does: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]`
+/// for one of a set, and `\` takes the special meaning from the next one.
+pub(crate) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
+    if text.is_empty() {
+        // Not even `**` matches it in Redis.
+        return matches!(pattern, [] | [b'*']);
+    }
+    // Up to the first star there is one way to match, and most patterns end there.
+    while let Some((element, others)) = split(pattern)
+        && element != Element::Star
+    {
+        match text {
+            [byte, rest @ ..] if element.accepts(*byte) => (pattern, text) = (others, rest),
+            _ => return false,
+        }
+    }
+    match pattern {
+        [] => text.is_empty(),
+        [b'*'] => true,
+        _ => follow_all(pattern, text),
+    }
+}
+
+/// An element of a pattern.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Element<'p> {
+    Star,
+    Any,
+    Literal(u8),
+    Set {
+        /// The pattern from the first member on.
+        members: &'p [u8],
+        is_negated: bool,
+    },
+}
+
+impl Element<'_> {
+    fn accepts(self, byte: u8) -> bool {
+        match self {
+            Self::Star | Self::Any => true,
+            Self::Literal(literal) => byte == literal,
+            Self::Set { mut members, is_negated } => {
+                let mut ranges = std::iter::from_fn(|| take_member(&mut members));
+                ranges.any(|range| range.contains(&byte.cast_signed())) != is_negated
+            }
+        }
+    }
+}
+
+/// Removes the next member of a set from a pattern, and returns its bytes. Returns `None` at a `]` or at the
+/// end. As in Redis, a `]` can be the end of a range, the ends can come in any order, and bytes are signed.
+fn take_member(pattern: &mut &[u8]) -> Option<RangeInclusive<i8>> {
+    let (one, other, rest) = match *pattern {
+        [] | [b']', ..] => return None,
+        [b'\\', literal, rest @ ..] => (literal, literal, rest),
+        [one, b'-', other, rest @ ..] => (one, other, rest),
+        [literal, rest @ ..] => (literal, literal, rest),
+    };
+    *pattern = rest;
+    let (one, other) = (one.cast_signed(), other.cast_signed());
+    Some(one.min(other)..=one.max(other))
+}
+
+/// Splits a pattern after its first element.
+fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
+    match pattern {
+        [] => None,
+        [b'*', rest @ ..] => Some((Element::Star, rest)),
+        [b'?', rest @ ..] => Some((Element::Any, rest)),
+        [b'[', set @ ..] => {
+            let members = set.strip_prefix(b"^").unwrap_or(set);
+            let mut rest = members;
+            while take_member(&mut rest).is_some() {}
+            Some((
+                Element::Set { members, is_negated: members.len() < set.len() },
+                rest.get(1..).unwrap_or_default(),
+            ))
+        }
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => Some((Element::Literal(*literal), rest)),
+    }
+}
+
+/// Compares a text with a pattern that has stars, of which each may stand for any number of bytes. Follows
+/// all ways to match at once, with a bit for each number of elements that match the text so far (Baeza-Yates
+/// and Gonnet, *A new approach to text searching*, 1992). So no pattern takes more than a few steps for a
+/// byte.
+fn follow_all(mut pattern: &[u8], text: &[u8]) -> bool {
+    let words = pattern.len() / 64 + 1;
+    // The elements that accept a byte, and those before which there is a star.
+    let (mut accepting, mut after_star, mut count) = (vec![[0_u64; 256]; words], vec![0_u64; words], 0);
+    while let Some((element, rest)) = split(pattern) {
+        let (word, bit) = (count / 64, 1 << (count % 64));
+        match element {
+            Element::Star => after_star[word] |= bit,
+            Element::Literal(literal) => accepting[word][usize::from(literal)] |= bit,
+            Element::Any | Element::Set { .. } => (0..=u8::MAX)
+                .filter(|byte| element.accepts(*byte))
+                .for_each(|byte| accepting[word][usize::from(byte)] |= bit),
+        }
+        count += usize::from(element != Element::Star);
+        pattern = rest;
+    }
+    let mut matching = vec![0_u64; words];
+    matching[0] = 1;
+    for byte in text {
+        let mut carry = 0;
+        for word in 0..words {
+            let accepted = matching[word] & accepting[word][usize::from(*byte)];
+            matching[word] = matching[word] & after_star[word] | accepted << 1 | carry;
+            carry = accepted >> 63;
+        }
+    }
+    matching[count / 64] >> (count % 64) & 1 == 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_match;
+    use std::time::{Duration, Instant};
+
+    #[test]
+    fn no_pattern_takes_much_longer_than_a_short_one() {
+        let text = [b'a'; 100_000];
+        let time = |pattern: &str| -> Duration {
+            let started = Instant::now();
+            assert!(!is_match(pattern.as_bytes(), &text));
+            started.elapsed()
+        };
+        let (short, long) = (time("*b*"), time(&format!("*{}b*", "a".repeat(250))));
+        assert!(long < 50 * short, "{short:?}, {long:?}");
+    }
+
+    #[test]
+    fn patterns_match_as_in_redis() {
+        for (pattern, matching, others) in [
+            ("*", &["", "any"][..], &[][..]),
+            ("h?llo", &["hello", "hallo"], &["hllo", "heello"]),
+            ("h*llo", &["hllo", "heeeello", "hllollo"], &["hell", "ello"]),
+            ("h[ae]llo", &["hello", "hallo"], &["hillo"]),
+            ("h[^e]llo", &["hallo"], &["hello"]),
+            ("h[a-c]llo", &["hallo", "hbllo"], &["hello"]),
+            ("*a*b*c", &["abc", "xaxbxc", "aabbcc"], &["acb", "abcd"]),
+            ("\\*", &["*"], &["x", "**"]),
+            ("exact", &["exact"], &["exac", "exactly", ""]),
+            ("", &[""], &["x"]),
+            ("[a", &["a"], &["b"]),
+            ("t[0-9]", &["t0", "t9"], &["t-"]),
+            ("[9-0]", &["5"], &["-"]),
+            ("[a-c-e]", &["b", "-", "e"], &["d"]),
+            ("[]a]", &[], &["a", "]", "]a]"]),
+            ("[^]", &["^", "]"], &[""]),
+            ("[\\]a]", &["]", "a"], &["\\"]),
+            ("[a-]", &["]", "^", "a"], &["-"]),
+            ("**", &["a"], &[""]),
+            ("*[^b-z]?\\*x*", &["ab*x", "zza-*xy", "*c*aa*x"], &["b*x", "zz*x", "ab*"]),
+        ] {
+            for text in matching {
+                assert!(is_match(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+            }
+            for text in others {
+                assert!(!is_match(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+            }
+        }
+    }
+}

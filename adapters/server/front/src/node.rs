@@ -1,0 +1,198 @@
+//! A node as requests see it: its machine, its time, and everything that they can wait for.
+//!
+//! Requests are tasks that any thread may poll. They leave their work for the machine in a [queue](requests),
+//! which the driver empties in its next step.
+
+mod admission;
+mod database;
+mod events;
+mod expiry;
+mod host;
+pub(crate) mod machine;
+mod placement;
+pub(crate) mod pubsub;
+mod requests;
+mod reservations;
+mod unavailable;
+mod version;
+pub(crate) mod waits;
+
+pub(crate) use admission::REQUEST_TIMEOUT;
+pub(crate) use database::Database;
+pub use host::{Backup, DiskStatus, FrozenGroup, Host, Job, RequestKind, Worker};
+pub(crate) use placement::group_index;
+pub use placement::{GROUPS, Placement};
+pub(crate) use requests::TransactionOutcome;
+pub(crate) use reservations::Attempts;
+pub(crate) use unavailable::DISKS_FULL;
+pub use unavailable::Unavailable;
+pub use version::Release;
+
+use crate::sync::{Mutex, Time, Timers};
+use admission::Admissions;
+use events::View;
+use futures_channel::oneshot;
+use pubsub::Channels;
+use quorate::{NodeId, Rng, cluster};
+use quorate_kv::lock_sessions::SubsessionCache;
+use requests::Requests;
+use reservations::Reservations;
+use ring::hmac;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Wake, Waker};
+use waits::{Topic, Waits};
+
+/// One node of a cluster, under one ID.
+pub(crate) struct Node {
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) placement: Arc<Placement>,
+    pub(crate) timers: Timers,
+    pub(crate) waits: Waits,
+    pub(crate) channels: Arc<Channels>,
+    pub(crate) subsessions: Mutex<SubsessionCache>,
+    /// By it, clients recognize this node at several addresses.
+    pub(crate) run_id: u64,
+    pub(crate) view: Mutex<View>,
+    release: Release,
+    admissions: Admissions,
+    reservations: Reservations,
+    requests: Mutex<Requests>,
+    driver: Arc<Driver>,
+    secret: hmac::Key,
+    /// Differs from `run_id`, so clients do not know it.
+    seed: u64,
+    numbers: AtomicU64,
+}
+
+/// Asks the host for a step, once until that begins.
+struct Driver {
+    host: Arc<dyn Host>,
+    is_awake: AtomicBool,
+}
+
+impl Wake for Driver {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_awake.swap(true, Ordering::SeqCst) {
+            self.host.wake();
+        }
+    }
+}
+
+impl Node {
+    pub(crate) fn new(host: Arc<dyn Host>, groups: u64, secret: &[u8; 32], release: Release) -> Self {
+        let driver = Arc::new(Driver { host: Arc::clone(&host), is_awake: AtomicBool::new(false) });
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        let number = |name: &[u8]| {
+            hmac::sign(&secret, name).as_ref().iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
+        };
+        Self {
+            host,
+            placement: Arc::new(Placement::new(groups)),
+            timers: Timers::new(Arc::clone(&driver).into()),
+            waits: Waits::default(),
+            channels: Arc::default(),
+            subsessions: Mutex::default(),
+            run_id: number(b"run"),
+            view: Mutex::default(),
+            release,
+            admissions: Admissions::new(groups),
+            reservations: Reservations::new(groups),
+            requests: Mutex::default(),
+            driver,
+            seed: number(b"seed"),
+            secret,
+            numbers: AtomicU64::new(0),
+        }
+    }
+
+    /// Begins a step of the driver.
+    pub(crate) fn begin_step(&self, time: Time) {
+        self.driver.is_awake.store(false, Ordering::SeqCst);
+        self.timers.set(time);
+        self.timers.expire();
+    }
+
+    /// Asks the driver for a step.
+    pub(crate) fn waker(&self) -> Waker {
+        Arc::clone(&self.driver).into()
+    }
+
+    /// The cluster as this node sees it.
+    pub(crate) fn cluster(&self) -> Arc<cluster::Status> {
+        Arc::clone(&self.view.lock().status)
+    }
+
+    /// Returns true while the disks of the cluster have no room for more data. Reads, deletes and renewals of
+    /// locks go on: the space that is left suffices for them, since snapshots replace the log again and
+    /// again.
+    pub(crate) fn refuses_data(&self) -> bool {
+        self.view.lock().status.refuses_data
+    }
+
+    pub(crate) fn id(&self) -> Result<NodeId, Unavailable> {
+        self.view.lock().id()
+    }
+
+    /// Waits until the node has an ID, or has ended.
+    pub(crate) async fn joined(&self) -> Result<NodeId, Unavailable> {
+        self.wait_for(|view| view.id() != Err(Unavailable::NotMember)).await;
+        self.id()
+    }
+
+    pub(crate) async fn wait_for(&self, is_met: impl Fn(&View) -> bool) {
+        let changes = self.waits.subscribe(Topic::Cluster);
+        while !is_met(&self.view.lock()) {
+            changes.notified().await;
+        }
+    }
+
+    /// A random number that this node returns once. Other nodes are unlikely to return it.
+    pub(crate) fn random_number(&self) -> u64 {
+        Rng::new(self.seed.wrapping_add(self.numbers.fetch_add(1, Ordering::Relaxed))).next()
+    }
+
+    /// Bytes that nobody can guess (HMAC in counter mode, NIST SP 800-108).
+    pub(crate) fn secret_bytes(&self) -> hmac::Tag {
+        hmac::sign(&self.secret, &self.numbers.fetch_add(1, Ordering::Relaxed).to_be_bytes())
+    }
+
+    /// Has the host do slow work, which goes on if the future is dropped. `None` if it has panicked.
+    pub(crate) async fn run_job<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Worker) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, result) = oneshot::channel();
+        self.host.run(Job(Box::new(move |worker| _ = sender.send(work(worker)))));
+        result.await.ok()
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({:?})", self.id())
+    }
+}
+
+#[cfg(test)]
+impl Node {
+    /// A node without a machine, whose jobs run at once.
+    pub(crate) fn for_tests() -> Arc<Self> {
+        struct AtOnce;
+
+        impl Host for AtOnce {
+            fn wake(&self) {}
+
+            fn run(&self, job: Job) {
+                Worker::new(Default::default).run(job);
+            }
+        }
+
+        Arc::new(Self::new(Arc::new(AtOnce), 1, &[0; 32], Release::THIS))
+    }
+}

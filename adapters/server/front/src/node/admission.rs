@@ -1,0 +1,213 @@
+//! Admission control: limits the requests in flight on a node, and queues the others.
+
+use super::machine::{IN_FLIGHT, MAX_TRANSACTIONS, MIN_WINDOW_BYTES, REQUESTS};
+use super::{Unavailable, group_index};
+use crate::sync::{Permit, Semaphore, Timers};
+use quorate::transaction::{Request, Transactional};
+use quorate::{Command as _, Instant, saga};
+use quorate_kv::keyspace::WriteSet;
+use quorate_kv::keyspace::limits::ITEM_BYTES;
+use quorate_kv::service::{Command, LockCommand, Service};
+use std::time::Duration;
+
+/// Time limit of a request, including its time in the queue.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request in flight for longer shows that there are too many of them.
+const SLOW: Duration = Duration::from_secs(1);
+/// Least number of permits that are left while requests are slow.
+const MIN_PERMITS: usize = 8;
+
+/// Maximum number of client commands and of queries in flight in a group. The machine reserves a quarter of
+/// its capacity for commands of transactions and refuses clients beyond the rest. This limit also leaves room
+/// for two commands of each transaction, its current one and one of its predecessor, so that admission
+/// control queues requests before the machine refuses them.
+const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
+/// Part of them for commands that add nothing: see [`has_priority`].
+const MAX_PRIORITY: usize = MAX_COMMANDS / 4;
+const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
+/// Maximum size of client commands in flight in a group, and of transactions in flight on a node. Together
+/// they are the three quarters that the machine allows in the smallest log window. Large transactions
+/// therefore queue before they start: if all started at once, none would finish in time.
+const COMMANDS_BYTES: usize = MIN_WINDOW_BYTES as usize / 8 * 3;
+const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
+
+/// The requests that a node admits.
+#[derive(Debug)]
+pub(super) struct Admissions {
+    groups: Vec<GroupLanes>,
+    transactions: Lane,
+}
+
+#[derive(Debug)]
+struct GroupLanes {
+    commands: Lane,
+    priority: Lane,
+    queries: Lane,
+}
+
+/// Permits for one class of requests. A request takes one, and one more for each `bytes_per_permit` of its
+/// size.
+///
+/// While requests are slow, there are fewer permits. So an overloaded node queues requests here, where those
+/// of each class wait apart, and not behind each other in the log.
+#[derive(Debug)]
+struct Lane {
+    permits: Semaphore,
+    max_permits: usize,
+    bytes_per_permit: usize,
+}
+
+impl Lane {
+    fn new(max_permits: usize, bytes: usize) -> Self {
+        Self { permits: Semaphore::new(max_permits), max_permits, bytes_per_permit: bytes / max_permits }
+    }
+}
+
+/// The permits of a request in flight.
+#[derive(Debug)]
+pub(super) struct Admitted {
+    permit: Permit,
+    max_permits: usize,
+    pub(super) at: Instant,
+    /// Time limit of a request that had to queue. `None` if it did not: then the machine's own timeout
+    /// applies.
+    pub(super) deadline: Option<Instant>,
+}
+
+impl Admissions {
+    pub(super) fn new(groups: u64) -> Self {
+        let lanes = |_| GroupLanes {
+            commands: Lane::new(MAX_COMMANDS - MAX_PRIORITY, COMMANDS_BYTES / 4 * 3),
+            priority: Lane::new(MAX_PRIORITY, COMMANDS_BYTES / 4),
+            queries: Lane::new(MAX_QUERIES, MAX_QUERIES),
+        };
+        Self {
+            groups: (0..groups).map(lanes).collect(),
+            transactions: Lane::new(MAX_TRANSACTIONS, TRANSACTIONS_BYTES),
+        }
+    }
+
+    /// Waits for the permits of a request. Fails with [`Unavailable::Busy`] after [`REQUEST_TIMEOUT`].
+    pub(super) async fn admit(
+        &self,
+        request: &Request<Service>,
+        timers: &Timers,
+    ) -> Result<Admitted, Unavailable> {
+        let (&Lane { ref permits, max_permits, bytes_per_permit }, bytes) = self.lane(request);
+        let count = (1 + bytes / bytes_per_permit).min(max_permits);
+        let (permit, deadline) = match permits.try_acquire(count) {
+            Some(permit) => (permit, None),
+            None => {
+                let deadline = timers.after(REQUEST_TIMEOUT);
+                (
+                    timers.timeout_at(deadline, permits.acquire(count)).await.ok_or(Unavailable::Busy)?,
+                    Some(deadline),
+                )
+            }
+        };
+        Ok(Admitted { permit, max_permits, at: timers.now(), deadline })
+    }
+
+    /// The lane of a request, and its size in bytes.
+    fn lane(&self, request: &Request<Service>) -> (&Lane, usize) {
+        match request {
+            Request::Command { group, command } => {
+                let lanes = &self.groups[group_index(*group)];
+                (if has_priority(command) { &lanes.priority } else { &lanes.commands }, command.size_bytes())
+            }
+            Request::Transact { write_sets } => {
+                (&self.transactions, write_sets.iter().map(|(_, part)| weight(part)).sum())
+            }
+            Request::Query { group, .. } | Request::DecideHeuristically { group, .. } => {
+                (&self.groups[group_index(*group)].queries, 0)
+            }
+        }
+    }
+}
+
+impl Admitted {
+    /// Returns the permits of a request that was in flight for this long. Slow requests halve the number of
+    /// permits while those that were in flight with them complete. Fast ones double it.
+    pub(super) fn release(self, time: Duration) {
+        let (count, least) = (self.permit.count, MIN_PERMITS.max(self.permit.capacity_then / 2));
+        self.permit.release(|permits| match permits.checked_sub(count) {
+            Some(fewer) if time > SLOW && fewer >= least => fewer,
+            _ if time < SLOW / 2 => self.max_permits.min(permits + 1),
+            _ => permits,
+        });
+    }
+}
+
+/// Commands that renew or release something have permits of their own, so that a flood of others does not
+/// delay them.
+fn has_priority(command: &Command) -> bool {
+    match command {
+        Command::Keyspace(command) | Command::Pipelined(_, command) => !command.adds_data(),
+        Command::Lock(command) => {
+            command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
+        }
+        Command::Saga(command) => !matches!(**command, saga::Command::Start { .. }),
+        Command::TimeOfDay(_) | Command::Silent(_) => true,
+    }
+}
+
+/// Counts each key extra: it costs work when the write set is prepared, and again when it is decided.
+fn weight(part: &WriteSet) -> usize {
+    let mut weight = part.size_bytes();
+    <Service>::keys(part, &mut |_, _| weight += ITEM_BYTES);
+    weight
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sync::Time;
+    use futures_util::FutureExt;
+    use quorate::GroupId;
+    use quorate_kv::keyspace::{self, WriteOperation};
+    use std::task::Waker;
+
+    fn request(write: WriteOperation) -> Request<Service> {
+        Request::Command {
+            group: GroupId::default(),
+            command: Command::Keyspace(keyspace::Command::Write(write)),
+        }
+    }
+
+    fn add() -> Request<Service> {
+        request(WriteOperation::Add { key: "n".into(), delta: 1 })
+    }
+
+    fn fill(admissions: &Admissions, timers: &Timers) -> Vec<Admitted> {
+        std::iter::from_fn(|| admissions.admit(&add(), timers).now_or_never()?.ok()).collect()
+    }
+
+    #[test]
+    fn flood_of_writes_queues_until_its_timeout_and_leaves_room_for_releases() {
+        let (admissions, timers, add) = (Admissions::new(1), Timers::new(Waker::noop().clone()), add());
+        let _flood = fill(&admissions, &timers);
+        let mut queued = admissions.admit(&add, &timers).boxed();
+        assert!((&mut queued).now_or_never().is_none());
+        let release = request(WriteOperation::CompareDelete { keys: vec!["n".into()], value: "me".into() });
+        assert!(matches!(admissions.admit(&release, &timers).now_or_never(), Some(Ok(_))));
+
+        timers.set(Time { now: timers.after(REQUEST_TIMEOUT), ..Time::default() });
+        assert!(matches!(queued.now_or_never(), Some(Err(Unavailable::Busy))));
+    }
+
+    #[test]
+    fn slow_requests_halve_the_permits_and_fast_ones_double_them() {
+        let (admissions, timers) = (Admissions::new(1), Timers::new(Waker::noop().clone()));
+        let round = |time| {
+            let admitted = fill(&admissions, &timers);
+            let count = admitted.len();
+            admitted.into_iter().for_each(|request| request.release(time));
+            count
+        };
+        let (all, slow, fast) = (MAX_COMMANDS - MAX_PRIORITY, SLOW * 2, Duration::ZERO);
+        assert_eq!(
+            [slow, slow, fast, fast, fast, fast].map(round),
+            [all, all / 2, all / 4, all / 2, all, all]
+        );
+    }
+}

@@ -1,0 +1,48 @@
+//! Databases: each has its own keys in the common keyspace.
+
+use quorate_kv::keyspace::Blob;
+
+/// Number of databases.
+pub(crate) const DATABASES: u8 = 16;
+
+/// Number of a database. The keys of database 0 are stored as they are, and those of others with a prefix
+/// that no client can write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Database(u8);
+
+impl Database {
+    /// `None` if there is no such database.
+    pub(crate) fn new(number: i64) -> Option<Self> {
+        u8::try_from(number).ok().filter(|number| *number < DATABASES).map(Self)
+    }
+
+    fn prefix(self) -> String {
+        format!("quorate:db{}:", self.0)
+    }
+
+    /// The key in the keyspace for the name that clients of this database use.
+    pub(crate) fn key(self, name: &Blob) -> Blob {
+        match self.0 {
+            0 => name.clone(),
+            _ => [self.prefix().as_bytes(), &**name].concat().into(),
+        }
+    }
+
+    /// The number of the database that has a key, and its name there. `None` for the keys of the cluster.
+    pub(crate) fn find(key: &Blob) -> Option<(u8, Blob)> {
+        (0..DATABASES).find_map(|number| Self(number).name(key).map(|name| (number, name)))
+    }
+
+    /// Returns true if a key is in this database.
+    pub(crate) fn contains(self, key: &Blob) -> bool {
+        self.name(key).is_some()
+    }
+
+    /// The name of a key for clients of this database. `None` if the key is not in it.
+    pub(crate) fn name(self, key: &Blob) -> Option<Blob> {
+        match self.0 {
+            0 => (!key.starts_with(b"quorate:")).then(|| key.clone()),
+            _ => key.strip_prefix(self.prefix().as_bytes()).map(Blob::from),
+        }
+    }
+}

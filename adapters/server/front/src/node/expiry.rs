@@ -1,0 +1,51 @@
+//! Deadlines that are times of day.
+//!
+//! They expire in cluster time, like all others. That stops while a group has no leader, so the next leader
+//! [reports the time of day](Command::TimeOfDay) if it finds a key that is overdue.
+
+use super::machine::Machine;
+use super::{Node, Unavailable};
+use quorate::GroupId;
+use quorate::raft::Role;
+use quorate::transaction::Request;
+use quorate_kv::service::Command;
+use std::time::Duration;
+
+/// Time between two looks at overdue keys.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+impl Node {
+    /// Removes the overdue keys of the groups that this node leads. Returns true if any group has some.
+    pub(crate) async fn expire_overdue(&self) -> Result<bool, Unavailable> {
+        let now_millis = self.timers.unix_millis();
+        let overdue = self.inspect(move |machine| overdue(machine, now_millis)).await?;
+        for (group, _) in overdue.iter().filter(|(_, role)| *role == Role::Leader) {
+            self.submit_and_forget(Request::Command {
+                group: *group,
+                command: Command::TimeOfDay(now_millis),
+            });
+        }
+        Ok(!overdue.is_empty())
+    }
+
+    /// Waits until this node has the latest state of all groups, and no overdue key in it.
+    pub(crate) async fn await_expiries(&self) -> Result<(), Unavailable> {
+        self.catch_up_all().await?;
+        while self.expire_overdue().await? {
+            self.timers.sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+fn overdue(machine: &Machine, now_millis: u64) -> Vec<(GroupId, Role)> {
+    let groups = machine.groups().iter().filter(|(_, group)| {
+        group
+            .application()
+            .application()
+            .keyspace
+            .first_time_of_day()
+            .is_some_and(|first| first <= now_millis)
+    });
+    groups.map(|(id, group)| (id, group.status().role)).collect()
+}

@@ -1,0 +1,83 @@
+//! The machine of a node: its type, its limits and its settings.
+
+use super::{GROUPS, REQUEST_TIMEOUT, Release};
+use quorate::cluster::{self, Config, Configure, Identity};
+use quorate::raft;
+use quorate::replicated::{DetachedState, Settings};
+use quorate::space::Heap;
+use quorate::transaction::{self, Participant, TransactionManager};
+use quorate::{ClusterId, NodeId};
+use quorate_kv::keyspace::limits::COMMAND_BYTES;
+use quorate_kv::service::Service;
+use std::time::Duration;
+
+/// Maximum number of members of a cluster.
+pub const MAX_MEMBERS: usize = 9;
+/// Maximum number of nodes that a node knows: members, those that replace them, and one that has left.
+const PEERS: usize = 2 * MAX_MEMBERS;
+/// Maximum number of log entries of a group in memory.
+const WINDOW_ENTRIES: usize = 1 << 18;
+/// Maximum number of pending requests of a group on a node, of clients and transactions.
+pub(crate) const REQUESTS: usize = 65_536;
+/// Maximum size of a snapshot chunk. The receiver syncs each one before it requests the next.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Maximum size of the log entries of all groups in memory, unless many groups take the minimum each. The
+/// longer the log, the fewer snapshots are written.
+const ALL_WINDOWS_BYTES: u64 = 256 << 20;
+/// Least share of a group. The checkpoint record of a compacted log holds all entries of its group.
+pub(crate) const MIN_WINDOW_BYTES: u64 = 8 << 20;
+/// Maximum size of the log entries of a group in memory.
+pub const MAX_WINDOW_BYTES: u64 = 64 << 20;
+/// Maximum number of client sessions of a group: one for each run of a node, including runs that have ended.
+const SESSIONS: usize = 64;
+/// Maximum number of commands in flight from a node in a group, including those of transactions.
+pub(crate) const IN_FLIGHT: usize = 1024;
+/// Maximum number of concurrent transactions over several groups on a node.
+pub(crate) const MAX_TRANSACTIONS: usize = 192;
+
+type Space = Heap<PEERS, WINDOW_ENTRIES, CHUNK_BYTES, REQUESTS>;
+/// The machine of a node: all its groups, and the transactions between them.
+pub type Machine = TransactionManager<Service, Space, SESSIONS, IN_FLIGHT>;
+/// One group of a [`Machine`].
+pub type Group = transaction::ParticipantGroup<Service, Space, SESSIONS, IN_FLIGHT>;
+/// An event of the machine.
+pub type MachineEvent<'e> = transaction::Event<'e, Service, Space, SESSIONS, IN_FLIGHT>;
+/// The state of a group apart from its cluster.
+pub type GroupState = DetachedState<Participant<Service>, Space, SESSIONS, IN_FLIGHT>;
+
+/// The settings of all groups of a node. `election_timeout` is the shortest one.
+#[must_use]
+pub fn group_settings(identity: &Identity, election_timeout: Duration) -> transaction::Settings<Space> {
+    // The number may come from the invitation of a stranger.
+    let (id, groups) = (identity.id, identity.groups.clamp(1, GROUPS));
+    let raft = raft::Config {
+        election_timeout,
+        heartbeat_interval: election_timeout / 5,
+        // A message takes the largest command whole.
+        append_bytes: COMMAND_BYTES + (64 << 10),
+        inflight_bytes: 4 << 20,
+        record_bytes: 4 << 20,
+        window_bytes: (ALL_WINDOWS_BYTES / groups).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
+        ..raft::Config::joining(id)
+    };
+    let settings =
+        Settings { request_timeout: REQUEST_TIMEOUT, ..Settings::with_raft(raft.for_node(identity)) };
+    // The cluster spreads the leaders anew once this node knows the voters.
+    let founders = identity.founders.iter().map(|founder| founder.id);
+    let leaders: Vec<_> = if identity.founders.is_empty() { vec![id] } else { founders.collect() };
+    transaction::spread_leaders(groups, &leaders, &settings)
+}
+
+/// The settings of a node of a server. The version and the limit of members in `config` do not matter.
+#[must_use]
+pub fn cluster_settings(mut config: Config, release: Release) -> cluster::Settings<Machine> {
+    (config.node.version, config.max_members) = (release.version, MAX_MEMBERS);
+    let example = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), 1, release.version);
+    let machine = group_settings(&example, config.election_timeout);
+    cluster::Settings::<Machine> {
+        // The identity has the number of groups.
+        configure: |example, identity| group_settings(identity, example.groups[0].1.raft.election_timeout),
+        version_of: release.version_of,
+        ..cluster::Settings::managed(config, machine)
+    }
+}

@@ -1,0 +1,401 @@
+//! Requests to the machine of a node, from the tasks that make them to their outcomes.
+//!
+//! Queries are linearizable: a query sees each command and transaction whose reply came before the query was
+//! sent, and no writes of an undecided transaction.
+
+use super::admission::Admitted;
+use super::machine::Machine;
+use super::{Node, Unavailable};
+use futures_channel::oneshot;
+use futures_util::future::{FutureExt, try_join_all};
+use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
+use quorate::transaction::{self, Failure, Outcome, Request, Ticket};
+use quorate::{GroupId, Instant, Machine as _, NodeId, Timestamp, TxId, lock_service, saga};
+use quorate_kv::keyspace::{AbortReason, Blob, Command, OperationReply, Query, Reply, Transaction, WriteSet};
+use quorate_kv::service::{self, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::mem;
+use std::task::Wake;
+use std::time::Duration;
+
+/// Time between two looks at the requests whose clients have given up.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Outcome of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TransactionOutcome {
+    /// All write sets were applied; the results of each, in the order of the write sets.
+    Committed(Vec<Vec<OperationReply>>),
+    /// No write set was applied, for this reason.
+    Aborted(AbortReason),
+}
+
+/// The work for the machine. Admission bounds the requests, and each connection has few of the others.
+/// Whatever is dropped fails with [`Unavailable::Stopped`].
+#[derive(Default)]
+pub(super) struct Requests {
+    queue: Vec<Work>,
+    inspections: Vec<Inspection>,
+    in_flight: HashMap<Ticket, Client, BuildHasherDefault<DefaultHasher>>,
+    operations: Vec<(cluster::Ticket<Ticket>, Operator)>,
+    has_ended: bool,
+}
+
+enum Work {
+    Request(Request<Service>, Option<Client>),
+    Operation(Operation, Operator),
+    Transfer(NodeId),
+    Fact(Fact),
+}
+
+type Inspection = Box<dyn FnOnce(Result<&Machine, Unavailable>) + Send>;
+type Operator = oneshot::Sender<Result<(), Reason>>;
+
+/// The task that waits for an outcome. Its permits return with the outcome, whether or not it takes that.
+struct Client {
+    reply: oneshot::Sender<Result<Outcome<Service>, Unavailable>>,
+    admitted: Admitted,
+}
+
+/// The side of the tasks.
+impl Node {
+    /// Submits a request once admission control lets it pass. Requests reach the machine in the order in
+    /// which these calls end. The returned future has the outcome.
+    pub(crate) async fn submit(
+        &self,
+        request: Request<Service>,
+    ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
+        let version = (self.release.version_of)(&request);
+        if !self.view.lock().accepts(version) {
+            self.prepare_for(version).await?;
+        }
+        let admitted = self.admissions.admit(&request, &self.timers).await?;
+        let ((reply, outcome), timeout) =
+            (oneshot::channel(), admitted.deadline.map(|time| self.timers.sleep_until(time)));
+        self.enqueue(Work::Request(request, Some(Client { reply, admitted })));
+        Ok(async move {
+            let outcome = match timeout {
+                None => outcome.await,
+                Some(timeout) => {
+                    let timeout = timeout.map(|()| Ok(Err(Unavailable::Unconfirmed)));
+                    futures_util::future::select(outcome, timeout).await.factor_first().0
+                }
+            };
+            match outcome.map_err(|_| Unavailable::Stopped)?? {
+                Outcome::Failed(Failure::TimedOut) => Err(Unavailable::Unconfirmed),
+                Outcome::Failed(Failure::LockTimeout) => Err(Unavailable::Aborted),
+                Outcome::Failed(Failure::CapacityExceeded) => Err(Unavailable::Busy),
+                outcome => Ok(outcome),
+            }
+        })
+    }
+
+    /// Submits a request whose outcome nobody needs. The machine may refuse it.
+    pub(crate) fn submit_and_forget(&self, request: Request<Service>) {
+        self.enqueue(Work::Request(request, None));
+    }
+
+    /// Executes a command for keys.
+    pub(crate) async fn command(&self, group: GroupId, command: Command) -> Result<Reply, Unavailable> {
+        let command = service::Command::Keyspace(command);
+        self.submit(Request::Command { group, command }).await?.await.map(keyspace_reply)
+    }
+
+    /// Submits a command for keys. Those of one pipeline and group take effect in the order of submission.
+    /// Other commands can overtake one whose keys a transaction has locked.
+    pub(crate) async fn pipelined_command(
+        &self,
+        group: GroupId,
+        pipeline: Pipeline,
+        command: Command,
+    ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
+        let command = match self.placement.single_group() {
+            // Only transactions over several groups make commands wait.
+            Some(_) => service::Command::Keyspace(command),
+            None => service::Command::Pipelined(pipeline, command),
+        };
+        Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| outcome.map(keyspace_reply)))
+    }
+
+    /// Submits a command to the saga table of a group. Such commands take effect in the order of submission.
+    pub(crate) async fn saga_command(
+        &self,
+        group: GroupId,
+        command: Box<SagaCommand>,
+    ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
+        let command = service::Command::Saga(command);
+        Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| match outcome? {
+            Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
+            outcome => unexpected(&outcome),
+        }))
+    }
+
+    /// Executes a transaction with one write set for each of its groups. It commits in all of them or in
+    /// none, and others see it as a whole.
+    pub(crate) async fn transact(
+        &self,
+        write_sets: Vec<(GroupId, WriteSet)>,
+    ) -> Result<TransactionOutcome, Unavailable> {
+        Ok(match self.submit(Request::Transact { write_sets }).await?.await? {
+            Outcome::Committed { results } => TransactionOutcome::Committed(results),
+            Outcome::Aborted { reason, .. } => TransactionOutcome::Aborted(reason),
+            outcome => unexpected(&outcome),
+        })
+    }
+
+    /// Commits or aborts a transaction in one group without its commit group. Returns false if it is not in
+    /// doubt there.
+    pub(crate) async fn decide_heuristically(
+        &self,
+        group: GroupId,
+        tx: TxId,
+        commit: bool,
+    ) -> Result<bool, Unavailable> {
+        let outcome = self.submit(Request::DecideHeuristically { group, tx, commit }).await?.await?;
+        Ok(matches!(outcome, Outcome::HeuristicDecision(Some(_))))
+    }
+
+    /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect,
+    /// or never will. A transaction over several groups may remain in doubt.
+    pub(crate) async fn settle(&self) -> Result<(), Unavailable> {
+        let overdue = |(ticket, client): (&Ticket, &Client)| client.reply.is_canceled().then_some(*ticket);
+        let overdue: Vec<_> = self.requests.lock().in_flight.iter().filter_map(overdue).collect();
+        for ticket in overdue {
+            while self.requests.lock().in_flight.contains_key(&ticket) {
+                self.timers.sleep(SETTLE_INTERVAL).await;
+            }
+        }
+        // The session of this node applies its commands in order. Those before an empty one have been applied
+        // or skipped.
+        let pass = |group| self.command(group, Command::Transaction(Transaction::default()));
+        try_join_all(self.placement.groups().map(pass)).await.map(drop)
+    }
+
+    async fn ask(&self, group: GroupId, query: service::Query) -> Result<service::QueryReply, Unavailable> {
+        match self.submit(Request::Query { group, query }).await?.await? {
+            Outcome::Queried(reply) => Ok(reply),
+            outcome => unexpected(&outcome),
+        }
+    }
+
+    pub(crate) async fn query(&self, group: GroupId, query: Query) -> Result<OperationReply, Unavailable> {
+        match self.ask(group, service::Query::Keyspace(query)).await? {
+            service::QueryReply::Keyspace(reply) => Ok(reply),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Executes several queries at one moment.
+    pub(crate) async fn query_batch(
+        &self,
+        group: GroupId,
+        queries: Vec<Query>,
+    ) -> Result<Vec<OperationReply>, Unavailable> {
+        match self.ask(group, service::Query::Batch(queries)).await? {
+            service::QueryReply::Batch(replies) => Ok(replies),
+            reply => unexpected(&reply),
+        }
+    }
+
+    pub(crate) async fn lock_query(
+        &self,
+        group: GroupId,
+        query: lock_service::Query,
+    ) -> Result<lock_service::QueryReply, Unavailable> {
+        match self.ask(group, service::Query::Lock(query)).await? {
+            service::QueryReply::Lock(reply) => Ok(*reply),
+            reply => unexpected(&reply),
+        }
+    }
+
+    pub(crate) async fn saga_query(
+        &self,
+        group: GroupId,
+        query: saga::Query<Blob>,
+    ) -> Result<SagaQueryReply, Unavailable> {
+        match self.ask(group, service::Query::Saga(query)).await? {
+            service::QueryReply::Saga(reply) => Ok(*reply),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Waits until this node has applied all entries of a group that were complete before the call.
+    pub(crate) async fn catch_up(&self, group: GroupId) -> Result<(), Unavailable> {
+        self.query(group, Query::Stats).await.map(drop)
+    }
+
+    /// The same for all groups.
+    pub(crate) async fn catch_up_all(&self) -> Result<(), Unavailable> {
+        try_join_all(self.placement.groups().map(|group| self.catch_up(group))).await.map(drop)
+    }
+
+    /// Reads the lock table of a group and an estimate of cluster time; linearizable.
+    pub(crate) async fn read_locks<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        read: impl FnOnce(&LockTable, Timestamp) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        self.catch_up(group).await?;
+        self.inspect_group(group, |service, now| read(&service.locks, now)).await
+    }
+
+    /// Queries a keyspace as this node has applied it, so the result may be stale.
+    pub(crate) async fn query_local(
+        &self,
+        group: GroupId,
+        query: Query,
+    ) -> Result<OperationReply, Unavailable> {
+        self.inspect_group(group, move |service, now| service.keyspace.query_committed(now, &query)).await
+    }
+
+    pub(crate) async fn inspect_group<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        read: impl FnOnce(&Service, Timestamp) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        let read = move |machine: &Machine| {
+            machine.groups().get(group).map(|group| read(group.application().application(), group.time()))
+        };
+        self.inspect(read).await?.ok_or(Unavailable::Stopped)
+    }
+
+    /// Calls a function with the machine, which does nothing else meanwhile.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        let (sender, seen) = oneshot::channel();
+        self.change_requests(|requests| {
+            requests.inspections.push(Box::new(|machine| _ = sender.send(machine.map(read))))
+        });
+        seen.await.unwrap_or(Err(Unavailable::Stopped))
+    }
+
+    /// Like [`inspect`](Self::inspect), for what a node without an ID has none of.
+    pub(crate) async fn inspect_or_default<T: Default + Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        match self.inspect(read).await {
+            Err(Unavailable::NotMember) => Ok(T::default()),
+            seen => seen,
+        }
+    }
+
+    /// Changes the members or the version of the cluster.
+    pub(crate) async fn operate(&self, operation: Operation) -> Result<(), Reason> {
+        let (operator, result) = oneshot::channel();
+        self.enqueue(Work::Operation(operation, operator));
+        result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
+    }
+
+    /// Begins to transfer the leadership of all groups that this node leads to another node.
+    pub(crate) fn transfer_leaderships(&self, to: NodeId) {
+        self.enqueue(Work::Transfer(to));
+    }
+
+    pub(super) fn report(&self, fact: Fact) {
+        self.enqueue(Work::Fact(fact));
+    }
+
+    fn enqueue(&self, work: Work) {
+        self.change_requests(|requests| requests.queue.push(work));
+    }
+
+    fn change_requests(&self, change: impl FnOnce(&mut Requests)) {
+        let mut requests = self.requests.lock();
+        if !requests.has_ended {
+            change(&mut requests);
+            self.driver.wake_by_ref();
+        }
+    }
+}
+
+/// The side of the driver.
+impl Node {
+    /// Passes the queued work to the machine.
+    pub(crate) fn submit_all(&self, now: Instant, cluster: &mut Cluster<Machine>) {
+        let Requests { queue, in_flight, operations, .. } = &mut *self.requests.lock();
+        for work in queue.drain(..) {
+            match work {
+                Work::Request(_, Some(client)) if client.reply.is_canceled() => {}
+                Work::Request(request, client) => {
+                    match (cluster.request(now, cluster::Request::Machine(request)), client) {
+                        (Ok(cluster::Ticket::Machine(ticket)), Some(client)) => {
+                            _ = in_flight.insert(ticket, client)
+                        }
+                        (Err(refusal), Some(client)) => _ = client.reply.send(Err(refused(refusal))),
+                        (Ok(_), Some(_)) | (_, None) => {}
+                    }
+                }
+                Work::Operation(operation, operator) => {
+                    match cluster.request(now, cluster::Request::Operation(operation)) {
+                        Ok(cluster::Ticket::Done) => _ = operator.send(Ok(())),
+                        Ok(ticket) => operations.push((ticket, operator)),
+                        Err(cluster::Refusal::Cluster(refusal)) => _ = operator.send(Err(refusal.reason)),
+                        Err(cluster::Refusal::Machine(_)) => unreachable!("the request was for the cluster"),
+                    }
+                }
+                Work::Transfer(to) => _ = cluster.request(now, cluster::Request::Transfer(to)),
+                Work::Fact(fact) => _ = cluster.request(now, cluster::Request::Fact(fact)),
+            }
+        }
+    }
+
+    pub(crate) fn inspect_all(&self, cluster: &Cluster<Machine>) {
+        let inspections = mem::take(&mut self.requests.lock().inspections);
+        for inspect in inspections {
+            inspect(self.id().and_then(|_| cluster.machine().ok_or(Unavailable::NotMember)));
+        }
+    }
+
+    pub(super) fn on_outcome(&self, ticket: Ticket, outcome: Outcome<Service>) {
+        let Some(Client { reply, admitted }) = self.requests.lock().in_flight.remove(&ticket) else { return };
+        let time = self.timers.now().since(admitted.at);
+        if !matches!(outcome, Outcome::Queried(_) | Outcome::Failed(_)) {
+            self.host.on_commit(time);
+        }
+        admitted.release(time);
+        // The task may have given up.
+        let _ = reply.send(Ok(outcome));
+    }
+
+    pub(super) fn on_operated(&self, ticket: cluster::Ticket<Ticket>, result: &Result<(), Rejection>) {
+        for (_, operator) in self.requests.lock().operations.extract_if(.., |(of, _)| *of == ticket) {
+            let _ = operator.send(result.clone().map_err(Reason::Rejected));
+        }
+    }
+
+    /// Fails all requests, now and later.
+    pub(super) fn end_requests(&self) {
+        let ended =
+            mem::replace(&mut *self.requests.lock(), Requests { has_ended: true, ..Requests::default() });
+        drop(ended);
+    }
+}
+
+fn refused(refusal: <Cluster<Machine> as quorate::Machine>::Refusal) -> Unavailable {
+    match refusal {
+        cluster::Refusal::Cluster(_) => Unavailable::NotMember,
+        cluster::Refusal::Machine(refusal) => {
+            assert!(
+                refusal.reason == transaction::Reason::Busy,
+                "parsing checks all limits: {:?}",
+                refusal.reason
+            );
+            Unavailable::Busy
+        }
+    }
+}
+
+fn keyspace_reply(outcome: Outcome<Service>) -> Reply {
+    match outcome {
+        Outcome::Applied { reply: service::Reply::Keyspace(reply), .. } => reply,
+        outcome => unexpected(&outcome),
+    }
+}
+
+fn unexpected(outcome: &dyn std::fmt::Debug) -> ! {
+    unreachable!("no outcome of this request: {outcome:?}")
+}

@@ -1,0 +1,148 @@
+//! Fairness on busy keys.
+//!
+//! A script reads its keys, and starts again if another client changes them before it commits. Plain writes
+//! need one attempt, and scripts on the node that leads the group are faster than others, so on a busy key a
+//! script could start again for ever. Therefore, a script goes first after a conflict. Its refused commit is
+//! an entry of the log, so all nodes learn which keys had changed. They reserve these keys: they begin no
+//! other write to them until a script has committed there, or for a moment. Only progress depends on it.
+
+use super::waits::{Topic, WaitEvent};
+use super::{Node, REQUEST_TIMEOUT, Unavailable, group_index};
+use crate::sync::{Mutex, Permit, Semaphore};
+use quorate::Instant;
+use quorate::lock_manager::Mode;
+use quorate::transaction::Request;
+use quorate_kv::keyspace::{Blob, Query, Transaction, WriteSet};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
+use std::time::Duration;
+
+/// Time in which a script has to commit after a conflict.
+const MAX_TIME: Duration = Duration::from_millis(500);
+/// Maximum number of reserved keys.
+const MAX_RESERVED: usize = 1024;
+/// Number of queues over which the scripts of a group are distributed. If it has no leader, those of others
+/// go on.
+const QUEUES: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Reservations {
+    /// The keys that are reserved for scripts of any node.
+    keys: Mutex<BTreeMap<Blob, Range<Instant>>>,
+    /// Scripts that begin with the same key run one after the other, so that those of one node do not
+    /// conflict.
+    queues: Vec<Semaphore>,
+}
+
+impl Reservations {
+    pub(super) fn new(groups: u64) -> Self {
+        Self {
+            keys: Mutex::default(),
+            queues: (0..groups as usize * QUEUES).map(|_| Semaphore::new(1)).collect(),
+        }
+    }
+}
+
+impl Node {
+    /// Reserves keys that others have changed while a script ran.
+    pub(super) fn reserve(&self, keys: &[Blob]) {
+        let (now, mut reserved) = (self.timers.now(), self.reservations.keys.lock());
+        reserved.retain(|_, time| time.end > now);
+        let room = MAX_RESERVED - reserved.len();
+        reserved.extend(keys.iter().take(room).map(|key| (key.clone(), now..now.after(MAX_TIME))));
+    }
+
+    /// Ends the reservations of the keys of a script that has committed, unless it conflicts with others that
+    /// had them, too. Their attempts began at the same time, so this will show within the time that this one
+    /// took.
+    pub(super) fn end_reservations(&self, keys: &[Blob]) {
+        let (now, mut reserved) = (self.timers.now(), self.reservations.keys.lock());
+        for key in keys {
+            if let Some(time) = reserved.get_mut(key) {
+                time.end = time.end.min(now.after(now.since(time.start)));
+            }
+        }
+        self.waits.notify_all(&Topic::Reservations, WaitEvent::Changed);
+    }
+
+    /// Waits until the keys that are visited as exclusive are not reserved, or for the time that a script
+    /// has.
+    pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
+        let limit = self.timers.after(MAX_TIME);
+        let next_end = || {
+            let (reserved, mut end) = (self.reservations.keys.lock(), None);
+            if !reserved.is_empty() {
+                keys(&mut |key, mode| {
+                    end = end.max(reserved.get(key).filter(|_| mode == Mode::Exclusive).map(|time| time.end))
+                });
+            }
+            end.map(|end| end.min(limit)).filter(|end| *end > self.timers.now() && self.id().is_ok())
+        };
+        while let Some(end) = next_end() {
+            self.timers.timeout_at(end, self.waits.subscribe(Topic::Reservations).notified()).await;
+        }
+    }
+}
+
+/// The attempts at one change.
+#[derive(Debug)]
+pub(crate) struct Attempts<'n> {
+    node: &'n Node,
+    /// Time limit of the request.
+    pub(crate) ends_at: Instant,
+    /// The keys of the last attempt if it had a conflict. Some are reserved.
+    conflicted: Vec<Blob>,
+}
+
+impl<'n> Attempts<'n> {
+    pub(crate) fn new(node: &'n Node) -> Self {
+        Self { node, ends_at: node.timers.after(REQUEST_TIMEOUT), conflicted: Vec::new() }
+    }
+
+    /// Waits until no other change of this node that begins with this key is attempted.
+    pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
+        let queue = &self.node.reservations.queues
+            [group_index(self.node.placement.group(key)) * QUEUES + hash % QUEUES];
+        self.node.timers.timeout_at(self.ends_at, queue.acquire(1)).await.ok_or(Unavailable::Busy)
+    }
+
+    /// Waits until the next attempt at a change of these keys may begin. Fails after [`REQUEST_TIMEOUT`].
+    pub(crate) async fn next(&self, keys: &[Blob]) -> Result<(), Unavailable> {
+        if self.conflicted.is_empty() {
+            self.node
+                .await_reservations(|visit| keys.iter().for_each(|key| visit(key, Mode::Exclusive)))
+                .await;
+        }
+        if self.node.timers.now() < self.ends_at { Ok(()) } else { Err(Unavailable::Conflict) }
+    }
+
+    /// Others have changed some of these keys, so the next attempt goes first.
+    pub(crate) fn on_conflict<'k>(&mut self, keys: impl IntoIterator<Item = &'k Blob>) {
+        self.conflicted = keys.into_iter().cloned().collect();
+    }
+
+    /// The change has committed, which has ended the reservations.
+    pub(crate) fn on_committed(&mut self) {
+        self.conflicted.clear();
+    }
+}
+
+impl Drop for Attempts<'_> {
+    /// Ends the reservations if the attempts end without a commit, for example because the client has
+    /// disconnected.
+    fn drop(&mut self) {
+        let node = self.node;
+        for key in self.conflicted.drain(..).filter(|key| node.reservations.keys.lock().contains_key(key)) {
+            let group = node.placement.group(&key);
+            let transaction = Transaction {
+                watched: Vec::new(),
+                operations: vec![Query::Exists { keys: vec![key] }.into()],
+            };
+            node.submit_and_forget(Request::Transact {
+                write_sets: vec![(group, WriteSet { transaction, requires_all: true })],
+            });
+        }
+    }
+}

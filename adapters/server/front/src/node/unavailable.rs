@@ -1,0 +1,73 @@
+//! Reasons why a request has no outcome.
+
+use crate::resp::Value;
+use quorate::NodeId;
+use std::fmt;
+
+/// Reply to a write that adds data while the disks are almost full. Redis clients know its first word.
+pub(crate) const DISKS_FULL: &str = "OOM disks are almost full, so writes that add data are refused; nothing was changed; \
+                                     delete keys, or free space on the disks that `quorate status` names";
+
+/// A request that got no reply from the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unavailable {
+    /// The node is at capacity. The request had no effect.
+    Busy,
+    /// The transaction was aborted: it did not get its locks in time. It had no effect.
+    Aborted,
+    /// A group has no room for a change of the users or settings of the cluster. The request had no effect.
+    KeyspaceFull,
+    /// Other clients changed the same keys in each attempt. The request had no effect.
+    Conflict,
+    /// This member runs a release that cannot read the command. The request had no effect.
+    Outdated(NodeId),
+    /// No quorum confirmed the request in time. A command may still take effect, once.
+    Unconfirmed,
+    /// The node has no ID yet. The request had no effect.
+    NotMember,
+    /// The node is stopping, or has given up its data. A command may still take effect, once.
+    Stopped,
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Outdated(node) => {
+                return write!(
+                    f,
+                    "ERR node {} runs an earlier release, or was not reached yet; upgrade it before you use what is new in \
+                     this one; nothing was changed",
+                    node.get()
+                );
+            }
+            Self::Busy => "TRYAGAIN too many commands in flight on this node; nothing was changed, try again",
+            Self::Aborted => {
+                "TRYAGAIN transaction timed out while it waited for locked keys or for a group without a quorum; nothing \
+                 was changed, try again"
+            },
+            Self::KeyspaceFull => {
+                "OOM the keyspace is full, so the cluster cannot store this change; nothing was changed; delete keys, or let \
+                 some expire, and try again"
+            }
+            Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
+            Self::Unconfirmed => {
+                "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"
+            }
+            Self::NotMember => {
+                "CLUSTERDOWN this node is not a member of a cluster yet; nothing was changed; `quorate status` says what it \
+                 waits for"
+            }
+            Self::Stopped => {
+                "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"
+            }
+        })
+    }
+}
+
+impl std::error::Error for Unavailable {}
+
+impl From<Unavailable> for Value {
+    fn from(unavailable: Unavailable) -> Self {
+        Self::error(unavailable.to_string())
+    }
+}

@@ -1,0 +1,67 @@
+//! Upgrades of a cluster node by node.
+//!
+//! The [cluster](quorate::cluster) knows which version of the [commands](quorate_kv::VERSION) it uses, and
+//! raises it only while all members can read it. The first command of a later version asks for that. From
+//! then on, earlier releases neither start nor join. Before that, a node can go back to its previous release.
+
+use super::{Node, REQUEST_TIMEOUT, Unavailable};
+use futures_util::future::{BoxFuture, FutureExt};
+use quorate::cluster::{Operation, Reason, Rejection};
+use quorate::transaction::Request;
+use quorate_kv::VERSION;
+use quorate_kv::service::Service;
+
+/// The versions of the commands as a release knows them. Tests run nodes of a later release beside this one.
+#[derive(Clone, Copy, Debug)]
+pub struct Release {
+    /// The latest version that the release can read.
+    pub version: u8,
+    /// Returns the first version that has the commands of a request.
+    pub version_of: fn(&Request<Service>) -> u8,
+}
+
+impl Release {
+    /// This release.
+    pub const THIS: Self = Self { version: VERSION, version_of };
+}
+
+fn version_of(request: &Request<Service>) -> u8 {
+    match request {
+        Request::Command { command, .. } => command.version(),
+        Request::Transact { write_sets } => {
+            write_sets.iter().map(|(_, part)| part.transaction.version()).max().unwrap_or(1)
+        }
+        Request::Query { .. } | Request::DecideHeuristically { .. } => 1,
+    }
+}
+
+impl Node {
+    /// Waits for a cluster that begins at this moment, and makes it use a version.
+    pub(super) fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
+        async move {
+            self.timers.timeout(REQUEST_TIMEOUT, self.joined()).await.ok_or(Unavailable::NotMember)??;
+            if self.view.lock().accepts(version) { Ok(()) } else { self.use_version(version).await }
+        }
+        .boxed()
+    }
+
+    /// Makes the cluster use the latest version of the commands, so that earlier releases can no longer read
+    /// its data.
+    pub(crate) async fn finish_upgrade(&self) -> Result<(), Unavailable> {
+        self.use_version(self.release.version).await
+    }
+
+    /// Makes the cluster use a version of the commands, unless a member cannot read it.
+    async fn use_version(&self, version: u8) -> Result<(), Unavailable> {
+        self.operate(Operation::Upgrade(version)).await.map_err(|reason| match reason {
+            Reason::Rejected(Rejection::Outdated(node)) => Unavailable::Outdated(node),
+            Reason::Rejected(Rejection::Unconfirmed) => Unavailable::Unconfirmed,
+            Reason::NotMember => Unavailable::NotMember,
+            Reason::Busy | Reason::Fixed | Reason::Version(_) | Reason::Rejected(_) => Unavailable::Busy,
+        })?;
+        self.timers
+            .timeout(REQUEST_TIMEOUT, self.wait_for(|view| view.accepts(version)))
+            .await
+            .ok_or(Unavailable::Stopped)
+    }
+}

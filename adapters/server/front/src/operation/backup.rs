@@ -1,0 +1,62 @@
+//! Copies the state of all groups at one moment, for a backup.
+//!
+//! This needs a node that leads all groups. A leader has applied each entry before any other node learns that
+//! it is committed. So the copy has everything that came before anything in it, also in other groups.
+
+use crate::node::machine::{Group, Machine};
+use crate::node::{FrozenGroup, Node, Unavailable};
+use quorate::raft::Role;
+use quorate::{Application, GroupId, Position, Replicated, Snapshot, Term};
+use quorate_kv::keyspace::{OperationReply, Query, Stats};
+use std::time::Duration;
+
+/// Attempts to copy all groups at a moment when each has applied its log, and the pause between them.
+const FREEZE_ATTEMPTS: usize = 1000;
+const FREEZE_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Copies the state of all groups at one moment, with everything that was acknowledged before the call.
+/// Returns `None` unless this node leads all groups.
+pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>>, Unavailable> {
+    let Some(terms) = confirm_leaderships(node).await? else { return Ok(None) };
+    for _ in 0..FREEZE_ATTEMPTS {
+        if let Some(frozen) = node.inspect(freeze).await? {
+            // Otherwise another node may have led a group when it was copied.
+            let is_confirmed = confirm_leaderships(node).await? == Some(terms);
+            return Ok(is_confirmed.then_some(frozen));
+        }
+        node.timers.sleep(FREEZE_INTERVAL).await;
+    }
+    Err(Unavailable::Busy)
+}
+
+/// The term of each group, if this node leads all of them and a majority of each has confirmed that since the
+/// call.
+async fn confirm_leaderships(node: &Node) -> Result<Option<Vec<Term>>, Unavailable> {
+    let Some(before) = node.inspect(led_terms).await? else { return Ok(None) };
+    node.catch_up_all().await?;
+    Ok(node.inspect(led_terms).await?.filter(|after| *after == before))
+}
+
+fn led_terms(machine: &Machine) -> Option<Vec<Term>> {
+    let statuses = machine.groups().iter().map(|(_, group)| Replicated::status(group));
+    statuses.map(|status| (status.role == Role::Leader).then_some(status.term)).collect()
+}
+
+/// Copies all groups, unless one has not applied its whole log yet.
+fn freeze(machine: &Machine) -> Option<Vec<FrozenGroup>> {
+    let groups = machine.groups();
+    // Another node may know of such an entry, and may have acted on it in another group.
+    if groups.iter().map(|(_, group)| Replicated::status(group)).any(|status| status.applied < status.commit)
+    {
+        return None;
+    }
+    let freeze = |(_, group): (GroupId, &Group)| {
+        let stats = match group.application().application().keyspace.query(group.time(), &Query::Stats) {
+            OperationReply::Stats(stats) => stats,
+            _ => Stats::default(),
+        };
+        let last = Position { term: Replicated::status(group).term, index: group.applied() };
+        Some(FrozenGroup { last, stats, state: group.snapshot().freeze()? })
+    };
+    groups.iter().map(freeze).collect()
+}

@@ -1,0 +1,173 @@
+//! Commands that wait for elements of a list or of a sorted set, or for entries of streams.
+
+use super::keyspace::commit;
+use super::moves;
+use crate::command::script::ScriptCall;
+use crate::command::{AnswerFormat, Awaited, StreamRead, Taking};
+use crate::node::waits::{RECHECK_INTERVAL, Reader, Topic};
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use futures_util::future::select_all;
+use futures_util::stream::{self, StreamExt};
+use quorate_kv::keyspace::limits::REPLY_BYTES;
+use quorate_kv::keyspace::{
+    Blob, CollectionCommand, Command, ListMove, Operation, OperationError, OperationReply, Query, Reply,
+    StreamCommand, Transaction, WriteOperation, cap_reply_bytes,
+};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// Maximum number of streams that are read for a client at the same time.
+const PARALLEL_READS: usize = 16;
+
+/// What has to change before a client finds something.
+fn topics(awaited: &Awaited) -> Vec<Topic> {
+    let (keys, reader) = match awaited {
+        Awaited::Element(taking, call) => {
+            // A client that waits for the other type would find nothing, and others would miss the
+            // notification.
+            let reader = if let Taking::Pop(CollectionCommand::SortedSet(_)) = taking {
+                Reader::MemberTaker
+            } else {
+                Reader::Taker
+            };
+            (call.keys.iter().map(|name| call.database.key(name)).collect(), reader)
+        }
+        Awaited::Entries(read) => (
+            read.keys.clone(),
+            read.group.as_ref().map_or(Reader::Observer, |group| Reader::Group(group.name.clone())),
+        ),
+    };
+    keys.into_iter().map(|key| Topic::Key(key, reader.clone())).collect()
+}
+
+/// Repeats a command until there is something for the client, or up to a timeout. Sets `is_taking` while it
+/// takes something.
+pub(crate) async fn execute(
+    node: &Node,
+    mut awaited: Awaited,
+    limit: Option<Duration>,
+    is_taking: &AtomicBool,
+) -> Result<Value, Unavailable> {
+    let ends_at = limit.map(|limit| node.timers.after(limit));
+    let waits: Vec<_> = topics(&awaited).into_iter().map(|topic| node.waits.subscribe(topic)).collect();
+    if let Awaited::Entries(read) = &mut awaited {
+        begin_after_last(node, read).await?;
+    }
+    let mut has_waited = false;
+    loop {
+        is_taking.store(true, Ordering::Relaxed);
+        let value = match &mut awaited {
+            Awaited::Element(taking, call) => take_first(node, taking, call, has_waited).await?,
+            Awaited::Entries(read) => read_entries(node, read).await?,
+        };
+        // Clients of other nodes took each element.
+        let has_lost = value == Unavailable::Conflict.into();
+        if !has_lost && !matches!(value, Value::Null | Value::NullArray) {
+            return Ok(value);
+        }
+        if ends_at.is_some_and(|end| end <= node.timers.now()) {
+            return Ok(Value::NullArray);
+        }
+        if !has_lost {
+            is_taking.store(false, Ordering::Relaxed);
+            let (recheck_at, notified) =
+                (node.timers.after(RECHECK_INTERVAL), select_all(waits.iter().map(|wait| wait.notified())));
+            node.timers.timeout_at(ends_at.map_or(recheck_at, |end| end.min(recheck_at)), notified).await;
+            has_waited = true;
+        }
+    }
+}
+
+/// Replaces the ID `$` by that of the present last entry.
+async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unavailable> {
+    for (key, id) in read.keys.iter().zip(&mut read.ids).filter(|(_, id)| ***id == *b"$") {
+        let command = CollectionCommand::Stream(StreamCommand::LastId);
+        let last = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
+        // The read will find out if it is no stream.
+        if let OperationReply::Value(Some(last)) = node.query(node.placement.group(key), last).await? {
+            *id = last;
+        }
+    }
+    Ok(())
+}
+
+/// Returns null if no stream has entries.
+async fn read_entries(node: &Node, read: &mut StreamRead) -> Result<Value, Unavailable> {
+    read.group.iter_mut().for_each(|reader| reader.unix_millis = node.timers.unix_millis());
+    let operations = read.operations();
+    let found = look(node, &operations, &read.keys).await?;
+    let has_entries = |reply: &OperationReply| *reply != OperationReply::Value(None);
+    let reads = read.names.iter().cloned().zip(operations).zip(&found);
+    let (names, operations): (Vec<_>, Vec<_>) =
+        reads.filter(|(_, reply)| has_entries(reply)).map(|(read, _)| read).unzip();
+    let value = StreamRead::value(&read.names, found);
+    if read.group.is_none() || !matches!(value, Value::Streams(_)) {
+        return Ok(value);
+    }
+    let deliver = Command::Transaction(Transaction { watched: Vec::new(), operations });
+    Ok(match commit(node, deliver).await? {
+        Reply::Transaction(replies) => StreamRead::value(&names, replies),
+        Reply::Operation(reply) => AnswerFormat::Plain.value(reply),
+        Reply::Conflict => unreachable!("no key is watched"),
+    })
+}
+
+/// Shows the entries that the operations would return, as far as they fit into a reply: the next read returns
+/// the others. Delivers nothing, so a client that waits for long writes nothing to the log.
+async fn look(
+    node: &Node,
+    operations: &[Operation],
+    keys: &[Blob],
+) -> Result<Vec<OperationReply>, Unavailable> {
+    let queries = operations
+        .iter()
+        .zip(keys)
+        .map(|(operation, key)| node.query(node.placement.group(key), StreamRead::query(operation.clone())));
+    let queries: Vec<_> = queries.collect();
+    let mut replies = stream::iter(queries).buffered(PARALLEL_READS);
+    let (mut found, mut room) = (Vec::new(), REPLY_BYTES);
+    while let Some(reply) = replies.next().await {
+        match cap_reply_bytes(reply?, &mut room) {
+            OperationReply::Error(OperationError::ReplyTooLarge) if room < REPLY_BYTES => break,
+            reply => found.push(reply),
+        }
+    }
+    Ok(found)
+}
+
+/// Takes an element of the first key that has one. Returns null if there is none. A client that `has_waited`
+/// passes keys that now have values of other types, as in Redis.
+async fn take_first(
+    node: &Node,
+    taking: &Taking,
+    call: &ScriptCall,
+    has_waited: bool,
+) -> Result<Value, Unavailable> {
+    for name in &call.keys {
+        // A client that waits for long writes nothing to the log.
+        let key = call.database.key(name);
+        if node.query(node.placement.group(&key), Query::Exists { keys: vec![key.clone()] }).await?
+            == OperationReply::Integer(0)
+        {
+            continue;
+        }
+        let pop = match taking {
+            Taking::Move(list_move) => {
+                let to = call.database.key(&list_move.to);
+                return Ok(moves::execute(node, ListMove { from: key, to, ..list_move.clone() }).await);
+            }
+            Taking::Pop(command) => {
+                WriteOperation::Collection { key, command: *command, arguments: Vec::new() }
+            }
+        };
+        let Reply::Operation(popped) = commit(node, Command::Write(pop)).await? else {
+            unreachable!("a write has one reply")
+        };
+        let is_passed = has_waited && popped == OperationReply::Error(OperationError::WrongType);
+        if let Some(reply) = Taking::reply(name, popped).filter(|_| !is_passed) {
+            return Ok(reply);
+        }
+    }
+    Ok(Value::Null)
+}

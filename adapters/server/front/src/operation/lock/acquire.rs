@@ -1,0 +1,162 @@
+//! Waits for a lock.
+//!
+//! A session waits for a lock once, for as long as the first of its requests wants. Each request ends in its
+//! own time here, and asks again if the wait of the session ends before that.
+
+use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
+use crate::node::{Node, Unavailable};
+use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
+use quorate::transaction::{Outcome, Request};
+use quorate::{GroupId, Index, Instant};
+use quorate_kv::service::{self, LockCommand};
+use std::time::Duration;
+
+/// Time in which the lock table reports that a wait has timed out.
+const REPORT_TIME: Duration = Duration::from_secs(1);
+/// Time between two looks at a name that is held as a key. Keys have no queue.
+const KEY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Executes a command of the lock table of a group. For an acquire that may wait, returns [`Reply::Granted`],
+/// [`Reply::Held`] if the wait timed out or was cancelled, or the reason for a refusal. If the future is
+/// dropped, the session stays in the wait queue.
+pub(super) async fn execute(node: &Node, group: GroupId, command: LockCommand) -> Result<Reply, Unavailable> {
+    let (session, name, ends_at) = match &command {
+        LockCommand::Acquire { session, name, wait }
+        | LockCommand::AcquireWith { session, name, wait, .. }
+            if *wait != Wait::No =>
+        {
+            (
+                *session,
+                name.clone(),
+                if let Wait::AtMost(time) = wait { Some(node.timers.after(*time)) } else { None },
+            )
+        }
+        _ => return Ok(apply(node, group, command).await?.map_or(Reply::Held, |(reply, _)| reply)),
+    };
+    Acquire { node, group, session, name, ends_at, command }.run().await
+}
+
+/// The reply of the lock table, and the index of its entry. `None` if the name is held as a key.
+async fn apply(
+    node: &Node,
+    group: GroupId,
+    command: LockCommand,
+) -> Result<Option<(Reply, Index)>, Unavailable> {
+    match node.submit(Request::Command { group, command: service::Command::Lock(command) }).await?.await? {
+        Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
+        _ => Ok(None),
+    }
+}
+
+/// A request that may wait.
+struct Acquire<'n> {
+    node: &'n Node,
+    group: GroupId,
+    session: SessionId,
+    name: Name,
+    ends_at: Option<Instant>,
+    command: LockCommand,
+}
+
+impl Acquire<'_> {
+    async fn run(mut self) -> Result<Reply, Unavailable> {
+        let (node, begun_at) = (self.node, self.node.timers.now());
+        // Each turn follows the end of an earlier wait of the session, or of a key.
+        loop {
+            // Subscribes before the command, so that no notification is missed.
+            let events = node
+                .waits
+                .subscribe_at(Topic::Grant(self.group, self.session, Some(self.name.clone())), begun_at);
+            let reply = match apply(node, self.group, self.command.clone()).await? {
+                Some((Reply::Queued { .. }, requested_at)) => {
+                    self.wait_in_queue(&events, requested_at).await?
+                }
+                Some((reply, _)) => return Ok(reply),
+                None => self.wait_for_key().await?,
+            };
+            match reply {
+                Some(Reply::Granted { .. }) if events.was_interrupted() => {}
+                Some(reply) => return Ok(reply),
+                None => {}
+            }
+        }
+    }
+
+    /// Returns `None` if the request has to be repeated.
+    async fn wait_in_queue(
+        &self,
+        events: &Subscription,
+        requested_at: Index,
+    ) -> Result<Option<Reply>, Unavailable> {
+        let (timers, reported_at) = (&self.node.timers, self.ends_at.map(|end| end.after(REPORT_TIME)));
+        loop {
+            let recheck_at = timers.after(RECHECK_INTERVAL);
+            let event = timers
+                .timeout_at(reported_at.map_or(recheck_at, |time| time.min(recheck_at)), events.notified());
+            match event.await.unwrap_or(WaitEvent::Changed) {
+                WaitEvent::Granted(token) if token.get() > requested_at.get() => {
+                    return Ok(Some(Reply::Granted { token }));
+                }
+                WaitEvent::SessionEnded => return Ok(Some(Reply::SessionExpired)),
+                // Another request of the session had less time, or was abandoned.
+                WaitEvent::TimedOut if self.ends_at.is_none_or(|end| timers.now() < end) => return Ok(None),
+                WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {}
+            }
+            if let Some(reply) = self.result(requested_at).await? {
+                return Ok(Some(reply));
+            }
+            // Another request of the session has more time. If it is an earlier one, it ends, too: after this
+            // one has failed, its client does not expect the lock.
+            if reported_at.is_some_and(|time| timers.now() >= time) {
+                if let LockCommand::AcquireWith { options, .. } = &self.command
+                    && let Some(Attempt { id: attempt, .. }) = options.attempt
+                {
+                    let abandon =
+                        LockCommand::Abandon { session: self.session, name: self.name.clone(), attempt };
+                    apply(self.node, self.group, abandon).await?;
+                }
+                return Ok(self.result(requested_at).await?.or(Some(Reply::Held)));
+            }
+        }
+    }
+
+    /// The result of the session's wait, or `None` while it continues.
+    async fn result(&self, requested_at: Index) -> Result<Option<Reply>, Unavailable> {
+        let (session, query) = (self.session, |query| self.node.lock_query(self.group, query));
+        match query(Query::Status { session, name: self.name.clone() }).await? {
+            QueryReply::Status(LockStatus::Held(token)) if token.get() > requested_at.get() => {
+                Ok(Some(Reply::Granted { token }))
+            }
+            QueryReply::Status(LockStatus::Waiting { .. }) => Ok(None),
+            _ => match query(Query::Session { session }).await? {
+                QueryReply::Session(None) => Ok(Some(Reply::SessionExpired)),
+                _ => Ok(Some(Reply::Held)),
+            },
+        }
+    }
+
+    /// Waits while the name is held as a key. Returns `None` if the request has to be repeated.
+    async fn wait_for_key(&mut self) -> Result<Option<Reply>, Unavailable> {
+        let (timers, recheck_at) = (&self.node.timers, self.node.timers.after(RECHECK_INTERVAL));
+        loop {
+            timers.sleep(KEY_INTERVAL).await;
+            if let (Some(end), LockCommand::Acquire { wait, .. } | LockCommand::AcquireWith { wait, .. }) =
+                (self.ends_at, &mut self.command)
+            {
+                if end <= timers.now() {
+                    return Ok(Some(Reply::Held));
+                }
+                *wait = Wait::AtMost(end.since(timers.now()));
+            }
+            let name = self.name.clone();
+            if timers.now() >= recheck_at
+                || !self
+                    .node
+                    .inspect_group(self.group, move |service, _| service.keyspace.is_lock(&name))
+                    .await?
+            {
+                return Ok(None);
+            }
+        }
+    }
+}

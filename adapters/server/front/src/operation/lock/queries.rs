@@ -1,0 +1,124 @@
+//! Queries about the sessions that hold locks or wait for them.
+
+use super::sessions;
+use crate::acl::Caller;
+use crate::command::lock::{ListedLock, LockQuery, Participant, cycle_error, lock_value, observation_value};
+use crate::node::waits::{RECHECK_INTERVAL, Topic};
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use futures_util::future::try_join_all;
+use quorate::lock_service::{LockOptions, Name, Revision};
+use quorate::{GroupId, Timestamp};
+use quorate_kv::lock_sessions::{client_session, is_reserved};
+use quorate_kv::service::{LockCommand, LockTable};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum number of locks in a list, and of holders that an observer gets.
+const MAX_LISTED: usize = 1_000;
+/// Maximum number of holders, and of waiters, of each lock in a list.
+const MAX_SESSIONS: usize = 16;
+
+impl ListedLock {
+    fn new(table: &LockTable, now: Timestamp, group: (GroupId, u64), name: &Name, max: usize) -> Self {
+        let participant = |session, token, since, options: &Option<Box<LockOptions>>| Participant {
+            session: table.client(session).map(|client| client_session(group, session, client)),
+            token,
+            options: options.as_deref().cloned().unwrap_or_default(),
+            age: (since > Timestamp::default()).then(|| now.since(since)),
+        };
+        let (holders, waiters) = (table.holders(name), table.waiters(name));
+        let held = holders.iter().take(max);
+        let waiting = waiters.iter().take(max);
+        Self {
+            name: name.clone(),
+            holder_count: holders.len(),
+            holders: held
+                .map(|held| participant(held.session, Some(held.token), held.since, &held.options))
+                .collect(),
+            waiter_count: waiters.len(),
+            waiters: waiting
+                .map(|waiter| participant(waiter.session, None, waiter.since, &waiter.options))
+                .collect(),
+        }
+    }
+}
+
+/// Executes a query. An observer waits for a change.
+pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: LockQuery) -> Value {
+    let executed = match query {
+        LockQuery::List { prefix } => list(node, caller, &prefix).await,
+        LockQuery::Observe { name, seen, wait } => observe(node, &name, seen, wait).await,
+    };
+    executed.unwrap_or_else(Value::from)
+}
+
+/// The first locks of all groups, by name, of those that the caller may use.
+async fn list(node: &Node, caller: Option<Arc<Caller>>, prefix: &Name) -> Result<Value, Unavailable> {
+    let group_count = node.placement.count();
+    let list_group = |group| {
+        let (prefix, caller) = (prefix.clone(), caller.clone());
+        node.read_locks(group, move |table, now| {
+            let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
+            let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
+            let names = names.filter(|name| !is_reserved(name) && is_visible(name)).take(MAX_LISTED);
+            names.map(|name| ListedLock::new(table, now, (group, group_count), name, MAX_SESSIONS)).collect()
+        })
+    };
+    let groups: Vec<Vec<_>> = try_join_all(node.placement.groups().map(list_group)).await?;
+    let mut locks: Vec<_> = groups.into_iter().flatten().collect();
+    locks.sort_by(|one, next| one.name.cmp(&next.name));
+    Ok(Value::Array(locks.into_iter().take(MAX_LISTED).map(lock_value).collect()))
+}
+
+/// Waits until the holders of a lock are not those that the client has seen.
+async fn observe(
+    node: &Node,
+    name: &Name,
+    seen: Revision,
+    wait: Option<Duration>,
+) -> Result<Value, Unavailable> {
+    let group = (node.placement.group(name), node.placement.count());
+    let until = wait.map(|wait| node.timers.after(wait));
+    let changes = node.waits.subscribe(Topic::Holders(name.clone()));
+    loop {
+        let observed = name.clone();
+        let read = move |table: &LockTable, now| {
+            let revision = table.observe(&observed, seen)?;
+            Some((revision, ListedLock::new(table, now, group, &observed, MAX_LISTED)))
+        };
+        if let Some((revision, lock)) = node.read_locks(group.0, read).await? {
+            return Ok(observation_value(revision, lock));
+        }
+        let recheck_at = node.timers.after(RECHECK_INTERVAL);
+        let wake_at = until.map_or(recheck_at, |until| until.min(recheck_at));
+        if node.timers.timeout_at(wake_at, changes.notified()).await.is_none() && until == Some(wake_at) {
+            return Ok(Value::Null);
+        }
+    }
+}
+
+/// Names the sessions that wait for each other, after the lock table has refused a request.
+pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value {
+    let (session, name, options) = match refused {
+        LockCommand::AcquireWith { options, session, name, .. } => (session, name, options),
+        LockCommand::Acquire { session, name, .. } => (session, name, Box::default()),
+        _ => return cycle_error(Vec::new()),
+    };
+    let group = (node.placement.group(&name), node.placement.count());
+    let cycle = async {
+        let Some(session) = sessions(node).session_in(group.0, session).await? else {
+            return Ok(Vec::new());
+        };
+        let read = move |table: &LockTable, _| {
+            let cycle = table.cycle(session, &name, &options);
+            let cycle = cycle.iter().filter_map(|waiter| {
+                let client = table.client(waiter.session)?;
+                Some((client_session(group, waiter.session, client), waiter.name.clone()))
+            });
+            cycle.collect()
+        };
+        node.read_locks(group.0, read).await
+    };
+    cycle.await.map_or_else(Value::from, cycle_error)
+}

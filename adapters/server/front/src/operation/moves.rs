@@ -1,0 +1,69 @@
+//! Moves of elements between lists: `LMOVE`, `RPOPLPUSH`, and the commands that wait for an element to move.
+//!
+//! If both lists are in one group, a move is one entry of its log. Otherwise, the node reads an element, and
+//! then removes it from the first list and adds it to the second in one transaction. This removes the element
+//! also if it is not at the end any more. So clients that add elements do not make the move start again, but
+//! only those that take the same one.
+
+use super::keyspace::{commit, commit_all};
+use crate::command::{AnswerFormat, ReplyFormat, refusal_error};
+use crate::node::{Attempts, DISKS_FULL, Node, TransactionOutcome, Unavailable};
+use crate::resp::Value;
+use quorate_kv::keyspace::{
+    AbortReason, Blob, CollectionCommand, Command, ListCommand, ListMove, OperationError, OperationReply,
+    Query, Reply, Transaction, WriteOperation,
+};
+use std::slice;
+
+/// Moves an element and returns it, or null if there is none.
+pub(crate) async fn execute(node: &Node, list_move: ListMove) -> Value {
+    if node.refuses_data() {
+        return Value::error(DISKS_FULL);
+    }
+    match commit(node, Command::Write(WriteOperation::Move(list_move.clone()))).await {
+        Ok(Reply::Operation(OperationReply::Error(OperationError::CrossGroup))) => {
+            move_between_groups(node, &list_move).await.unwrap_or_else(Value::from)
+        }
+        result => ReplyFormat::Single(AnswerFormat::Plain).value(result),
+    }
+}
+
+async fn move_between_groups(
+    node: &Node,
+    ListMove { from, to, source, target }: &ListMove,
+) -> Result<Value, Unavailable> {
+    let change = |key: &Blob, command, arguments| WriteOperation::Collection {
+        key: key.clone(),
+        command: CollectionCommand::List(command),
+        arguments,
+    };
+    // The moves of this node do not conflict.
+    let mut attempts = Attempts::new(node);
+    // Clients that wait for an element go on waiting then.
+    let _turn = attempts.queue(from).await.map_err(|_| Unavailable::Conflict)?;
+    loop {
+        attempts.next(slice::from_ref(from)).await?;
+        let (group, command) = (node.placement.group(from), CollectionCommand::List(ListCommand::Get));
+        let get = Query::Collection { key: from.clone(), command, arguments: vec![source.index().into()] };
+        let reply = node.query(group, get).await?;
+        let OperationReply::Value(Some(element)) = &reply else {
+            return Ok(AnswerFormat::Plain.value(reply));
+        };
+        let take = change(from, source.take(), vec![element.clone()]);
+        let add = change(to, target.push(), vec![element.clone()]);
+        let operations = vec![add.into(), take.into()];
+        match commit_all(node, Transaction { watched: Vec::new(), operations }).await? {
+            TransactionOutcome::Committed(_) => {
+                attempts.on_committed();
+                return Ok(AnswerFormat::Plain.value(reply));
+            }
+            TransactionOutcome::Aborted(AbortReason::Error(refused)) => {
+                return Ok(refusal_error(refused));
+            }
+            // Another client has taken the element.
+            TransactionOutcome::Aborted(AbortReason::Conflict | AbortReason::ConditionFailed(_)) => {
+                attempts.on_conflict([from]);
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Requests about sagas, which can be in any group, and the clients that wait for steps.
+
+use crate::acl::Caller;
+use crate::command::saga::{SagaRequest, reply_value, saga_value, summary_value};
+use crate::node::waits::Topic;
+use crate::node::{Node, Unavailable};
+use crate::resp::Value;
+use futures_util::future::{join_all, try_join_all};
+use quorate::GroupId;
+use quorate::lock_service::Ttl;
+use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary, Work};
+use quorate_kv::keyspace::Blob;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum number of sagas in the reply to `SAGA.LIST`.
+const MAX_LISTED: usize = 1_000;
+/// A claim ignores groups that do not say in this time if they have a step.
+const GROUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause after which a waiting claim looks for a step without a notification: one can be lost.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Executes a request about sagas.
+pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Arc<Caller>>) -> Value {
+    let executed = match request {
+        SagaRequest::Start(saga, command) | SagaRequest::Change(saga, command) => {
+            match node.saga_command(node.placement.group(&saga), command).await {
+                Ok(reply) => reply.await.map(reply_value),
+                Err(unavailable) => Err(unavailable),
+            }
+        }
+        SagaRequest::Claim { queue, worker, ttl, wait } => claim(node, &queue, &worker, ttl, wait).await,
+        SagaRequest::Get(saga) => {
+            let group = node.placement.group(&saga);
+            node.saga_query(group, Query::Saga { saga }).await.map(|reply| match reply {
+                QueryReply::Saga(Some((summary, steps))) => saga_value(summary, steps),
+                QueryReply::Saga(None) | QueryReply::Sagas(_) | QueryReply::Ready(_) => Value::Null,
+            })
+        }
+        SagaRequest::List(status) => list(node, status, caller).await,
+    };
+    executed.unwrap_or_else(Value::from)
+}
+
+/// Claims a step of any group, and waits for one if there is none.
+async fn claim(
+    node: &Node,
+    queue: &Blob,
+    worker: &Blob,
+    ttl: Ttl,
+    wait: Duration,
+) -> Result<Value, Unavailable> {
+    let (until, subscription) = (node.timers.after(wait), node.waits.subscribe(Topic::Queue(queue.clone())));
+    let has_step = async |group| {
+        let asked = node.saga_query(group, Query::Ready { queue: queue.clone() });
+        (group, node.timers.timeout(GROUP_TIMEOUT, asked).await.unwrap_or(Err(Unavailable::Unconfirmed)))
+    };
+    loop {
+        let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(has_step)).await;
+        // Claims begin with different groups, so that each group has its turn.
+        let turn = node.random_number() as usize % groups.len();
+        groups.rotate_left(turn);
+        let mut unavailable = None;
+        for (group, has_step) in groups {
+            match has_step {
+                Ok(QueryReply::Ready(true)) => {
+                    let (worker, work) = (worker.clone(), Work::Queue(queue.clone()));
+                    let claim = Box::new(Command::Claim { worker, ttl, work });
+                    let reply = node.saga_command(group, claim).await?.await?;
+                    if let Reply::Claimed(_) = reply {
+                        return Ok(reply_value(reply));
+                    }
+                }
+                Ok(_) => {}
+                Err(error) => unavailable = Some(error),
+            }
+        }
+        let now = node.timers.now();
+        if now >= until {
+            return unavailable.map_or(Ok(Value::Null), Err);
+        }
+        node.id()?;
+        node.timers.timeout_at(until.min(now.after(RECHECK_INTERVAL)), subscription.notified()).await;
+    }
+}
+
+/// The first sagas of all groups, by name, of those that the caller may use.
+async fn list(
+    node: &Node,
+    status: Option<SagaStatus>,
+    caller: Option<Arc<Caller>>,
+) -> Result<Value, Unavailable> {
+    let groups =
+        try_join_all(node.placement.groups().map(|group| list_group(node, group, status, caller.as_deref())))
+            .await?;
+    let mut sagas: Vec<_> = groups.into_iter().flatten().collect();
+    sagas.sort_by(|one, next| one.saga.cmp(&next.saga));
+    Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
+}
+
+async fn list_group(
+    node: &Node,
+    group: GroupId,
+    status: Option<SagaStatus>,
+    caller: Option<&Caller>,
+) -> Result<Vec<SagaSummary<Blob>>, Unavailable> {
+    let (mut sagas, mut after) = (Vec::new(), None);
+    loop {
+        let QueryReply::Sagas(page) = node.saga_query(group, Query::Sagas { status, after }).await? else {
+            return Ok(sagas);
+        };
+        after = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| last.saga.clone());
+        sagas.extend(
+            page.into_iter().filter(|summary| caller.is_some_and(|caller| caller.sees(&summary.saga))),
+        );
+        if after.is_none() || sagas.len() >= MAX_LISTED {
+            return Ok(sagas);
+        }
+    }
+}

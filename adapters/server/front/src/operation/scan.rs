@@ -1,0 +1,148 @@
+//! Lists and deletes the keys of a database.
+
+use super::keyspace::{await_decisions, commit};
+use crate::acl::Caller;
+use crate::command::{Scan, ScanKind, refusal_error};
+use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::node::{Database, Node, Unavailable};
+use crate::resp::Value;
+use quorate::GroupId;
+use quorate_kv::keyspace::limits::REPLY_BYTES;
+use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, ValueKind, WriteOperation};
+use std::sync::Arc;
+
+/// Number of keys that a query returns, if there are so many.
+const BATCH: u32 = 1_000;
+/// Maximum number of queries for one `SCAN`, which may have to pass the keys of other databases and of the
+/// cluster.
+const QUERIES: usize = 16;
+/// Minimum number of keys in a query for `SCAN`. Libraries take an empty first reply for an empty database.
+const MIN_BATCH: u32 = 100;
+/// A cursor is a position in the keys of a group, plus this number for each group before it.
+const POSITIONS: u64 = 1 << 32;
+
+/// Executes a command that goes through the keys.
+///
+/// It shows only names of keys that the caller may use.
+pub(crate) async fn execute(
+    node: &Node,
+    Scan { database, kind }: Scan,
+    caller: Option<Arc<Caller>>,
+) -> Value {
+    if kind.pattern_len() > MAX_PATTERN_BYTES {
+        return Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes"));
+    }
+    let is_continued = matches!(kind, ScanKind::Some { cursor: 1.., .. });
+    if !is_continued && let Err(unavailable) = await_decisions(node).await {
+        return Value::from(unavailable);
+    }
+    let sees = |name: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(name));
+    let result = match kind {
+        ScanKind::Some { cursor, count, pattern, kind } => {
+            some(node, (database, sees), cursor, count, pattern, kind).await
+        }
+        ScanKind::All { pattern } => all(node, (database, sees), &pattern).await,
+        ScanKind::Count => count(node, database).await,
+        ScanKind::Delete { in_all_databases: false } => delete(node, |key| database.contains(key)).await,
+        ScanKind::Delete { in_all_databases: true } => {
+            delete(node, |key| Database::find(key).is_some()).await
+        }
+    };
+    result.unwrap_or_else(Value::from)
+}
+
+async fn some(
+    node: &Node,
+    (database, sees): (Database, impl Fn(&Blob) -> bool),
+    mut cursor: u64,
+    count: u32,
+    pattern: Option<Blob>,
+    kind: Option<ValueKind>,
+) -> Result<Value, Unavailable> {
+    let mut names = Vec::new();
+    for _ in 0..QUERIES {
+        let (keys, next) = next_keys(node, cursor, count.max(MIN_BATCH), kind).await?;
+        names.extend(keys.iter().filter_map(|key| database.name(key)).filter(&sees));
+        cursor = next;
+        if cursor == 0 || names.len() >= count as usize {
+            break;
+        }
+    }
+    names.retain(|name| pattern.as_ref().is_none_or(|pattern| is_match(pattern, name)));
+    let names = names.into_iter().map(Value::Bulk).collect();
+    Ok(Value::Array(vec![Value::text(&cursor.to_string()), Value::Array(names)]))
+}
+
+async fn all(
+    node: &Node,
+    (database, sees): (Database, impl Fn(&Blob) -> bool),
+    pattern: &Blob,
+) -> Result<Value, Unavailable> {
+    let (mut names, mut bytes, mut cursor) = (Vec::new(), 0, 0);
+    loop {
+        let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
+        let matching = keys
+            .iter()
+            .filter_map(|key| database.name(key))
+            .filter(|name| is_match(pattern, name) && sees(name));
+        names.extend(matching.map(Value::Bulk).inspect(|name| bytes += name.weight()));
+        cursor = next;
+        if bytes > REPLY_BYTES {
+            return Ok(Value::error("ERR too many keys for one reply: use SCAN"));
+        }
+        if cursor == 0 {
+            return Ok(Value::Array(names));
+        }
+    }
+}
+
+async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
+    let (mut number, mut cursor) = (0, 0);
+    loop {
+        let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
+        number += keys.iter().filter(|key| database.contains(key)).count();
+        cursor = next;
+        if cursor == 0 {
+            return Ok(Value::integer(number as u64));
+        }
+    }
+}
+
+/// Deletes the keys batch by batch, so others can see some of them meanwhile.
+async fn delete(node: &Node, is_selected: impl Fn(&Blob) -> bool) -> Result<Value, Unavailable> {
+    let mut cursor = 0;
+    loop {
+        let (mut keys, next) = next_keys(node, cursor, BATCH, None).await?;
+        keys.retain(&is_selected);
+        for keys in keys.chunks(BATCH as usize) {
+            let delete = Command::Write(WriteOperation::Delete { keys: keys.to_vec() });
+            if let Reply::Operation(OperationReply::Error(refused)) = commit(node, delete).await? {
+                return Ok(refusal_error(refused));
+            }
+        }
+        cursor = next;
+        if cursor == 0 {
+            return Ok(Value::OK);
+        }
+    }
+}
+
+/// Returns keys from a cursor on, and the next cursor, which is 0 at the end.
+async fn next_keys(
+    node: &Node,
+    cursor: u64,
+    count: u32,
+    kind: Option<ValueKind>,
+) -> Result<(Vec<Blob>, u64), Unavailable> {
+    let (group, part) = (cursor / POSITIONS, (cursor % POSITIONS) as u32);
+    if group >= node.placement.count() {
+        return Ok((Vec::new(), 0));
+    }
+    match node.query(GroupId::new(group), Query::Scan { part, count, kind }).await? {
+        OperationReply::Keys { keys, next: Some(part) } => Ok((keys, group * POSITIONS + u64::from(part))),
+        OperationReply::Keys { keys, next: None } if group + 1 == node.placement.count() => Ok((keys, 0)),
+        OperationReply::Keys { keys, next: None } => Ok((keys, (group + 1) * POSITIONS)),
+        // The keys of one part are too large for a reply.
+        _ => Err(Unavailable::Busy),
+    }
+}

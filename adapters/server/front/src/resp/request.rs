@@ -1,0 +1,340 @@
+//! Decodes requests, which are arrays of bulk strings, or lines of text.
+//!
+//! The codec starts at the first byte of a frame on every call and accepts frames of any depth. A scanner
+//! therefore reads the headers first, each byte once, and hands the codec only complete requests of a bounded
+//! size.
+
+use super::line;
+use bytes::{Buf, BytesMut};
+use quorate_kv::keyspace::Blob;
+use redis_protocol::resp2::decode::decode_range;
+use redis_protocol::resp2::types::RangeFrame;
+use std::fmt;
+
+/// Largest request; a connection buffers no more.
+pub(crate) const MAX_REQUEST_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum number of parts of a request.
+pub(crate) const MAX_PARTS: usize = 32_768;
+
+/// Longest header: a kind, a number and a line end, such as `*1024\r\n`.
+const MAX_HEADER_BYTES: usize = 16;
+/// Largest capacity that an empty buffer keeps.
+const MAX_IDLE_BYTES: usize = 64 * 1024;
+
+/// A malformed request. The connection must be closed, since the start of the next request is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProtocolError {
+    /// Another byte than the kind of the expected frame.
+    Unexpected { expected: u8, got: u8 },
+    /// The number of parts is invalid or more than [`MAX_PARTS`].
+    InvalidPartCount,
+    /// The length is invalid or takes the request over [`MAX_REQUEST_BYTES`].
+    InvalidLength,
+    /// The codec rejected the frame.
+    Malformed,
+    /// A line of text does not end.
+    LineTooLong,
+    /// A quote in a line of text is not closed.
+    UnbalancedQuotes,
+    /// A request for a web server.
+    Http,
+}
+
+impl fmt::Display for ProtocolError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ERR Protocol error: ")?;
+        match self {
+            Self::Unexpected { expected, got } => {
+                write!(f, "expected '{}', got '{}'", char::from(*expected), got.escape_ascii())
+            }
+            Self::InvalidPartCount => write!(f, "invalid multibulk length, at most {MAX_PARTS} parts"),
+            Self::InvalidLength => {
+                write!(f, "invalid bulk length, at most {MAX_REQUEST_BYTES} bytes per request")
+            }
+            Self::Malformed => f.write_str("malformed request"),
+            Self::LineTooLong => f.write_str("too big inline request"),
+            Self::UnbalancedQuotes => f.write_str("unbalanced quotes in request"),
+            Self::Http => f.write_str("this is not a web server"),
+        }
+    }
+}
+
+/// Buffers received bytes and splits them into requests. Holds at most [`MAX_REQUEST_BYTES`] and one read.
+#[derive(Debug, Default)]
+pub(crate) struct RequestDecoder {
+    buffer: BytesMut,
+    scanner: Scanner,
+}
+
+impl RequestDecoder {
+    /// Buffer to append received bytes to.
+    pub(crate) fn buffer(&mut self) -> &mut BytesMut {
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BYTES {
+            self.buffer = BytesMut::new();
+        }
+        &mut self.buffer
+    }
+
+    /// Number of buffered bytes.
+    pub(crate) fn len(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Passes the next complete request to `parse`. `None` if more bytes are needed.
+    pub(crate) fn next<T>(
+        &mut self,
+        parse: impl FnOnce(&Request<'_>) -> T,
+    ) -> Result<Option<T>, ProtocolError> {
+        while self.scanner.remaining_parts.is_none()
+            && self.buffer.first().is_some_and(|first| *first != b'*')
+        {
+            let Some(parts) = line::take(&mut self.buffer)? else { return Ok(None) };
+            if !parts.ranges.is_empty() {
+                return Ok(Some(parse(&parts.request())));
+            }
+        }
+        let Some(length) = self.scanner.scan_request(&self.buffer)? else {
+            return Ok(None);
+        };
+        let bytes = self.buffer.get(..length).unwrap_or_default();
+        let parsed = match decode_range(bytes) {
+            Ok(Some((RangeFrame::Array(parts), _))) => parse(&Request { bytes, parts: &parts }),
+            Ok(_) | Err(_) => return Err(ProtocolError::Malformed),
+        };
+        self.buffer.advance(length);
+        Ok(Some(parsed))
+    }
+}
+
+/// Position of the scan in an incomplete request.
+#[derive(Debug, Default)]
+struct Scanner {
+    /// Offset of the next header.
+    at: usize,
+    /// Parts that were not scanned yet; `None` before the first header.
+    remaining_parts: Option<usize>,
+}
+
+impl Scanner {
+    /// Length of the request at the start of `buffer`, or `None` if it is incomplete.
+    fn scan_request(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
+        if self.remaining_parts.is_none() {
+            let Some((parts, end)) = header(buffer, 0, b'*', ProtocolError::InvalidPartCount)? else {
+                return Ok(None);
+            };
+            if parts == 0 || parts > MAX_PARTS {
+                return Err(ProtocolError::InvalidPartCount);
+            }
+            *self = Self { at: end, remaining_parts: Some(parts) };
+        }
+        while self.remaining_parts > Some(0) {
+            let Some((length, start)) = header(buffer, self.at, b'$', ProtocolError::InvalidLength)? else {
+                return Ok(None);
+            };
+            let end = start.saturating_add(length).saturating_add(2);
+            if end > MAX_REQUEST_BYTES {
+                return Err(ProtocolError::InvalidLength);
+            }
+            if end > buffer.len() {
+                return Ok(None);
+            }
+            if buffer.get(end - 2..end) != Some(b"\r\n") {
+                return Err(ProtocolError::InvalidLength);
+            }
+            *self = Self { at: end, remaining_parts: self.remaining_parts.map(|left| left - 1) };
+        }
+        let length = self.at;
+        *self = Self::default();
+        Ok(Some(length))
+    }
+}
+
+/// Number in the header at `at`, and the offset of its end. `None` if the header is incomplete.
+fn header(
+    buffer: &[u8],
+    at: usize,
+    kind: u8,
+    error: ProtocolError,
+) -> Result<Option<(usize, usize)>, ProtocolError> {
+    let Some((&got, rest)) = buffer.get(at..).and_then(<[u8]>::split_first) else {
+        return Ok(None);
+    };
+    if got != kind {
+        return Err(ProtocolError::Unexpected { expected: kind, got });
+    }
+    let Some(digits) = rest.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\r') else {
+        return if rest.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(error) };
+    };
+    let (number, end) = rest.split_at(digits);
+    match end.get(1) {
+        None => return Ok(None),
+        Some(b'\n') => (),
+        Some(_) => return Err(error),
+    }
+    let number =
+        str::from_utf8(number).ok().filter(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
+    let number = number.and_then(|number| number.parse().ok()).ok_or(error)?;
+    Ok(Some((number, at + 1 + digits + 2)))
+}
+
+/// A command and its arguments, borrowed from the receive buffer.
+#[derive(Debug)]
+pub(crate) struct Request<'a> {
+    bytes: &'a [u8],
+    parts: &'a [RangeFrame],
+}
+
+impl<'a> Request<'a> {
+    /// Number of parts, including the command name.
+    pub(crate) fn len(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// A part; empty if there is none at `index`.
+    pub(crate) fn part(&self, index: usize) -> &'a [u8] {
+        match self.parts.get(index) {
+            Some(RangeFrame::BulkString((start, end))) => self.bytes.get(*start..*end).unwrap_or_default(),
+            Some(_) | None => &[],
+        }
+    }
+
+    /// A copy of a part.
+    pub(crate) fn blob(&self, index: usize) -> Blob {
+        self.part(index).into()
+    }
+
+    /// Copies of the parts from `index` on.
+    pub(crate) fn blobs(&self, index: usize) -> Vec<Blob> {
+        (index..self.len()).map(|index| self.blob(index)).collect()
+    }
+
+    /// A copy of the request.
+    pub(crate) fn to_parts(&self) -> Parts {
+        Parts::of((0..self.len()).map(|index| self.part(index)))
+    }
+
+    /// Compares a part with a word, ignoring ASCII case.
+    pub(crate) fn is(&self, index: usize, word: &str) -> bool {
+        self.part(index).eq_ignore_ascii_case(word.as_bytes())
+    }
+
+    /// A part as an integer; `None` if it is not one.
+    pub(crate) fn integer(&self, index: usize) -> Option<i64> {
+        let digits = str::from_utf8(self.part(index)).ok()?;
+        let is_canonical = digits == "0" || !digits.trim_start_matches('-').starts_with(['0', '+']);
+        digits.parse().ok().filter(|_| is_canonical && !digits.starts_with('+'))
+    }
+}
+
+/// A request that did not arrive as an array.
+#[derive(Debug, Default)]
+pub(crate) struct Parts {
+    /// All parts, one after the other.
+    pub(super) bytes: Vec<u8>,
+    /// The range of each part.
+    pub(super) ranges: Vec<RangeFrame>,
+}
+
+impl Parts {
+    pub(crate) fn of<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
+        let mut all = Self::default();
+        parts.into_iter().for_each(|part| all.push(part));
+        all
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.bytes.len() + self.ranges.len() * size_of::<RangeFrame>()
+    }
+
+    pub(crate) fn push(&mut self, part: &[u8]) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(part);
+        self.ranges.push(RangeFrame::BulkString((start, self.bytes.len())));
+    }
+
+    pub(crate) fn request(&self) -> Request<'_> {
+        Request { bytes: &self.bytes, parts: &self.ranges }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quickcheck::quickcheck;
+
+    fn decoder(bytes: &[u8]) -> RequestDecoder {
+        RequestDecoder { buffer: bytes.into(), scanner: Scanner::default() }
+    }
+
+    fn parts(request: &Request<'_>) -> Vec<Vec<u8>> {
+        (0..request.len()).map(|index| request.part(index).to_vec()).collect()
+    }
+
+    #[test]
+    fn split_request_is_decoded_once_complete() {
+        let whole = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$0\r\n\r\n*1\r\n$4\r\nPING\r\n";
+        for cut in 0..whole.len() {
+            let (first, second) = whole.split_at(cut);
+            let mut requests = decoder(first);
+            let mut taken: Vec<_> =
+                std::iter::from_fn(|| requests.next(parts).expect("well formed")).collect();
+            requests.buffer().extend_from_slice(second);
+            taken.extend(std::iter::from_fn(|| requests.next(parts).expect("well formed")));
+            let set = vec![b"SET".to_vec(), b"k".to_vec(), vec![]];
+            assert_eq!(taken, [set, vec![b"PING".to_vec()]], "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn line_of_text_is_a_request() {
+        let lines = b"\r\n PING\r\nset k \"a b\\n\" 'c\\'d' ''\n*1\r\n$4\r\nQUIT\r\nget";
+        let mut requests = decoder(lines);
+        let taken: Vec<_> = std::iter::from_fn(|| requests.next(parts).expect("well formed")).collect();
+        let words = |words: &[&str]| words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
+        assert_eq!(taken, [words(&["PING"]), words(&["set", "k", "a b\n", "c'd", ""]), words(&["QUIT"])]);
+        requests.buffer().extend_from_slice(b" k\n");
+        assert_eq!(requests.next(parts), Ok(Some(words(&["get", "k"]))));
+    }
+
+    #[test]
+    fn malformed_request_is_a_protocol_error() {
+        let unexpected = |expected, got| ProtocolError::Unexpected { expected, got };
+        for (bytes, error) in [
+            (&b"POST / HTTP/1.1\r\n"[..], ProtocolError::Http),
+            (b"\r\nhost: node\r\n", ProtocolError::Http),
+            (b"\0\r\n", unexpected(b'*', 0)),
+            (b"set k 'v\r\n", ProtocolError::UnbalancedQuotes),
+            (&[b'a'; 64 << 10], ProtocolError::LineTooLong),
+            (b"*1\r\n*1\r\n", unexpected(b'$', b'*')),
+            (b"*1\r\n:1\r\n", unexpected(b'$', b':')),
+            (b"*0\r\n", ProtocolError::InvalidPartCount),
+            (b"*-1\r\n", ProtocolError::InvalidPartCount),
+            (b"*32769\r\n", ProtocolError::InvalidPartCount),
+            (b"*1\rx", ProtocolError::InvalidPartCount),
+            (b"*11111111111111111", ProtocolError::InvalidPartCount),
+            (b"*1\r\n$2\r\nPING\r\n", ProtocolError::InvalidLength),
+            (b"*1\r\n$-1\r\n", ProtocolError::InvalidLength),
+            (b"*1\r\n$+1\r\n", ProtocolError::InvalidLength),
+            (b"*1\r\n$2097153\r\n", ProtocolError::InvalidLength),
+            (b"*2\r\n$1\r\nx\r\n$2097140\r\n", ProtocolError::InvalidLength),
+            (b"*1\r\n$99999999999999999999\r\n", ProtocolError::InvalidLength),
+        ] {
+            let result = decoder(bytes).next(parts);
+            assert_eq!(result, Err(error), "{}", bytes.escape_ascii());
+        }
+    }
+
+    quickcheck! {
+        fn any_bytes_decode_or_fail(bytes: Vec<u8>, cut: usize) -> bool {
+            // Random bytes alone would hardly ever get beyond the first line.
+            let request: &[u8] = b"*2\r\n$1\r\na\r\n$2\r\nbc\r\n";
+            let bytes = [request, &request[..cut % request.len()], &bytes].concat();
+            let mut requests = decoder(&bytes);
+            assert!(matches!(requests.next(parts), Ok(Some(_))));
+            while let Ok(Some(parts)) = requests.next(parts) {
+                assert!(!parts.is_empty());
+            }
+            true
+        }
+    }
+}

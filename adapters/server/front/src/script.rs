@@ -1,0 +1,62 @@
+//! Runs Lua scripts and procedures as optimistic transactions: takes a copy of the keyspace, runs them in a
+//! job, and commits their writes if none of the keys that they have read has changed.
+
+mod dry_run;
+mod execute;
+mod host;
+mod interpreter;
+mod json;
+mod limits;
+mod msgpack;
+mod pattern;
+mod read_set;
+mod structs;
+
+pub use dry_run::dry_run_script;
+pub(crate) use execute::Scripts;
+pub use limits::ScriptLimits;
+
+use crate::command::QueuedReply;
+use crate::command::script::ScriptCall;
+use quorate::transaction::Transactional;
+use quorate_kv::keyspace::{Blob, WriteSet};
+use quorate_kv::service::Service;
+use std::collections::BTreeSet;
+
+/// What a job runs as one transaction.
+#[derive(Debug)]
+pub(crate) enum ScriptTransaction {
+    /// A single script.
+    Script(ScriptCall),
+    /// The requests of a `MULTI` transaction, some of which are scripts.
+    Multi {
+        /// The watched keys, and the operations of the requests that are no scripts.
+        write_set: WriteSet,
+        /// A reply for each request.
+        replies: Vec<QueuedReply>,
+    },
+}
+
+impl ScriptTransaction {
+    /// The keys that are known before it runs.
+    fn keys(&self) -> Vec<Blob> {
+        let script_keys =
+            |call: &ScriptCall| -> Vec<_> { call.keys.iter().map(|name| call.database.key(name)).collect() };
+        match self {
+            Self::Script(call) => script_keys(call),
+            Self::Multi { write_set, replies } => {
+                let scripts = replies.iter().filter_map(|reply| match reply {
+                    QueuedReply::Script(call) => Some(script_keys(call)),
+                    QueuedReply::Fixed(_)
+                    | QueuedReply::Answer(_)
+                    | QueuedReply::Streams(_)
+                    | QueuedReply::Scan(_)
+                    | QueuedReply::Fence => None,
+                });
+                let mut keys: BTreeSet<_> = scripts.flatten().collect();
+                <Service>::keys(write_set, &mut |key, _| _ = keys.insert(key.into()));
+                keys.into_iter().collect()
+            }
+        }
+    }
+}

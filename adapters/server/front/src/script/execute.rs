@@ -1,0 +1,260 @@
+//! The attempts at a script.
+
+use super::interpreter::{self, Environment};
+use super::read_set::{ReadSet, RunTime};
+use super::{ScriptLimits, ScriptTransaction};
+use crate::acl::Caller;
+use crate::command::procedure::Aborted;
+use crate::command::refusal_error;
+use crate::command::script::ScriptCache;
+use crate::node::machine::Machine;
+use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, TransactionOutcome, Unavailable, Worker};
+use crate::operation::keyspace::{await_decisions, commit, commit_all, read};
+use crate::resp::Value;
+use crate::sync::{Permit, Semaphore};
+use futures_util::future::try_join_all;
+use quorate::{Index, Instant};
+use quorate_kv::keyspace::{
+    AbortReason, Blob, Command, Item, KeyspaceCopy, OperationReply, Query, Reply, Transaction,
+};
+use quorate_kv::service::is_held;
+use std::sync::Arc;
+
+/// Maximum number of scripts that run at the same time.
+const INTERPRETERS: usize = 8;
+const INTERPRETER_FAILED: &str = "ERR the interpreter failed; nothing was changed";
+
+/// Keys, each with the entry that had last changed it when a script read it.
+type Revisions = Vec<(Blob, Option<Index>)>;
+
+/// The scripts of a node.
+#[derive(Debug)]
+pub(crate) struct Scripts {
+    node: Arc<Node>,
+    pub(crate) cache: ScriptCache,
+    limits: ScriptLimits,
+    /// A job holds its permit, since it goes on if the client disconnects.
+    interpreters: Semaphore,
+}
+
+/// What earlier attempts have shown about a script.
+#[derive(Default)]
+struct Needs {
+    keys: Vec<Blob>,
+    only_reads: bool,
+    /// It lists the names of keys.
+    lists: bool,
+}
+
+enum Attempt {
+    Ended(Value),
+    Committed(Value),
+    /// The script has written nothing. Its reply counts if its copies were one state.
+    Read(Value, Revisions),
+    /// Others changed a key before the script could commit, or its copy was stale.
+    Conflict(Revisions),
+    /// The copy cannot be used.
+    Stale,
+}
+
+impl Scripts {
+    pub(crate) fn new(node: Arc<Node>, limits: ScriptLimits) -> Self {
+        Self { node, cache: ScriptCache::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
+    }
+
+    /// Stores a script if its syntax is valid, and returns its digest.
+    pub(crate) async fn load(&self, body: Blob) -> Result<Value, Value> {
+        let (permit, checked) = (self.permit(self.node.timers.after(REQUEST_TIMEOUT)).await?, body.clone());
+        let checked = self.node.run_job(move |_| (interpreter::check_syntax(&checked), permit).0).await;
+        checked.unwrap_or_else(|| Err(Value::error(INTERPRETER_FAILED)))?;
+        Ok(Value::text(&self.cache.load(&body)))
+    }
+
+    /// Executes a script and returns its reply. Starts again while other clients change the same keys.
+    pub(crate) async fn execute(
+        &self,
+        script: Arc<ScriptTransaction>,
+        caller: Option<Arc<Caller>>,
+    ) -> Result<Value, Aborted> {
+        let (mut attempts, mut needs) =
+            (Attempts::new(&self.node), Needs { keys: script.keys(), ..Needs::default() });
+        let mut turn = match needs.keys.first() {
+            Some(key) => Some(attempts.queue(key).await?),
+            None => None,
+        };
+        loop {
+            // A script that only reads makes no other one fail.
+            attempts.next(if needs.only_reads { &[] } else { &needs.keys }).await?;
+            let read;
+            (read, needs.only_reads) =
+                match self.attempt(&script, caller.clone(), &mut needs, attempts.ends_at).await? {
+                    Attempt::Ended(value) => return Ok(value),
+                    Attempt::Committed(value) => {
+                        attempts.on_committed();
+                        return Ok(value);
+                    }
+                    Attempt::Read(value, read) => {
+                        drop(turn.take());
+                        // Rule script.read: The reply of a script that only reads counts if its keys have not
+                        // changed.
+                        if are_unchanged(&self.node, &read).await? {
+                            return Ok(value);
+                        }
+                        (read, true)
+                    }
+                    Attempt::Conflict(read) => {
+                        attempts.on_conflict(read.iter().map(|(key, _)| key));
+                        (read, false)
+                    }
+                    Attempt::Stale => continue,
+                };
+            needs.keys = read.into_iter().map(|(key, _)| key).collect();
+        }
+    }
+
+    async fn permit(&self, ends_at: Instant) -> Result<Permit, Unavailable> {
+        self.node.timers.timeout_at(ends_at, self.interpreters.acquire(1)).await.ok_or(Unavailable::Busy)
+    }
+
+    /// Copies the keys, runs the script, and commits its writes if no key has changed.
+    async fn attempt(
+        &self,
+        script: &Arc<ScriptTransaction>,
+        caller: Option<Arc<Caller>>,
+        needs: &mut Needs,
+        ends_at: Instant,
+    ) -> Result<Attempt, Aborted> {
+        let node = &*self.node;
+        if needs.lists {
+            await_decisions(node).await?;
+        }
+        // A script that only read sees one state now, so it ends however often others write.
+        let latest = if needs.only_reads { read_at_once(node, &needs.keys).await? } else { Vec::new() };
+        let (read_at_once, permit) = (latest.len(), self.permit(ends_at).await?);
+        // After the wait for the permit, so that the copies are not stale.
+        let (mut keys, held) = self.copy(latest, &needs.keys).await?;
+        if let ScriptTransaction::Multi { write_set, .. } = &**script
+            && write_set
+                .transaction
+                .watched
+                .iter()
+                .any(|(key, revision)| keys.transaction.revision(key) != *revision)
+        {
+            return Ok(Attempt::Ended(Value::NullArray));
+        }
+        let (script, mut environment) = (Arc::clone(script), Environment::new(node, caller, self.limits));
+        // The permit ends with the script: a commit can take long, if its group has no quorum.
+        let run = move |worker: &mut Worker| {
+            environment.time = RunTime::start(worker.stopwatch);
+            let value = interpreter::run(worker, &environment, &script, &mut keys);
+            drop(permit);
+            (value, !keys.patterns.is_empty(), keys.transaction.into_transaction())
+        };
+        let (value, lists, transaction) =
+            node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
+        let value = value?;
+        if lists && !std::mem::replace(&mut needs.lists, true) || !are_held(node, held).await? {
+            return Ok(Attempt::Stale);
+        }
+        if !transaction.operations.is_empty() {
+            return commit_writes(node, value, transaction).await;
+        }
+        let is_one_state = !lists && transaction.watched.len() == read_at_once;
+        Ok(if is_one_state { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
+    }
+
+    /// Copies the keyspaces, and loads these keys unless `latest` has them. Also returns the names that
+    /// sessions hold.
+    async fn copy(
+        &self,
+        latest: Vec<(Blob, Option<Item>)>,
+        keys: &[Blob],
+    ) -> Result<(ReadSet, Vec<Blob>), Aborted> {
+        let mut names: Vec<_> =
+            keys.iter().map(|key| (self.node.placement.group(key), key.clone())).collect();
+        let copy = move |machine: &Machine| {
+            let groups = machine.groups();
+            names.retain(|(group, name)| {
+                groups
+                    .get(*group)
+                    .is_some_and(|group| is_held(&group.application().application().locks, name))
+            });
+            let keyspaces =
+                groups.iter().map(|(_, group)| group.application().application().keyspace.copy(group.time()));
+            (keyspaces.collect(), names.into_iter().map(|(_, name)| name).collect())
+        };
+        let (keyspaces, held): (Vec<KeyspaceCopy>, Vec<Blob>) = self.node.inspect(copy).await?;
+        let mut read = ReadSet::new(keyspaces, Arc::clone(&self.node.placement));
+        latest.into_iter().try_for_each(|(key, item)| read.add(key, item))?;
+        read.load(keys.to_vec())?;
+        held.iter().for_each(|name| read.transaction.hold(name.clone()));
+        Ok((read, held))
+    }
+}
+
+async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> Result<Attempt, Aborted> {
+    if transaction.adds_data() && node.refuses_data() {
+        return Err(Aborted(Value::error(DISKS_FULL)));
+    }
+    transaction.check_limits().map_err(|refused| Aborted(refusal_error(refused)))?;
+    let read = transaction.watched.clone();
+    // A command such as `LMOVE` must not remove an element for which there is no room elsewhere.
+    Ok(match commit_all(node, transaction).await? {
+        TransactionOutcome::Committed(_) => Attempt::Committed(value),
+        TransactionOutcome::Aborted(AbortReason::Error(refused)) => Attempt::Ended(refusal_error(refused)),
+        // This node has applied the change by now.
+        TransactionOutcome::Aborted(AbortReason::Conflict | AbortReason::ConditionFailed(_)) => {
+            Attempt::Conflict(read)
+        }
+    })
+}
+
+/// Returns true if sessions still hold these names, so that a script was right not to get them as keys.
+async fn are_held(node: &Node, names: Vec<Blob>) -> Result<bool, Unavailable> {
+    let check =
+        |name: Blob| node.read_locks(node.placement.group(&name), move |table, _| is_held(table, &name));
+    Ok(!try_join_all(names.into_iter().map(check)).await?.contains(&false))
+}
+
+/// Reads the latest state of these keys, all at one moment. Leaves out those that are too large for one
+/// reply.
+async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<Item>)>, Unavailable> {
+    let item = |key: &Blob| Query::Item { key: key.clone() };
+    let replies = if let [key] = keys {
+        vec![read(node, item(key)).await?]
+    } else {
+        let operations = keys.iter().map(|key| item(key).into()).collect();
+        match commit(node, Command::Transaction(Transaction { watched: Vec::new(), operations })).await? {
+            Reply::Transaction(replies) => replies,
+            Reply::Operation(_) | Reply::Conflict => Vec::new(),
+        }
+    };
+    let found = |(key, reply): (&Blob, _)| {
+        if let OperationReply::Item(item) = reply { Some((key.clone(), item)) } else { None }
+    };
+    Ok(keys.iter().zip(replies).filter_map(found).collect())
+}
+
+/// Returns true if the copies of these keys are one consistent state, which was the latest one after the
+/// script had begun.
+async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Aborted> {
+    let (absent, present): (Revisions, Revisions) =
+        revisions.iter().cloned().partition(|(_, revision)| revision.is_none());
+    if !absent.is_empty() {
+        // They may have existed since they were read, but not at this moment. The others did not change
+        // before a later one.
+        match read(node, Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() }).await? {
+            OperationReply::Integer(0) => {}
+            OperationReply::Error(refused) => return Err(Aborted(refusal_error(refused))),
+            _ => return Ok(false),
+        }
+    }
+    let latest = try_join_all(
+        present
+            .iter()
+            .map(|(key, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() })),
+    )
+    .await?;
+    let is_same = |(reply, (_, read)): (OperationReply, &(Blob, Option<Index>))| matches!(reply, OperationReply::Revision(Some(revision)) if Some(revision.modified) == *read);
+    Ok(latest.into_iter().zip(&present).all(is_same))
+}

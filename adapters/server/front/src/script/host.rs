@@ -1,0 +1,150 @@
+//! The functions that `library.lua` gets from the host.
+//!
+//! Each takes at most three values, and returns a result, or nil and the reason. It raises an error only to
+//! abort the script: an error of Rust is an object in Lua, with memory that no limit counts.
+
+use super::limits::{self, NO_MEMORY};
+use super::pattern::{self, Captured};
+use super::{json, msgpack, structs};
+use crate::command::procedure::Aborted;
+use crate::command::script::{MAX_SOURCE_BYTES, digest};
+use crate::resp::Value as Reply;
+use mlua::{
+    ChunkMode, Error, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, Result, String as LuaString, Table,
+    Value,
+};
+
+/// Maximum length of the name of compiled code. Lua shows less.
+const MAX_NAME_BYTES: usize = 256;
+
+/// The arguments of each function. `mlua` takes a reference for each, while the memory is still limited.
+pub(super) type Arguments = (Value, Value, Value);
+
+/// Makes a function for Lua, which runs while the limit of the allocator is suspended.
+pub(super) fn function<A: FromLuaMulti, R: IntoLua>(
+    body: impl Fn(&Lua, A) -> Result<R>,
+) -> impl Fn(&Lua, Arguments) -> Result<(Value, Value)> {
+    move |lua, arguments| {
+        limits::suspend(lua)?;
+        let arguments = arguments.into_lua_multi(lua).and_then(|values| A::from_lua_multi(values, lua));
+        let result = arguments.and_then(|arguments| body(lua, arguments)?.into_lua(lua));
+        let results = match result {
+            Ok(value) => (value, Value::Nil),
+            Err(error) => (Value::Nil, reason(lua, error)?),
+        };
+        limits::resume(lua)?;
+        Ok(results)
+    }
+}
+
+/// The text of an error. Aborts the script if Lua cannot take it, which happens at the end of its stack.
+fn reason(lua: &Lua, error: Error) -> Result<Value> {
+    let text = match error {
+        Error::RuntimeError(text) | Error::SyntaxError { message: text, .. } => text,
+        Error::FromLuaConversionError { from, .. } => format!("bad argument (unexpected {from})"),
+        other => other.to_string(),
+    };
+    text.into_lua(lua).or_else(|_| {
+        limits::abort(lua, Aborted(Reply::error("ERR C stack overflow")))?;
+        Ok(Value::Nil)
+    })
+}
+
+/// Adds a function to a table.
+fn define<A: FromLuaMulti + 'static, R: IntoLua + 'static>(
+    lua: &Lua,
+    host: &Table,
+    name: &str,
+    body: fn(&Lua, A) -> Result<R>,
+) -> Result<()> {
+    host.set(name, lua.create_function(function(body))?)
+}
+
+/// The functions that need nothing of the server.
+pub(super) fn functions(lua: &Lua) -> Result<Table> {
+    let host = lua.create_table()?;
+    define(lua, &host, "check", check)?;
+    define(lua, &host, "trust", |lua, ()| limits::set_trusted(lua, true).map(|()| true))?;
+    define(lua, &host, "abort", |lua, reason: String| {
+        limits::abort(lua, Aborted(Reply::error(reason))).map(|()| true)
+    })?;
+    define(lua, &host, "compile", |lua, (text, name): (LuaString, LuaString)| {
+        let name = name.as_bytes();
+        let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
+        compile(lua, &text.as_bytes(), &String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]))
+    })?;
+    define(lua, &host, "search", search)?;
+    define(lua, &host, "sha1hex", |_, text: LuaString| Ok(digest(&text.as_bytes())))?;
+    define(lua, &host, "encode_json", |lua, value| lua.create_string(json::encode(lua, &value)?))?;
+    define(lua, &host, "decode_json", |lua, text: LuaString| json::decode(lua, &text.as_bytes()))?;
+    define(lua, &host, "pack", |lua, (values, count)| {
+        lua.create_string(msgpack::encode(lua, &values, count)?)
+    })?;
+    define(lua, &host, "unpack", |lua, bytes: LuaString| msgpack::decode(lua, &bytes.as_bytes()))?;
+    define(lua, &host, "pack_struct", |lua, (format, values): (LuaString, Table)| {
+        lua.create_string(structs::pack(lua, &format.as_bytes(), &values)?)
+    })?;
+    define(lua, &host, "unpack_struct", |lua, (format, data, from): (LuaString, LuaString, usize)| {
+        structs::unpack(lua, &format.as_bytes(), &data.as_bytes(), from)
+    })?;
+    define(lua, &host, "size_of_struct", |_, format: LuaString| structs::size(&format.as_bytes()))?;
+    define(lua, &host, "operate_on_bits", operate_on_bits)?;
+    host.set("null", Value::NULL)?;
+    Ok(host)
+}
+
+/// Compiles the text of a script.
+pub(super) fn compile(lua: &Lua, body: &[u8], name: &str) -> Result<Function> {
+    if body.len() > MAX_SOURCE_BYTES {
+        return Err(Error::runtime(format!(
+            "a script has at most {MAX_SOURCE_BYTES} bytes; pass data as arguments"
+        )));
+    }
+    // The parser of Lua 5.1 keeps a name that the garbage collector may free.
+    lua.gc_stop();
+    // Compiled code is not checked, and can read any memory.
+    let compiled = lua.load(body).set_name(name).set_mode(ChunkMode::Text).into_function();
+    lua.gc_restart();
+    compiled
+}
+
+/// Ends trusted code, and aborts the script if the error that it has caught is the lack of memory.
+fn check(lua: &Lua, caught: Value) -> Result<bool> {
+    if caught.as_string().is_some_and(|reason| *reason == NO_MEMORY) {
+        limits::abort(lua, limits::out_of_memory())?;
+    }
+    limits::set_trusted(lua, false).map(|()| true)
+}
+
+fn operate_on_bits(_: &Lua, (name, one, other): (LuaString, f64, f64)) -> Result<Option<i32>> {
+    let (one, other) = (one as i64 as i32, other as i64 as i32);
+    let count = other as u32 % 32;
+    Ok(match &*name.as_bytes() {
+        b"band" => Some(one & other),
+        b"bor" => Some(one | other),
+        b"bxor" => Some(one ^ other),
+        b"lshift" => Some(one << count),
+        b"rshift" => Some((one as u32 >> count) as i32),
+        b"arshift" => Some(one >> count),
+        b"rol" => Some(one.rotate_left(count)),
+        b"ror" => Some(one.rotate_right(count)),
+        _ => None,
+    })
+}
+
+/// Returns the bounds of the first match, counted from 1, and its captures.
+fn search(lua: &Lua, (text, pattern, from): (LuaString, LuaString, f64)) -> Result<Option<Table>> {
+    let text = text.as_bytes();
+    // Counted from the end if negative. The conversion saturates.
+    let from = if from < 0.0 { (text.len() as f64 + from) as usize } else { (from - 1.0) as usize };
+    let found = pattern::find(&text, &pattern.as_bytes(), from.min(text.len())).map_err(Error::runtime)?;
+    let Some(found) = found else { return Ok(None) };
+    let mut values = vec![Value::Integer(found.start as i64 + 1), Value::Integer(found.end as i64)];
+    for capture in found.captures {
+        values.push(match capture {
+            Captured::Text(text) => limits::create_string(lua, text)?,
+            Captured::Position(position) => Value::Integer(position as i64 + 1),
+        });
+    }
+    lua.create_sequence_from(values).map(Some)
+}

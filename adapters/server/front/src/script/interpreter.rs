@@ -1,0 +1,483 @@
+//! Runs a Lua script on copies of its keys, with limits on its time and memory.
+
+use super::ScriptTransaction;
+use super::host::{self, compile};
+use super::limits::{self, SMALL_BYTES, ScriptLimits};
+use super::read_set::{ReadSet, RunTime};
+use crate::acl::{self, Caller, Place};
+use crate::command::procedure::{Aborted, Keys};
+use crate::command::script::{Code, LuaCall, ScriptCache, ScriptCall};
+use crate::command::{
+    AnswerFormat, Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind,
+    StreamRead,
+};
+use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::node::pubsub::Channels;
+use crate::node::{Database, Node, Worker};
+use crate::resp::{MAX_REQUEST_BYTES, Parts, Value};
+use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
+use quorate::Rng;
+use quorate_kv::keyspace::limits::REPLY_BYTES;
+use quorate_kv::keyspace::{Blob, Operation, OperationError, OperationReply, Query, cap_reply_bytes};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit of a transaction with scripts, after which no other script begins.
+const TRANSACTION_TIME_LIMIT: Duration = Duration::from_secs(5);
+/// Maximum size of the replies of a transaction in memory.
+const REPLIES_BYTES: usize = 8 << 20;
+/// Maximum memory of an interpreter between two scripts. It leaves the next one a megabyte of full speed.
+const MAX_RETAINED_BYTES: usize = SMALL_BYTES - (1 << 20);
+/// Maximum number of compiled scripts in an interpreter.
+const MAX_COMPILED: usize = 64;
+/// References that `mlua` has room for from the start: the compiled scripts, and the values of a call.
+const RESERVED_REFERENCES: usize = MAX_COMPILED + 64;
+/// Maximum depth of a reply.
+const REPLY_DEPTH: usize = 32;
+
+/// The functions that scripts can call.
+const LIBRARY: &str = include_str!("library.lua");
+const CHUNK_NAME: &str = "@user_script";
+const ARGUMENT_TYPES: &str = "ERR Lua redis lib command arguments must be strings or integers";
+const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
+
+/// The parts of the server that a script uses besides its keys.
+pub(super) struct Environment {
+    pub(super) channels: Arc<Channels>,
+    pub(super) caller: Option<Arc<Caller>>,
+    pub(super) limits: ScriptLimits,
+    pub(super) time: RunTime,
+    /// The time of day at its start.
+    pub(super) unix: Duration,
+    pub(super) rng: RefCell<Rng>,
+}
+
+impl Environment {
+    pub(super) fn new(node: &Node, caller: Option<Arc<Caller>>, limits: ScriptLimits) -> Self {
+        let (time, unix, rng) =
+            (RunTime::start(Duration::default), node.timers.unix(), Rng::new(node.random_number()).into());
+        Self { channels: Arc::clone(&node.channels), caller, limits, time, unix, rng }
+    }
+
+    /// Fails if the time of a script has passed since `started`.
+    fn check_time(&self, started: Duration) -> Result<(), Aborted> {
+        if self.time.elapsed().saturating_sub(started) > self.limits.time {
+            Err(self.limits.timeout())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Checks the syntax of a script.
+pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
+    Lua::new_with(StdLib::NONE, LuaOptions::default())
+        .and_then(|lua| compile(&lua, body, CHUNK_NAME).map(drop))
+        .map_err(|error| error_value("ERR Error compiling script: ", error.to_string().as_bytes()))
+}
+
+/// Runs a script or a transaction on copies of its keys. Returns its reply, and leaves its writes in the
+/// transaction.
+pub(super) fn run(
+    worker: &mut Worker,
+    environment: &Environment,
+    program: &ScriptTransaction,
+    transaction: &mut ReadSet,
+) -> Result<Value, Aborted> {
+    let (operations, replies) = match program {
+        ScriptTransaction::Script(call) => return run_call(worker, environment, call, transaction),
+        ScriptTransaction::Multi { write_set, replies } => (&write_set.transaction.operations, replies),
+    };
+    let (mut operations, mut values) = (operations.iter(), Vec::new());
+    let mut room = REPLIES_BYTES;
+    for reply in replies {
+        let value = match reply {
+            QueuedReply::Fixed(value) => value.clone(),
+            QueuedReply::Script(call) => run_call(worker, environment, call, transaction)?,
+            QueuedReply::Scan(scan) => list_names(scan.clone(), environment, transaction)?,
+            QueuedReply::Answer(format) => match operations.next() {
+                Some(Operation::Query(Query::FencingToken { .. })) | None => Value::error(NOT_ALLOWED),
+                Some(operation) => format.value(transaction.execute(operation.clone())?),
+            },
+            QueuedReply::Streams(names) => {
+                read_streams(names, operations.by_ref().take(names.len()).cloned().collect(), transaction)?
+            }
+            QueuedReply::Fence => {
+                operations.by_ref().take(2).for_each(drop);
+                Value::error(NOT_ALLOWED)
+            }
+        };
+        room = match room.checked_sub(value.weight()) {
+            Some(room) if environment.time.elapsed() < TRANSACTION_TIME_LIMIT => room,
+            Some(_) => {
+                let error =
+                    format!("ERR transaction with scripts ran for more than {TRANSACTION_TIME_LIMIT:?}");
+                return Err(Aborted(Value::error(error)));
+            }
+            None => return Err(Aborted(Value::error("ERR the replies are too large"))),
+        };
+        values.push(value);
+    }
+    Ok(Value::Array(values))
+}
+
+fn run_call(
+    worker: &mut Worker,
+    environment: &Environment,
+    call: &ScriptCall,
+    transaction: &mut ReadSet,
+) -> Result<Value, Aborted> {
+    let Code::Lua(lua_call) = &call.code else { return run_procedure(environment, call, transaction) };
+    let idle = worker.interpreter.take().and_then(|idle| idle.downcast::<Interpreter>().ok());
+    let mut interpreter = idle.map_or_else(|| Interpreter::new().map(Box::new), Ok).map_err(aborted_by)?;
+    let result = interpreter.evaluate(environment, call, lua_call, transaction);
+    // An interpreter whose script was aborted is not used again. As in Redis, an error of the script itself
+    // is a reply, and the writes before it take effect.
+    if let Some(aborted) = limits::finish(&interpreter.lua) {
+        return Err(aborted);
+    }
+    let reply = result.map_err(aborted_by)?;
+    if interpreter.shrink() {
+        worker.interpreter = Some(interpreter);
+    }
+    Ok(reply)
+}
+
+/// Scripts can call procedures, and no other scripts.
+fn run_procedure(
+    environment: &Environment,
+    call: &ScriptCall,
+    transaction: &mut ReadSet,
+) -> Result<Value, Aborted> {
+    let Code::Procedure(procedure, request) = &call.code else { return Ok(Value::error(NOT_ALLOWED)) };
+    let started = environment.time.elapsed();
+    let mut execute =
+        |operation| environment.check_time(started).and_then(|()| transaction.execute(operation));
+    Keys::new(call.database, environment.unix.as_millis() as u64, &mut execute)
+        .run(*procedure, &request.request())
+}
+
+fn aborted_by(error: Error) -> Aborted {
+    Aborted(error_value("ERR ", error.to_string().as_bytes()))
+}
+
+/// An interpreter that runs one script after another. Loading the library takes longer than most scripts.
+struct Interpreter {
+    lua: Lua,
+    /// Functions for the library. `execute` is replaced before each run.
+    host: Table,
+    /// Runs a script with global variables of its own.
+    start: Function,
+    compiled: HashMap<Blob, Function>,
+}
+
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
+        limits::suspend(&lua)?;
+        // `mlua` keeps references on a stack of Lua. If that fails to grow, nothing catches the error.
+        drop((0..RESERVED_REFERENCES).map(|_| lua.globals()).collect::<Vec<_>>());
+        let host = host::functions(&lua)?;
+        let start = lua.load(LIBRARY).set_name("=library").call(&host)?;
+        Ok(Self { lua, host, start, compiled: HashMap::new() })
+    }
+
+    fn evaluate(
+        &mut self,
+        environment: &Environment,
+        call: &ScriptCall,
+        lua_call: &LuaCall,
+        transaction: &mut ReadSet,
+    ) -> mlua::Result<Value> {
+        let script = match self.compile(&lua_call.body) {
+            // It has written nothing, so only this command of a transaction fails.
+            Err(error @ Error::SyntaxError { .. }) => {
+                return Ok(error_value("ERR ", error.to_string().as_bytes()));
+            }
+            compiled => compiled?,
+        };
+        let Self { lua, host, start, .. } = self;
+        limits::start(lua, environment.limits, environment.time);
+        let transaction = RefCell::new(transaction);
+        let execute = |lua: &Lua, (arguments, count): (Table, usize)| {
+            let reply = match to_parts(&arguments, count)? {
+                Ok(parts) => request(
+                    environment,
+                    call.database,
+                    lua_call.is_read_only,
+                    &mut transaction.borrow_mut(),
+                    &parts,
+                ),
+                Err(refusal) => Ok(refusal),
+            };
+            match reply {
+                Ok(reply) => to_lua(lua, &reply),
+                Err(aborted) => limits::abort(lua, aborted).map(|()| LuaValue::Nil),
+            }
+        };
+        let table = |texts: &[Blob]| {
+            let table = lua.create_table_with_capacity(texts.len(), 0)?;
+            texts.iter().try_for_each(|text| table.raw_push(limits::create_string(lua, text)?))?;
+            Ok::<_, Error>(table)
+        };
+        lua.scope(|scope| {
+            host.set("execute", scope.create_function(host::function(execute))?)?;
+            // `redis.call` raises tables, which only Lua can catch.
+            let seed = environment.rng.borrow_mut().next() as u32;
+            let ended = start.call((script, table(&call.keys)?, table(&lua_call.arguments)?, seed));
+            limits::suspend(lua)?;
+            let (has_ended, result): (bool, LuaValue) = ended?;
+            if has_ended {
+                to_reply(lua, &result, REPLY_DEPTH, &mut REPLY_BYTES.clone())
+            } else {
+                Ok(to_error(&result))
+            }
+        })
+    }
+
+    fn compile(&mut self, body: &Blob) -> mlua::Result<Function> {
+        if let Some(script) = self.compiled.get(body) {
+            return Ok(script.clone());
+        }
+        let script = compile(&self.lua, body, CHUNK_NAME)?;
+        if self.compiled.len() == MAX_COMPILED {
+            self.compiled.clear();
+        }
+        self.compiled.insert(body.clone(), script.clone());
+        Ok(script)
+    }
+
+    /// Collects garbage if there is much. Returns whether the interpreter is small enough for another script.
+    fn shrink(&self) -> bool {
+        let is_small = || self.lua.used_memory() <= MAX_RETAINED_BYTES;
+        is_small() || self.lua.gc_collect().is_ok() && is_small()
+    }
+}
+
+/// The request for the first `count` values of a table, or the reply that refuses them.
+fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value>> {
+    let (mut parts, mut bytes) = (Parts::default(), 0);
+    for index in 1..=count {
+        match arguments.raw_get(index)? {
+            LuaValue::String(text) => {
+                // They can be the same large string many times.
+                bytes += text.as_bytes().len();
+                if bytes > MAX_REQUEST_BYTES {
+                    let error = format!("ERR a command in a script has at most {MAX_REQUEST_BYTES} bytes");
+                    return Ok(Err(Value::error(error)));
+                }
+                parts.push(&text.as_bytes());
+            }
+            LuaValue::Integer(number) => parts.push(number.to_string().as_bytes()),
+            LuaValue::Number(number) => parts.push(number.to_string().as_bytes()),
+            _ => return Ok(Err(Value::error(ARGUMENT_TYPES))),
+        }
+    }
+    Ok(Ok(parts))
+}
+
+/// Executes a command of a script.
+fn request(
+    environment: &Environment,
+    database: Database,
+    is_read_only: bool,
+    transaction: &mut ReadSet,
+    parts: &Parts,
+) -> Result<Value, Aborted> {
+    let (request, scripts) = (parts.request(), ScriptCache::default());
+    let (row, context) = (
+        Row::of(&request),
+        (&scripts, environment.unix + environment.time.elapsed(), environment.rng.borrow_mut().next()),
+    );
+    let mut command = acl::parse(&request, row, environment.caller.as_deref(), Place::Script, context);
+    command.iter_mut().for_each(|command| command.locate(database, &environment.channels));
+    let writes = matches!(command, Ok(ParsedCommand::Write(..)))
+        || row.is_some_and(|row| row.categories.intersects(Categories::WRITE));
+    let (operation, format) = match command {
+        Ok(_) if writes && is_read_only => return Ok(Value::error(READ_ONLY)),
+        // The script would be replaced by an operation if it is a known one.
+        _ if row.is_some_and(|row| row.name.starts_with("eval")) => return Ok(Value::error(NOT_ALLOWED)),
+        Ok(ParsedCommand::Script(call) | ParsedCommand::Wait(Awaited::Element(_, call), _)) => {
+            return run_procedure(environment, &call, transaction);
+        }
+        Ok(ParsedCommand::Write(write, format)) => (Operation::Write(write), format),
+        // A token is not known before the script has ended.
+        Ok(ParsedCommand::Query(Query::FencingToken { .. }, _)) => return Ok(Value::error(NOT_ALLOWED)),
+        Ok(ParsedCommand::Query(query, format)) => (Operation::Query(query), format),
+        Ok(ParsedCommand::Wait(Awaited::Entries(read), _)) => {
+            return read_streams(&read.names, read.operations(), transaction);
+        }
+        Ok(ParsedCommand::Scan(scan)) => return list_names(scan, environment, transaction),
+        Ok(ParsedCommand::Reply(value)) | Err(value) => return Ok(value),
+        Ok(
+            ParsedCommand::Fence(_)
+            | ParsedCommand::Lock(_)
+            | ParsedCommand::LockQuery(_)
+            | ParsedCommand::LockSet(_)
+            | ParsedCommand::Saga(_)
+            | ParsedCommand::Connection(_)
+            | ParsedCommand::Node(_),
+        ) => return Ok(Value::error(NOT_ALLOWED)),
+    };
+    transaction.execute(operation).map(|reply| format.value(reply))
+}
+
+/// Executes the operations of a [`StreamRead`] up to the first error, such as that the reply is too large.
+/// Delivers nothing if one of the streams has no such group.
+fn read_streams(names: &[Blob], reads: Vec<Operation>, transaction: &mut ReadSet) -> Result<Value, Aborted> {
+    for read in reads.iter().filter(|read| matches!(read, Operation::Write(_))) {
+        let query = StreamRead::query(read.clone());
+        if let error @ OperationReply::Error(OperationError::NoGroup | OperationError::WrongType) =
+            transaction.execute(query.into())?
+        {
+            return Ok(AnswerFormat::Plain.value(error));
+        }
+    }
+    let (mut replies, mut room) = (Vec::new(), REPLY_BYTES);
+    for read in reads {
+        let reply = cap_reply_bytes(transaction.execute(read)?, &mut room);
+        let is_error = matches!(reply, OperationReply::Error(_));
+        replies.push(reply);
+        if is_error {
+            break;
+        }
+    }
+    Ok(StreamRead::value(names, replies))
+}
+
+/// `KEYS`, `DBSIZE`, and `SCAN`, which returns all names at once.
+fn list_names(
+    Scan { database, kind }: Scan,
+    environment: &Environment,
+    transaction: &mut ReadSet,
+) -> Result<Value, Aborted> {
+    let is_count = matches!(kind, ScanKind::Count);
+    let (pattern, wanted, is_scan) = match kind {
+        ScanKind::All { pattern } => (pattern, None, false),
+        ScanKind::Count => ("*".into(), None, false),
+        ScanKind::Some { pattern, kind, .. } => (pattern.unwrap_or_else(|| "*".into()), kind, true),
+        ScanKind::Delete { .. } => return Ok(Value::error(NOT_ALLOWED)),
+    };
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return Ok(Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes")));
+    }
+    let started = environment.time.elapsed();
+    let is_selected = |name: &Blob| {
+        let is_visible = environment.caller.as_ref().is_some_and(|caller| caller.sees(name));
+        environment.check_time(started).map(|()| is_visible && is_match(&pattern, name))
+    };
+    transaction.load_matching(database, &pattern, is_selected)?;
+    let keys = transaction
+        .transaction
+        .keys()
+        .filter(|(_, kind)| wanted.is_none_or(|wanted| wanted.name() == kind.name()));
+    let mut names = Vec::new();
+    for name in keys.filter_map(|(key, _)| database.name(key)) {
+        names.extend(is_selected(&name)?.then_some(Value::Bulk(name)));
+    }
+    if is_count {
+        return Ok(Value::integer(names.len() as u64));
+    }
+    let names = Value::Array(names);
+    Ok(if is_scan { Value::Array(vec![Value::text("0"), names]) } else { names })
+}
+
+fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
+    let table = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(LuaValue::Table);
+    let sequence = |values: &mut dyn Iterator<Item = &Value>| {
+        let table = lua.create_table()?;
+        for value in values {
+            table.raw_push(to_lua(lua, value)?)?;
+        }
+        Ok(LuaValue::Table(table))
+    };
+    match value {
+        Value::Simple(text) => table("ok", text),
+        Value::Error(text) => table("err", text),
+        Value::Integer(number) => Ok(LuaValue::Number(*number as f64)),
+        Value::Bulk(bytes) | Value::Double(bytes) => limits::create_string(lua, bytes),
+        Value::Null | Value::NullArray => Ok(LuaValue::Boolean(false)),
+        Value::Array(values) | Value::Set(values) | Value::Push(values) => sequence(&mut values.iter()),
+        Value::Streams(pairs) => {
+            let pairs = pairs.iter().map(|(name, entries)| Value::Array(vec![name.clone(), entries.clone()]));
+            sequence(&mut pairs.collect::<Vec<_>>().iter())
+        }
+        Value::Map(pairs) | Value::Pairs(pairs) => {
+            sequence(&mut pairs.iter().flat_map(|(name, value)| [name, value]))
+        }
+    }
+}
+
+/// The reply for the result of a script. `room` is what is left of the maximum size of a reply.
+fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<Value> {
+    let mut take = |text: Option<&mlua::String>| {
+        let bytes = size_of::<Value>() + text.map_or(0, |text| text.as_bytes().len());
+        *room = room.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
+        Ok::<_, Error>(())
+    };
+    take(result.as_string())?;
+    let table = match result {
+        LuaValue::Boolean(true) => return Ok(Value::Integer(1)),
+        LuaValue::Integer(number) => return Ok(Value::Integer(*number)),
+        LuaValue::Number(number) => return Ok(Value::Integer(*number as i64)),
+        LuaValue::String(text) => return Ok(Value::Bulk((&*text.as_bytes()).into())),
+        LuaValue::Table(table) => table,
+        _ => return Ok(Value::Null),
+    };
+    // A look-up is slow in a table whose keys collide.
+    limits::check(lua)?;
+    if let LuaValue::String(text) = table.raw_get("err")? {
+        take(Some(&text))?;
+        return Ok(to_error(result));
+    }
+    if let LuaValue::String(text) = table.raw_get("ok")? {
+        take(Some(&text))?;
+        return Ok(Value::Simple(first_line(&text.as_bytes()).into()));
+    }
+    let depth = depth.checked_sub(1).ok_or_else(|| Error::runtime("the reply is nested too deeply"))?;
+    let values = table.sequence_values::<LuaValue>();
+    values.map(|value| to_reply(lua, &value?, depth, room)).collect::<mlua::Result<_>>().map(Value::Array)
+}
+
+/// The reply for the error that ended a script, or that it returned.
+fn to_error(error: &LuaValue) -> Value {
+    match error {
+        LuaValue::Table(table) => match table.raw_get::<mlua::String>("err") {
+            Ok(text) => error_value("", &text.as_bytes()),
+            Err(_) => Value::error("ERR script raised an error without a message"),
+        },
+        LuaValue::String(text) => error_value("ERR ", &text.as_bytes()),
+        _ => Value::error("ERR script raised an error without a message"),
+    }
+}
+
+fn error_value(kind: &str, text: &[u8]) -> Value {
+    Value::error(format!("{kind}{}", first_line(text)))
+}
+
+/// The first line of a text: errors have stack traces after it, and a reply must not contain a line end.
+fn first_line(text: &[u8]) -> String {
+    let text = &text[..text.len().min(REPLY_BYTES)];
+    let line = text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
+    String::from_utf8_lossy(line).trim_start_matches("runtime error: ").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The process ends if they do.
+    #[test]
+    fn references_of_a_call_need_no_memory() {
+        let mut interpreter = Interpreter::new().expect("the library is valid");
+        for number in 0..MAX_COMPILED {
+            interpreter.compile(&format!("return {number}").as_str().into()).expect("it is valid");
+        }
+        let lua = &interpreter.lua;
+        lua.set_memory_limit(lua.used_memory()).expect("the allocator is that of mlua");
+        let references: Vec<_> = (0..32).map(|_| lua.globals()).collect();
+        assert!(references.iter().all(|globals| *globals == references[0]));
+    }
+}

@@ -1,0 +1,176 @@
+//! Limits the time and the memory of a script. `docs/decisions/scripts.md` explains the design, with
+//! measurements.
+//!
+//! The limits are checked between the instructions of Lua, and in each loop of the host. Nothing can
+//! interrupt a *step*, which is what happens between two checks, so the memory that a step may take is
+//! limited as well.
+//!
+//! The allocator refuses memory only while Lua code runs. The host uses Lua in places where nothing catches
+//! an error, and Lua ends the process then. So the host runs between [`suspend`] and [`resume`], and calls
+//! [`check`].
+
+use super::read_set::RunTime;
+use crate::command::procedure::Aborted;
+use crate::resp::Value;
+use mlua::{AppDataRefMut, Error, HookTriggers, Lua, Result, VmState};
+use std::time::Duration;
+
+/// Maximum memory of a script.
+const MEMORY_BYTES: usize = 32 << 20;
+/// Maximum growth of the memory in a step. Lua rehashes a table in one instruction, which takes quadratic
+/// time if the keys collide. This is room for [`MAX_TABLE_KEYS`], and not for twice as many.
+const STEP_BYTES: usize = 9 << 19;
+/// Maximum number of keys in a table, besides those of its array.
+pub(super) const MAX_TABLE_KEYS: usize = 1 << 16;
+/// An interpreter with more memory is checked after each instruction: one that compares or converts large
+/// strings is slow, and one that frees memory would leave it to the others of its step.
+pub(super) const SMALL_BYTES: usize = 5 << 19;
+/// Instructions in a step of a small interpreter.
+const STEP_INSTRUCTIONS: u32 = 10;
+/// The same after a quarter of the time. An instruction can repeat a rehash that took most of the time so
+/// far.
+const LATE_STEP_INSTRUCTIONS: u32 = 3;
+/// Instructions in a step of trusted code.
+const TRUSTED_STEP_INSTRUCTIONS: u32 = 100;
+/// Maximum size of what a script encodes or decodes.
+pub(super) const MAX_ENCODED_BYTES: usize = 1 << 20;
+/// The error of Lua when the allocator refuses.
+pub(super) const NO_MEMORY: &str = "not enough memory";
+
+/// How long a script may run. It ends at the first limit that it reaches.
+#[derive(Clone, Copy, Debug)]
+pub struct ScriptLimits {
+    /// Time, by the stopwatch of its [`Worker`](crate::Worker).
+    pub time: Duration,
+    /// Number of checks of the limits. Unlike the time, it does not depend on the machine.
+    pub steps: u64,
+}
+
+impl ScriptLimits {
+    /// The limits in a server.
+    pub const SERVER: Self = Self { time: Duration::from_secs(1), steps: u64::MAX };
+
+    /// The reply of a script that is out of time.
+    pub(super) fn timeout(&self) -> Aborted {
+        Aborted(Value::error(format!("ERR script ran for more than {:?}", self.time)))
+    }
+}
+
+/// What the running script has used.
+struct Meter {
+    limits: ScriptLimits,
+    time: RunTime,
+    started: Duration,
+    steps: u64,
+    /// The limit for the memory of the whole interpreter.
+    max_bytes: usize,
+    /// The interval of the installed hook.
+    step_instructions: Option<u32>,
+    is_trusted: bool,
+    aborted: Option<Aborted>,
+}
+
+impl Meter {
+    fn of(lua: &Lua) -> Result<AppDataRefMut<'_, Self>> {
+        lua.app_data_mut().ok_or_else(|| Error::runtime("no script is running"))
+    }
+
+    /// Returns the time for which the script has run, if it may go on.
+    fn check(&mut self, used_bytes: usize) -> Result<Duration> {
+        self.steps += 1;
+        let elapsed = self.time.elapsed().saturating_sub(self.started);
+        let aborted = if let Some(earlier) = self.aborted.take() {
+            earlier
+        } else if used_bytes > self.max_bytes {
+            out_of_memory()
+        } else if elapsed > self.limits.time {
+            self.limits.timeout()
+        } else if self.steps > self.limits.steps {
+            Aborted(Value::error(format!("ERR script ran for more than {} steps", self.limits.steps)))
+        } else {
+            return Ok(elapsed);
+        };
+        self.aborted = Some(aborted);
+        Err(Error::runtime("the script was aborted"))
+    }
+}
+
+/// Starts to measure a script.
+pub(super) fn start(lua: &Lua, limits: ScriptLimits, time: RunTime) {
+    lua.set_app_data(Meter {
+        limits,
+        started: time.elapsed(),
+        time,
+        steps: 0,
+        max_bytes: lua.used_memory() + MEMORY_BYTES,
+        step_instructions: None,
+        is_trusted: false,
+        aborted: None,
+    });
+}
+
+/// Ends the measurement. Returns the reply of the script if it was aborted.
+pub(super) fn finish(lua: &Lua) -> Option<Aborted> {
+    lua.remove_app_data::<Meter>()?.aborted
+}
+
+/// Fails if the script has reached a limit or was aborted, and from then on at each call.
+pub(super) fn check(lua: &Lua) -> Result<()> {
+    Meter::of(lua)?.check(lua.used_memory()).map(drop)
+}
+
+/// Creates a string, if the script has time and memory for it.
+pub(super) fn create_string(lua: &Lua, bytes: &[u8]) -> Result<mlua::Value> {
+    Meter::of(lua)?.check(lua.used_memory() + bytes.len())?;
+    lua.create_string(bytes).map(mlua::Value::String)
+}
+
+/// Ends the script at the next check, with this reply unless it has one. The script changes nothing.
+pub(super) fn abort(lua: &Lua, reply: Aborted) -> Result<()> {
+    Meter::of(lua)?.aborted.get_or_insert(reply);
+    Ok(())
+}
+
+/// Sets whether only code of the library runs. Its steps may take all memory: the keys of its tables are
+/// strings, and their rehash takes no longer than their insertions took.
+pub(super) fn set_trusted(lua: &Lua, is_trusted: bool) -> Result<()> {
+    Meter::of(lua)?.is_trusted = is_trusted;
+    Ok(())
+}
+
+/// Lets the allocator grant all requests, for the host.
+pub(super) fn suspend(lua: &Lua) -> Result<()> {
+    // Without any limit, `mlua` would not catch the other errors of its calls either.
+    lua.set_memory_limit(isize::MAX as usize).map(drop)
+}
+
+/// Checks the limits, and sets those of the next step of Lua code.
+pub(super) fn resume(lua: &Lua) -> Result<()> {
+    let (mut meter, used_bytes) = (Meter::of(lua)?, lua.used_memory());
+    // It also keeps the limit above the used memory. Otherwise the garbage collector could fail to shrink a
+    // stack.
+    let elapsed = meter.check(used_bytes)?;
+    let (instructions, bytes) = if meter.is_trusted {
+        (TRUSTED_STEP_INSTRUCTIONS, MEMORY_BYTES)
+    } else if used_bytes > SMALL_BYTES {
+        (1, STEP_BYTES)
+    } else if elapsed > meter.limits.time / 4 {
+        (LATE_STEP_INSTRUCTIONS, STEP_BYTES)
+    } else {
+        (STEP_INSTRUCTIONS, STEP_BYTES)
+    };
+    if meter.step_instructions.replace(instructions) != Some(instructions) {
+        let triggers = HookTriggers::new().every_nth_instruction(instructions);
+        lua.set_global_hook(triggers, |lua, _| resume(lua).map(|()| VmState::Continue))?;
+    }
+    lua.set_memory_limit(meter.max_bytes.min(used_bytes + bytes)).map(drop)
+}
+
+/// The reply of a script that is out of memory.
+pub(super) fn out_of_memory() -> Aborted {
+    Aborted(Value::error(format!(
+        "ERR {NO_MEMORY}: a script has {} MB, and one operation, such as the growth of a table, {} MB",
+        MEMORY_BYTES >> 20,
+        STEP_BYTES >> 20,
+    )))
+}

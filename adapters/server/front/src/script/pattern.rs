@@ -1,0 +1,360 @@
+//! Searches for Lua patterns (Lua 5.1 reference manual, 5.4.1) with a limit on the steps. The functions of
+//! Lua itself may take exponential time, and nothing can interrupt them.
+
+/// Maximum number of steps of a search. They take well below a second.
+const MAX_STEPS: usize = 5_000_000;
+/// Number of bytes of a set or a capture that a step compares.
+const STEP_BYTES: usize = 16;
+/// Maximum number of captures and repetitions that are open at the same time.
+const MAX_DEPTH: u32 = 200;
+/// Maximum length of a set such as `[a-z]`.
+const MAX_SET_BYTES: usize = 256;
+
+/// A match: its first byte, the byte after it, and its captures.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Match<'t> {
+    pub(super) start: usize,
+    pub(super) end: usize,
+    pub(super) captures: Vec<Captured<'t>>,
+}
+
+/// The value of a capture.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Captured<'t> {
+    Text(&'t [u8]),
+    /// Of the capture `()`: the number of bytes before it.
+    Position(usize),
+}
+
+/// Finds the first match at or after `from`. A pattern that begins with `^` matches only there.
+///
+/// # Errors
+/// The pattern is invalid, or the search takes too many steps.
+pub(super) fn find<'t>(
+    text: &'t [u8],
+    pattern: &[u8],
+    from: usize,
+) -> Result<Option<Match<'t>>, &'static str> {
+    let (pattern, last) = match pattern {
+        [b'^', rest @ ..] => (rest, from),
+        _ => (pattern, text.len()),
+    };
+    let mut search = Search { text, pattern, captures: Vec::new(), steps: 0, depth: 0 };
+    for start in from..=last {
+        search.captures.clear();
+        if let Some(end) = search.run(start, 0)? {
+            let captures = search.captures.iter().map(|capture| match capture.extent {
+                Extent::Closed(end) => Ok(Captured::Text(&text[capture.start..end])),
+                Extent::Position => Ok(Captured::Position(capture.start)),
+                Extent::Open => Err("unfinished capture"),
+            });
+            return Ok(Some(Match { start, end, captures: captures.collect::<Result<_, _>>()? }));
+        }
+    }
+    Ok(None)
+}
+
+struct Capture {
+    start: usize,
+    extent: Extent,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Open,
+    Closed(usize),
+    Position,
+}
+
+struct Search<'t, 'p> {
+    text: &'t [u8],
+    pattern: &'p [u8],
+    captures: Vec<Capture>,
+    steps: usize,
+    depth: u32,
+}
+
+impl Search<'_, '_> {
+    /// Counts a step, and more if it compares many bytes.
+    fn count_step(&mut self, bytes: usize) -> Result<(), &'static str> {
+        self.steps += 1 + bytes / STEP_BYTES;
+        if self.steps > MAX_STEPS { Err("the search for this pattern takes too long") } else { Ok(()) }
+    }
+
+    /// Matches the rest of the pattern, and returns the end of the match.
+    fn run(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err("pattern too complex");
+        }
+        let end = self.run_items(at, item);
+        self.depth -= 1;
+        end
+    }
+
+    fn run_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
+        loop {
+            self.count_step(0)?;
+            match self.pattern.get(item..).unwrap_or_default() {
+                [] => return Ok(Some(at)),
+                [b'(', rest @ ..] => {
+                    let is_position = rest.first() == Some(&b')');
+                    let extent = if is_position { Extent::Position } else { Extent::Open };
+                    self.captures.push(Capture { start: at, extent });
+                    let end = self.run(at, item + 1 + usize::from(is_position))?;
+                    if end.is_none() {
+                        self.captures.pop();
+                    }
+                    return Ok(end);
+                }
+                [b')', ..] => {
+                    let open = self.captures.iter().rposition(|capture| capture.extent == Extent::Open);
+                    let open = open.ok_or("invalid pattern capture")?;
+                    self.captures[open].extent = Extent::Closed(at);
+                    let end = self.run(at, item + 1)?;
+                    if end.is_none() {
+                        self.captures[open].extent = Extent::Open;
+                    }
+                    return Ok(end);
+                }
+                [b'$'] => return Ok((at == self.text.len()).then_some(at)),
+                [b'%', b'b', rest @ ..] => {
+                    let [open, close, ..] = *rest else { return Err("unbalanced pattern") };
+                    let Some(end) = self.balanced(at, open, close)? else { return Ok(None) };
+                    (at, item) = (end, item + 4);
+                }
+                [b'%', b'f', rest @ ..] => {
+                    if rest.first() != Some(&b'[') {
+                        return Err("missing '[' after '%f' in pattern");
+                    }
+                    let (set, end) = (item + 2, self.item_end(item + 2)?);
+                    self.steps += (end - set) / STEP_BYTES;
+                    let before = at.checked_sub(1).map_or(0, |before| self.text[before]);
+                    let after = self.text.get(at).copied().unwrap_or(0);
+                    if self.is_in_item(before, set, end) || !self.is_in_item(after, set, end) {
+                        return Ok(None);
+                    }
+                    item = end;
+                }
+                [b'%', digit @ b'0'..=b'9', ..] => {
+                    let capture =
+                        usize::from(digit - b'0').checked_sub(1).and_then(|at| self.captures.get(at));
+                    let Some(Capture { start, extent: Extent::Closed(end) }) = capture else {
+                        return Err("invalid capture index");
+                    };
+                    let captured = &self.text[*start..*end];
+                    let pairs = captured.iter().zip(&self.text[at..]);
+                    let equal = pairs.take_while(|(one, other)| one == other).count();
+                    self.count_step(equal)?;
+                    if equal < captured.len() {
+                        return Ok(None);
+                    }
+                    (at, item) = (at + captured.len(), item + 2);
+                }
+                _ => {
+                    let end = self.item_end(item)?;
+                    self.steps += (end - item) / STEP_BYTES;
+                    match self.pattern.get(end) {
+                        Some(b'?') => {
+                            if self.matches(at, item, end)
+                                && let Some(found) = self.run(at + 1, end + 1)?
+                            {
+                                return Ok(Some(found));
+                            }
+                            item = end + 1;
+                        }
+                        Some(b'*') => return self.longest(at, item, end, 0),
+                        Some(b'+') => return self.longest(at, item, end, 1),
+                        Some(b'-') => return self.shortest(at, item, end),
+                        _ if self.matches(at, item, end) => (at, item) = (at + 1, end),
+                        _ => return Ok(None),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Repeats an item as often as possible, but at least `least` times.
+    fn longest(
+        &mut self,
+        at: usize,
+        item: usize,
+        end: usize,
+        least: usize,
+    ) -> Result<Option<usize>, &'static str> {
+        let mut count = 0;
+        while self.matches(at + count, item, end) {
+            self.count_step(end - item)?;
+            count += 1;
+        }
+        for count in (least..=count).rev() {
+            if let Some(found) = self.run(at + count, end + 1)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Repeats an item as rarely as possible.
+    fn shortest(&mut self, mut at: usize, item: usize, end: usize) -> Result<Option<usize>, &'static str> {
+        loop {
+            if let Some(found) = self.run(at, end + 1)? {
+                return Ok(Some(found));
+            }
+            if !self.matches(at, item, end) {
+                return Ok(None);
+            }
+            self.steps += (end - item) / STEP_BYTES;
+            at += 1;
+        }
+    }
+
+    /// The end of a text that begins with `open` and ends with the `close` that belongs to it.
+    fn balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, &'static str> {
+        if self.text.get(at) != Some(&open) {
+            return Ok(None);
+        }
+        let mut level = 1;
+        for next in at + 1..self.text.len() {
+            self.count_step(0)?;
+            if self.text[next] == close {
+                level -= 1;
+                if level == 0 {
+                    return Ok(Some(next + 1));
+                }
+            } else if self.text[next] == open {
+                level += 1;
+            }
+        }
+        Ok(None)
+    }
+
+    /// The end of the item for one byte: a character, a class or a set.
+    fn item_end(&self, item: usize) -> Result<usize, &'static str> {
+        match self.pattern.get(item) {
+            Some(b'%') if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
+            Some(b'%') => Ok(item + 2),
+            Some(b'[') => {
+                let mut at = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
+                loop {
+                    // The first member may be `]`.
+                    let member = self.pattern.get(at).ok_or("malformed pattern (missing ']')")?;
+                    if at - item > MAX_SET_BYTES {
+                        return Err("pattern too complex");
+                    }
+                    at += if *member == b'%' { 2 } else { 1 };
+                    if self.pattern.get(at) == Some(&b']') {
+                        return Ok(at + 1);
+                    }
+                }
+            }
+            _ => Ok(item + 1),
+        }
+    }
+
+    fn matches(&self, at: usize, item: usize, end: usize) -> bool {
+        self.text.get(at).is_some_and(|byte| self.is_in_item(*byte, item, end))
+    }
+
+    fn is_in_item(&self, byte: u8, item: usize, end: usize) -> bool {
+        match &self.pattern[item..end] {
+            [b'.'] => true,
+            [b'%', class] => is_in_class(byte, *class),
+            [b'[', b'^', members @ .., b']'] => !is_in_set(byte, members),
+            [b'[', members @ .., b']'] => is_in_set(byte, members),
+            item => *item == [byte],
+        }
+    }
+}
+
+fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
+    loop {
+        let is_member;
+        (is_member, members) = match members {
+            [] => return false,
+            [b'%', class, rest @ ..] => (is_in_class(byte, *class), rest),
+            [first, b'-', last, rest @ ..] => ((*first..=*last).contains(&byte), rest),
+            [member, rest @ ..] => (*member == byte, rest),
+        };
+        if is_member {
+            return true;
+        }
+    }
+}
+
+/// An upper-case letter stands for all bytes that are not in the class.
+fn is_in_class(byte: u8, class: u8) -> bool {
+    let is_member = match class.to_ascii_lowercase() {
+        b'a' => byte.is_ascii_alphabetic(),
+        b'c' => byte.is_ascii_control(),
+        b'd' => byte.is_ascii_digit(),
+        b'l' => byte.is_ascii_lowercase(),
+        b'p' => byte.is_ascii_punctuation(),
+        b's' => byte.is_ascii_whitespace() || byte == 0x0B,
+        b'u' => byte.is_ascii_uppercase(),
+        b'w' => byte.is_ascii_alphanumeric(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'z' => byte == 0,
+        _ => return class == byte,
+    };
+    is_member != class.is_ascii_uppercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The bounds of the first match.
+    fn bounds(text: &str, pattern: &str) -> Result<Option<(usize, usize)>, &'static str> {
+        find(text.as_bytes(), pattern.as_bytes(), 0).map(|found| found.map(|found| (found.start, found.end)))
+    }
+
+    #[test]
+    fn patterns_match_as_in_the_manual() {
+        for (text, pattern, found) in [
+            ("hello world", "wor", Some((6, 9))),
+            ("hello", "^ello", None),
+            ("hello", "l+", Some((2, 4))),
+            ("hello", "l-o", Some((2, 5))),
+            ("hello", "lx?l", Some((2, 4))),
+            ("  key = 7", "%a+", Some((2, 5))),
+            ("f(a(b)c)d", "%b()", Some((1, 8))),
+            ("THE (quick) fox", "%f[%a]%a+%f[%A]", Some((0, 3))),
+            ("say 'it'", "(['\"]).-%1", Some((4, 8))),
+            ("a]b", "[]]", Some((1, 2))),
+            ("a-b", "[a%-]+", Some((0, 2))),
+            ("x9", "[^%d]", Some((0, 1))),
+            ("end$", "%$$", Some((3, 4))),
+            ("", "", Some((0, 0))),
+        ] {
+            assert_eq!(bounds(text, pattern), Ok(found), "{text} {pattern}");
+        }
+        let found = find(b"key=value", b"()(%w+)=(%w*)", 0).expect("valid").expect("it is there");
+        let captures = [Captured::Position(0), Captured::Text(b"key"), Captured::Text(b"value")];
+        assert_eq!(found.captures, captures);
+    }
+
+    #[test]
+    fn invalid_and_costly_patterns_are_errors() {
+        for pattern in ["[a", "%", "(a", "a)", "%1", "%b(", "%fa", "[%"] {
+            assert!(bounds("aaa", pattern).is_err(), "{pattern}");
+        }
+        let many = "a".repeat(200);
+        for pattern in [&"a?".repeat(150), &"a-".repeat(50), &"a*".repeat(100_000), "(.-)(.-)(.-)(.-)(.-)b"] {
+            assert!(bounds(&many, &format!("{pattern}{many}b")).is_err(), "{}", &pattern[..4]);
+        }
+        assert!(bounds(&"(".repeat(20_000), "%b()").is_err());
+        assert_eq!(bounds("b", &format!("[{}]", "a".repeat(1_000_000))), Err("pattern too complex"));
+    }
+
+    #[test]
+    fn long_comparisons_count_as_many_steps_even_if_they_fail() {
+        let too_long = Err("the search for this pattern takes too long");
+        let nearly = format!("{}x", "a".repeat(9_999)).repeat(4);
+        assert_eq!(bounds(&format!("{}b{nearly}", "a".repeat(10_000)), "^(a*)b.-%1"), too_long);
+        let (text, set) = ("a".repeat(400_000), format!("[a{}]", "b".repeat(250)));
+        for pattern in [format!("^{set}*$"), format!("^{set}-$"), format!("{set}c"), format!("%f{set}c")] {
+            assert_eq!(bounds(&text, &pattern), too_long);
+        }
+    }
+}

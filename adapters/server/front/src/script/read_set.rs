@@ -1,0 +1,131 @@
+//! The keys that a script has read, and its writes to their copies.
+
+use crate::command::procedure::Aborted;
+use crate::command::refusal_error;
+use crate::node::{Database, Placement, Unavailable, group_index};
+use crate::resp::Value;
+use quorate_kv::keyspace::limits::KEYS;
+use quorate_kv::keyspace::{
+    Blob, Item, KeyspaceCopy, Operation, OperationError, OperationReply, OptimisticTransaction,
+};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum size of the keys of a script.
+const COPIES_BYTES: usize = 8 << 20;
+/// Maximum number of patterns for names of keys.
+const MAX_PATTERNS: usize = 64;
+
+impl From<Unavailable> for Aborted {
+    fn from(unavailable: Unavailable) -> Self {
+        Self(unavailable.into())
+    }
+}
+
+/// The time for which a job has run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunTime {
+    stopwatch: fn() -> Duration,
+    started: Duration,
+}
+
+impl RunTime {
+    pub(super) fn start(stopwatch: fn() -> Duration) -> Self {
+        Self { stopwatch, started: stopwatch() }
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        (self.stopwatch)().saturating_sub(self.started)
+    }
+}
+
+/// A transaction on the keyspaces as one node had applied them. They may be stale, which shows when it ends.
+#[derive(Debug)]
+pub(super) struct ReadSet {
+    pub(super) transaction: OptimisticTransaction,
+    /// By group.
+    keyspaces: Vec<KeyspaceCopy>,
+    placement: Arc<Placement>,
+    count: usize,
+    bytes: usize,
+    /// The patterns whose keys were all loaded. The names of keys are not checked when the transaction ends.
+    pub(super) patterns: Vec<(Database, Blob)>,
+}
+
+impl ReadSet {
+    pub(super) fn new(keyspaces: Vec<KeyspaceCopy>, placement: Arc<Placement>) -> Self {
+        Self {
+            transaction: OptimisticTransaction::default(),
+            keyspaces,
+            placement,
+            count: 0,
+            bytes: 0,
+            patterns: Vec::new(),
+        }
+    }
+
+    /// Adds a key, unless it was read before.
+    pub(super) fn add(&mut self, key: Blob, item: Option<Item>) -> Result<(), Aborted> {
+        if self.transaction.contains(&key) {
+            return Ok(());
+        }
+        self.count += 1;
+        // The copies of collections share them.
+        self.bytes += item.as_ref().and_then(|item| item.value.string()).map_or(0, |value| value.len());
+        if self.count > KEYS {
+            return Err(Aborted(refusal_error(OperationError::TooManyKeys)));
+        }
+        if self.bytes > COPIES_BYTES {
+            return Err(Aborted(Value::error(format!(
+                "ERR the keys of the script have more than {COPIES_BYTES} bytes"
+            ))));
+        }
+        self.transaction.load(key, item);
+        Ok(())
+    }
+
+    pub(super) fn load(&mut self, keys: Vec<Blob>) -> Result<(), Aborted> {
+        keys.into_iter().try_for_each(|key| {
+            let item = self
+                .keyspaces
+                .get(group_index(self.placement.group(&key)))
+                .and_then(|keyspace| keyspace.item(&key));
+            self.add(key, item)
+        })
+    }
+
+    /// Executes an operation on the copies.
+    pub(super) fn execute(&mut self, operation: Operation) -> Result<OperationReply, Aborted> {
+        // The second attempt has all keys.
+        loop {
+            match self.transaction.execute(operation.clone()) {
+                Ok(reply) => return Ok(reply),
+                Err(missing) => self.load(missing)?,
+            }
+        }
+    }
+
+    /// Loads the keys of a database that a pattern selects.
+    pub(super) fn load_matching(
+        &mut self,
+        database: Database,
+        pattern: &Blob,
+        is_selected: impl Fn(&Blob) -> Result<bool, Aborted>,
+    ) -> Result<(), Aborted> {
+        if self.patterns.contains(&(database, pattern.clone())) {
+            return Ok(());
+        }
+        // Each goes through all keys of the cluster.
+        if self.patterns.len() == MAX_PATTERNS {
+            return Err(Aborted(Value::error("ERR too many patterns in one script or transaction")));
+        }
+        self.patterns.push((database, pattern.clone()));
+        let mut keys = Vec::new();
+        for key in self.keyspaces.iter().flat_map(KeyspaceCopy::keys) {
+            if keys.len() <= KEYS && database.name(key).map_or(Ok(false), |name| is_selected(&name))? {
+                keys.push(key.clone());
+            }
+        }
+        self.load(keys)
+    }
+}

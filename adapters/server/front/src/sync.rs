@@ -1,0 +1,24 @@
+//! Timers and semaphores for tasks without a runtime.
+
+mod semaphore;
+mod timers;
+
+pub(crate) use semaphore::{Permit, Semaphore};
+pub use timers::Time;
+pub(crate) use timers::{Sleep, Timers};
+
+use std::sync::{MutexGuard, PoisonError};
+
+/// A mutex that ignores panics: one of a connection must not end the others.
+#[derive(Debug, Default)]
+pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
+
+impl<T> Mutex<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self(std::sync::Mutex::new(value))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,199 @@
+//! Hashes, lists, sets and sorted sets. The end-to-end tests compare all commands with Redis.
+
+use crate::support::TestClient;
+use quorate_server_sim::Standalone;
+
+#[test]
+fn collections_work_in_transactions_and_scripts() {
+    let server = Standalone::new(4);
+    let mut client = TestClient::connect(&server);
+    client.assert_replies(&[
+        ("MULTI", "OK"),
+        ("HSET h f 1 g 2", "QUEUED"),
+        ("HINCRBY h f 41", "QUEUED"),
+        ("ZADD z 2 b 1 a", "QUEUED"),
+        ("RPUSH l x y", "QUEUED"),
+        ("GET h", "QUEUED"),
+        ("EXEC", "[2 42 2 2 WRONGTYPE Operation against a key holding the wrong kind of value]"),
+        ("MULTI", "OK"),
+        ("RPOPLPUSH l l", "QUEUED"),
+        ("EXEC", "[\"y\"]"),
+        ("EXPIRE h 100", "1"),
+        ("RENAME h h2", "OK"),
+        ("TTL h2", "100"),
+        ("HGETALL h2", "[\"f\" \"42\" \"g\" \"2\"]"),
+    ]);
+    let semaphore = "redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', ARGV[1] - 10)
+        if redis.call('ZCARD', KEYS[1]) >= 2 then return 0 end
+        return redis.call('ZADD', KEYS[1], ARGV[1], ARGV[2])";
+    for (time, holder, reply) in [("5", "a", "1"), ("6", "b", "1"), ("7", "c", "0"), ("15", "c", "1")] {
+        client.send_parts(&["EVAL", semaphore, "1", "semaphore", time, holder]);
+        assert_eq!(client.next_reply(), reply, "{holder}");
+    }
+}
+
+#[test]
+fn sets_and_sorted_sets_are_combined_by_score() {
+    let server = Standalone::new(4);
+    let mut client = TestClient::connect(&server);
+    let conversation = [
+        ("ZADD scores 1 a 2 b", "2"),
+        ("SADD names b c", "2"),
+        ("ZUNIONSTORE all 2 scores names WEIGHTS 10 1", "3"),
+        ("ZRANGE all 0 -1 WITHSCORES", "[\"c\" \"1\" \"a\" \"10\" \"b\" \"21\"]"),
+        ("ZINTERSTORE common 2 scores names AGGREGATE MAX", "1"),
+        ("ZSCORE common b", "\"2\""),
+    ];
+    client.assert_replies(&conversation);
+}
+
+#[test]
+fn elements_are_sorted_by_the_values_of_other_keys() {
+    let server = Standalone::new(4);
+    let mut client = TestClient::connect(&server);
+    let conversation = [
+        ("RPUSH ids 10 9 8 7", "4"),
+        ("SORT ids", "[\"7\" \"8\" \"9\" \"10\"]"),
+        ("SORT ids ALPHA DESC LIMIT 1 2", "[\"8\" \"7\"]"),
+        ("MSET rank:7 3 rank:8 1 rank:9 2", "OK"),
+        ("HSET user:9 name ann", "1"),
+        ("SORT ids BY rank:* GET # GET user:*->name", "[\"10\" nil \"8\" nil \"9\" \"ann\" \"7\" nil]"),
+        ("SORT ids BY rank:* DESC LIMIT 0 2 STORE best", "2"),
+        ("LRANGE best 0 -1", "[\"7\" \"9\"]"),
+        ("SORT_RO ids STORE best", "ERR syntax error"),
+        ("SET rank:7 high", "OK"),
+        ("SORT ids BY rank:*", "ERR One or more scores can't be converted into double"),
+    ];
+    client.assert_replies(&conversation);
+}
+
+#[test]
+fn list_is_searched_from_either_end_up_to_a_length() {
+    let server = Standalone::new(1);
+    let mut client = TestClient::connect(&server);
+    let conversation = [
+        ("RPUSH l a b c a b c a", "7"),
+        ("LPOS l a", "0"),
+        ("LPOS l a RANK 2", "3"),
+        ("LPOS l a RANK -1", "6"),
+        ("LPOS l a COUNT 0 RANK 2", "[3 6]"),
+        ("LPOS l a COUNT 2 RANK -1", "[6 3]"),
+        ("LPOS l a RANK -2 COUNT 5 MAXLEN 4", "[3]"),
+        ("LPOS l c MAXLEN 2", "nil"),
+        ("LPOS none a COUNT 0", "[]"),
+        ("LPOS l a COUNT", "ERR syntax error"),
+        (
+            "LPOS l a RANK 0",
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative \
+             to start from the end of the list",
+        ),
+    ];
+    client.assert_replies(&conversation);
+}
+
+#[test]
+fn scores_sets_and_maps_have_their_types_in_resp3() {
+    let server = Standalone::new(1);
+    let mut client = TestClient::connect(&server);
+    client
+        .send_bytes(
+            b"HELLO 3\r\nZADD z 1.5 a\r\nZSCORE z a\r\nZRANGE z 0 -1 WITHSCORES\r\nZPOPMIN z\r\nSADD s a\r\n\
+              SMEMBERS s\r\nHSET h f v\r\nHGETALL h\r\nSUNION s\r\nZADD z 2 b 3 c\r\nBZPOPMIN z 1\r\nMULTI\r\n\
+              BZPOPMAX z 1\r\nSINTER s\r\nEXEC\r\nQUIT\r\n",
+        );
+    let received = String::from_utf8(client.read_to_end()).expect("text");
+    let expected = ":1\r\n,1.5\r\n*1\r\n*2\r\n$1\r\na\r\n,1.5\r\n*2\r\n$1\r\na\r\n,1.5\r\n:1\r\n~1\r\n$1\r\na\r\n\
+                    :1\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n~1\r\n$1\r\na\r\n:2\r\n*3\r\n$1\r\nz\r\n$1\r\nb\r\n,2\r\n\
+                    +OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n*3\r\n$1\r\nz\r\n$1\r\nc\r\n,3\r\n~1\r\n$1\r\na\r\n+OK\r\n";
+    assert!(received.ends_with(expected), "{received}");
+}
+
+#[test]
+fn waiting_clients_get_elements_in_order_or_time_out() {
+    let server = Standalone::new(4);
+    let mut pushing = TestClient::connect(&server);
+    let mut waiting = Vec::new();
+    for number in 0..3 {
+        let mut client = TestClient::connect(&server);
+        client.send_words("BLPOP other l 60");
+        waiting.push((number, client));
+    }
+    pushing.assert_replies(&[("RPUSH l 0 1 2", "3")]);
+    for (number, client) in &mut waiting {
+        assert_eq!(client.next_reply(), format!("[\"l\" \"{number}\"]"));
+    }
+    pushing.assert_replies(&[
+        ("BRPOP l 0.01", "nil"),
+        ("BLPOP l x", "ERR timeout is not a float or out of range"),
+        ("ZADD z 1 a", "1"),
+        ("BZPOPMIN l z 1", "[\"z\" \"a\" \"1\"]"),
+        ("RPUSH l a", "1"),
+        ("BLMOVE l l2 LEFT RIGHT 1", "\"a\""),
+        ("LRANGE l2 0 -1", "[\"a\"]"),
+    ]);
+}
+
+#[test]
+fn client_keeps_its_place_while_others_get_elements() {
+    let server = Standalone::new(4);
+    let mut pushing = TestClient::connect(&server);
+    let mut waiting = Vec::new();
+    for command in ["BLPOP l 60", "BRPOP other l 60", "BLMOVE l done LEFT LEFT 60", "BLPOP l l 60"] {
+        let mut client = TestClient::connect(&server);
+        client.send_words(command);
+        waiting.push(client);
+    }
+    // Those who wait for a list pass a key of another type.
+    pushing.assert_replies(&[("SET other text", "OK")]);
+    for (client, reply) in
+        waiting.iter_mut().zip(["[\"l\" \"a\"]", "[\"l\" \"a\"]", "\"a\"", "[\"l\" \"a\"]"])
+    {
+        pushing.assert_replies(&[("RPUSH l a", "1")]);
+        assert_eq!(client.next_reply(), reply);
+    }
+}
+
+#[test]
+fn union_that_is_too_large_leaves_its_target_as_it_was() {
+    let server = Standalone::new(1);
+    let mut client = TestClient::connect(&server);
+    for (key, member) in [("{t}a", "x"), ("{t}b", "y"), ("{t}c", "z"), ("{t}out", "old")] {
+        client.send_parts(&["SADD", key, &member.repeat(if key == "{t}out" { 1 } else { 400_000 })]);
+        assert_eq!(client.next_reply(), "1");
+    }
+    let reply = client.request("SUNIONSTORE {t}out {t}a {t}b {t}c");
+    assert!(reply.starts_with("ERR"), "{reply}");
+    assert_eq!(client.request("SMEMBERS {t}out"), "[\"old\"]");
+}
+
+/// Both wait for the same key, which becomes a list.
+#[test]
+fn element_is_not_announced_to_who_waits_for_another_type() {
+    let server = Standalone::new(4);
+    let mut clients = Vec::new();
+    for request in ["BZPOPMIN k 0", "BLPOP k 0"] {
+        let mut client = TestClient::connect(&server);
+        client.send_words(request);
+        clients.push(client);
+    }
+    let mut adding = TestClient::connect(&server);
+    adding.assert_replies(&[("RPUSH k x", "1")]);
+    assert!(!clients[1].is_waiting(), "it is woken at once");
+    assert_eq!(clients[1].next_reply(), "[\"k\" \"x\"]");
+}
+
+#[test]
+fn scan_goes_through_a_collection_that_no_reply_could_hold() {
+    let (mut client, value) = (TestClient::connect(&Standalone::new(1)), "v".repeat(10_000));
+    (0..1_000).for_each(|field| client.assert_replies(&[(&format!("HSET h {field} {value}"), "1")]));
+    let (mut cursor, mut fields) = ("0".to_owned(), 0);
+    for _ in 0..1_000 {
+        let page = client.request(&format!("HSCAN h {cursor}"));
+        fields += page.matches(&value).count();
+        cursor = page.split('"').nth(1).unwrap_or_else(|| panic!("{page}")).to_owned();
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert_eq!((&*cursor, fields), ("0", 1_000));
+}

@@ -1,0 +1,16 @@
+//! Tests of a front with its machine, through the bytes of its clients.
+
+mod channels;
+mod collections;
+mod commands;
+mod connections;
+mod groups;
+mod locks;
+mod order;
+mod sagas;
+mod script_limits;
+mod scripts;
+mod shared_locks;
+mod streams;
+mod support;
+mod users;

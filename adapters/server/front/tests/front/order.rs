@@ -1,0 +1,57 @@
+//! The order of a pipeline, and requests whose outcome is unknown. The simulator has these under faults.
+
+use crate::support::{TestClient, name_in_each_group};
+use quorate_server_sim::Standalone;
+
+/// The entries in all logs, whether or not they are durable.
+fn entries(server: &Standalone) -> u64 {
+    let groups = server.block_on(server.front().groups()).expect("it runs");
+    groups.iter().map(|(_, status)| status.last.get()).sum()
+}
+
+#[test]
+fn only_writes_of_one_group_are_in_flight_together() {
+    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+    let mut client = TestClient::connect(&server);
+    client.request(&format!("MSET {a} 0 {b} 0"));
+    for (next, in_flight) in [
+        (format!("INCR {a}"), 4),
+        (format!("INCR {b}"), 2),
+        (format!("GET {a}"), 2),
+        (format!("DEL {a} {b}"), 2),
+    ] {
+        server.set_disk_hangs(true);
+        let before = entries(&server);
+        client.send_bytes(format!("INCR {a}\r\nINCR {a}\r\n{next}\r\nINCR {a}\r\n").as_bytes());
+        assert!(client.is_waiting());
+        assert_eq!(entries(&server) - before, in_flight, "{next}");
+        server.set_disk_hangs(false);
+        assert!((0..4).all(|_| client.next_reply().trim_matches('"').parse::<u64>().is_ok()));
+    }
+}
+
+#[test]
+fn no_request_starts_while_an_earlier_one_may_still_take_effect() {
+    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+    let mut client = TestClient::connect(&server);
+    client.assert_replies(&[(&format!("SET {a} 0"), "OK")]);
+    server.set_disk_hangs(true);
+    assert!(client.request(&format!("INCR {a}")).starts_with("CLUSTERDOWN"));
+    let replies = client.pipeline(&[&format!("INCR {b}"), "PING", &format!("GET {a}")]);
+    assert!(
+        replies[0].starts_with("CLUSTERDOWN") && replies[1] == "PONG" && replies[2] == replies[0],
+        "{replies:?}"
+    );
+    server.set_disk_hangs(false);
+    client.assert_replies(&[(&format!("MGET {a} {b}"), "[\"1\" nil]")]);
+}
+
+#[test]
+fn only_transactions_in_doubt_are_listed_and_forced() {
+    TestClient::connect(&Standalone::new(4)).assert_replies(&[
+        ("QUORATE.TRANSACTIONS", "[]"),
+        ("QUORATE.FORCE n2.16 abort", "0"),
+        ("QUORATE.FORCE n2.17 maybe", "ERR outcome must be 'commit' or 'abort'"),
+        ("QUORATE.FORCE 17 abort", "ERR '17' is not a transaction ID such as n1.17"),
+    ]);
+}

@@ -1,0 +1,245 @@
+//! Clients of a cluster of servers, and the guarantees that they have.
+//!
+//! They work in rounds, each with keys and locks of its own, so that the [history](crate::history) of a round
+//! is short. In the end, one client reads what is left of all rounds.
+
+mod client;
+mod messages;
+
+use crate::history::{self, Entry, Outcome};
+use crate::model::{KEYS, LISTS, LOCKS, Operation};
+use crate::node::{Event, Server, Settings, SocketEvent, address};
+use client::{Client, Role};
+use messages::Messages;
+use quorate::cluster;
+use quorate::{Instant, NodeId, raft};
+use quorate_front::{Config, ScriptLimits, group_settings};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
+use std::time::Duration;
+
+/// Operations after which a round ends. The last pipeline and the final reads add some.
+const ROUND_LEN: usize = 24;
+/// The most that a connection may buffer, while its client asks for ten times as much.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
+
+type Context = WorkloadContext<Server>;
+
+quorate_sim::paths! {
+    /// Rare paths that many seeds must reach together.
+    pub(crate) enum Path {
+        /// A request failed, and may take effect.
+        Unconfirmed = "server: request without a known outcome",
+        /// A request failed without an effect.
+        Refused = "server: request refused",
+        /// A client sent a request for locks again, to another node.
+        Repeated = "server: acquire repeated on another node",
+        /// A watched key had changed.
+        Conflict = "server: transaction with a changed key",
+        /// A client that waited got an element.
+        Popped = "server: element for a blocked client",
+        /// A subscriber got a message.
+        Delivered = "server: message delivered",
+        /// A client asked for much, and did not read.
+        Flooded = "server: flood of a client that does not read",
+        /// A script ran until its limit.
+        Looped = "server: endless script",
+    }
+}
+
+/// What the clients share.
+struct World {
+    nodes: Vec<NodeId>,
+    rounds: Vec<Vec<Entry>>,
+    messages: Messages,
+    /// Numbers events, sockets and values.
+    count: u64,
+    is_healed: bool,
+    coverage: Coverage,
+}
+
+impl World {
+    const fn next_number(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    fn hit(&mut self, path: Path) {
+        self.coverage.hit(path as usize);
+    }
+
+    /// The round for a new pipeline.
+    fn round(&mut self) -> usize {
+        if self.rounds.last().is_none_or(|last| last.len() >= ROUND_LEN) {
+            self.rounds.push(Vec::new());
+        }
+        self.rounds.len() - 1
+    }
+
+    /// Records the outcome of an operation, and checks its round if that was the last one.
+    fn complete(&mut self, (round, at): (usize, usize), outcome: Outcome) -> Check {
+        let entries = &mut self.rounds[round];
+        entries[at].outcome = outcome;
+        let is_over = entries.len() >= ROUND_LEN || self.is_healed;
+        if is_over && entries.iter().all(|entry| entry.outcome != Outcome::Pending) {
+            history::check(round, entries)?;
+        }
+        Ok(())
+    }
+}
+
+/// The reads that show all that is left of a round.
+fn final_reads() -> Vec<Operation> {
+    let strings = Operation::GetAll(KEYS.into_iter().chain(LOCKS).collect());
+    [strings].into_iter().chain(LISTS.map(Operation::List)).collect()
+}
+
+pub(crate) struct Clients {
+    groups: u64,
+    max_job_micros: u64,
+    /// The names under which the machines know the nodes.
+    routes: Vec<NodeId>,
+    clients: Vec<Client>,
+    world: World,
+}
+
+impl Clients {
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut rng = SimRng::seeded(seed ^ 0x5E4F);
+        let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
+        roles.push(Role::Subscriber);
+        roles.extend((rng.below(16) == 0).then_some(Role::Hostile));
+        let coverage = Coverage::of(Path::NAMES);
+        Self {
+            groups: rng.choose(&[1, 2, 2, 3, 4]),
+            max_job_micros: rng.choose(&[0, 1_000, 50_000]),
+            routes: Vec::new(),
+            clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),
+            world: World {
+                nodes: Vec::new(),
+                rounds: Vec::new(),
+                messages: Messages::default(),
+                count: 0,
+                is_healed: false,
+                coverage,
+            },
+        }
+    }
+
+    /// Ends the connections that a function selects by node and socket.
+    fn disconnect(&mut self, is_lost: impl Fn((NodeId, u64)) -> bool) -> Check {
+        let mut lost = self.clients.iter_mut().filter(|client| client.socket().is_some_and(&is_lost));
+        lost.try_for_each(|client| client.on_disconnected(&mut self.world))
+    }
+}
+
+impl Workload<Server> for Clients {
+    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings {
+        let script_limits = ScriptLimits { time: Duration::MAX, steps: 2_000 };
+        let mut settings = Settings::new(node, nodes, Config { script_limits, ..Config::new(self.groups) });
+        // A run has few entries, and shall have snapshots.
+        settings.cluster.configure = |example, identity| {
+            let mut settings = group_settings(identity, example.groups[0].1.raft.election_timeout);
+            for (_, group) in &mut settings.groups {
+                (group.snapshot_entries, group.raft.trailing_entries) = (40, 8);
+            }
+            settings
+        };
+        Settings { max_job_micros: self.max_job_micros, ..settings }
+    }
+
+    fn on_start(&mut self, nodes: &[NodeId]) {
+        self.world.nodes = nodes.to_vec();
+        self.routes = nodes.iter().map(|node| cluster::route(&address(*node))).collect();
+    }
+
+    fn on_clients_start(&mut self, context: &mut Context) {
+        (0..self.clients.len() as u64)
+            .for_each(|client| context.set_timer(Duration::from_millis(100), client));
+    }
+
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
+        let client = &mut self.clients[timer as usize];
+        let pause = client.pause(&mut context.rng);
+        context.set_timer(pause, timer);
+        client.step(now, &mut self.world, context)
+    }
+
+    fn on_submitted(&mut self, _: At, socket: u64, answer: SubmitResult<Server>, _: &mut Context) -> Check {
+        if answer.ticket().is_some() { Ok(()) } else { self.disconnect(|(_, id)| id == socket) }
+    }
+
+    fn on_event(&mut self, at: At, event: Event<'_>, _: &mut Context) -> Check {
+        match event {
+            Event::Socket(socket, SocketEvent::Reply(bytes)) => {
+                let mut client =
+                    self.clients.iter_mut().filter(|client| client.socket() == Some((at.node, socket)));
+                client.try_for_each(|client| client.on_bytes(&bytes.0, &mut self.world))
+            }
+            Event::Socket(socket, SocketEvent::Closed(_)) => self.disconnect(|(_, id)| id == socket),
+            Event::Cluster(cluster::Event::Stopped(stop)) => {
+                Err(BrokenInvariant::new("replicas agree, and keep their data", format!("{at}: {stop:?}")))
+            }
+            Event::Cluster(_) | Event::Internal => Ok(()),
+        }
+    }
+
+    fn on_crash(&mut self, at: At, _: &mut Context) -> Check {
+        self.disconnect(|(node, _)| node == at.node)
+    }
+
+    fn recipient(&self, _: NodeId, route: NodeId) -> Option<NodeId> {
+        self.routes.iter().position(|known| *known == route).map(|at| NodeId::new(at as u64 + 1))
+    }
+
+    fn route(&self, node: NodeId) -> NodeId {
+        self.routes[node.get() as usize - 1]
+    }
+
+    fn after_step(&mut self, at: At, server: &Server) -> Check {
+        let bytes = server.buffered_bytes();
+        ensure(bytes <= MAX_BUFFERED_BYTES, "a connection takes bounded memory", || {
+            format!("{at} buffers {bytes} bytes")
+        })
+    }
+
+    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut Context) {
+        (self.world.nodes, self.world.is_healed) = (healthy.to_vec(), true);
+        self.clients[0].role = Role::Auditor { round: 0 };
+    }
+
+    fn check_liveness(
+        &mut self,
+        _: Instant,
+        _: &[(NodeId, &Server)],
+        _: &mut Context,
+    ) -> Result<Option<String>, BrokenInvariant> {
+        let (rounds, busy) =
+            (self.world.rounds.len(), self.clients.iter().filter(|client| client.is_waiting()).count());
+        let Role::Auditor { round } = self.clients[0].role else { unreachable!("the cluster is healed") };
+        Ok((round < rounds || busy > 0)
+            .then(|| format!("{round} of {rounds} rounds were read, {busy} clients wait")))
+    }
+
+    fn liveness_timeout(&self) -> Duration {
+        Duration::from_secs(60 + 2 * self.world.rounds.len() as u64)
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.world.coverage.clone()
+    }
+
+    fn view(&self, _: NodeId, server: &Server) -> NodeView {
+        let groups = || server.cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
+        let led = groups()
+            .filter(|(_, group)| group.status().role == raft::Role::Leader)
+            .map(|(id, _)| id.to_string());
+        let label = Some(led.collect::<Vec<_>>().join(", ")).filter(|led| !led.is_empty());
+        let view =
+            NodeView::labelled(label.map_or_else(|| "Follower".to_owned(), |led| format!("Leader of {led}")));
+        groups().fold(view, |view, (id, group)| {
+            view.field(id.to_string(), &format_args!("applied {}", group.applied()))
+        })
+    }
+}

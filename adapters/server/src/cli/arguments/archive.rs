@@ -1,0 +1,68 @@
+//! Arguments of the commands that copy data out of a cluster, and into one.
+
+use super::{Contact, NodeArgs, Output};
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct BackupArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<BackupCommand>,
+    /// File to write. It appears when it is complete.
+    #[arg(required = true, value_name = "FILE")]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) contact: Contact,
+    #[command(flatten)]
+    pub(crate) encryption: Encryption,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Check a backup completely, and show what it contains.
+    Inspect {
+        /// File to read.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        encryption: Encryption,
+        /// Output format [default: table].
+        #[arg(short, long, value_name = "FORMAT")]
+        output: Option<Output>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Encryption {
+    /// File with the key of an encrypted backup: 64 hexadecimal digits, such as `openssl rand -hex 32`
+    /// prints.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// Backup to read.
+    #[arg(value_name = "FILE")]
+    pub(crate) file: PathBuf,
+    #[command(flatten)]
+    pub(crate) encryption: Encryption,
+    #[command(flatten)]
+    pub(crate) node: NodeArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    #[command(flatten)]
+    pub(crate) contact: Contact,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ImportArgs {
+    /// File to read [default: standard input].
+    #[arg(value_name = "FILE")]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) contact: Contact,
+}

@@ -1,0 +1,216 @@
+//! `quorate certificates`: makes the certificates of a cluster and shows when they end.
+//!
+//! The directory of an authority has its `ca.crt` and `ca.key`, and for each node and user a subdirectory
+//! with the files for `--tls`. The first certificate in `ca.crt` is that of the authority that signs. While
+//! an authority is replaced, the old one follows it.
+
+use crate::cli::BoxError;
+use crate::cli::arguments::Output;
+use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
+use quorate_tokio::tls::{
+    AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
+};
+use serde::Serialize;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const DAY: Duration = Duration::from_secs(86_400);
+const ENDS_SOON_STATUS: u8 = 3;
+
+/// A line of the list.
+#[derive(Debug, Serialize)]
+struct Listed {
+    file: PathBuf,
+    owner: String,
+    hosts: Vec<String>,
+    issuer: String,
+    /// Seconds since 1970.
+    ends_at: u64,
+    days_left: u64,
+}
+
+pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
+    match &arguments.command {
+        None => return list(&arguments.directory.dir, arguments.output),
+        Some(CertificatesCommand::Issue { nodes, user, days, cluster, directory }) => {
+            issue(&directory.dir, nodes, user, *days, cluster)?;
+        }
+        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => {
+            let old = read(dir, AUTHORITY_FILE)?;
+            let owner = Certificate::read_all(&old)?.swap_remove(0).owner;
+            let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
+            let mut authorities = Authority::replace_key(dir, &cluster)?;
+            authorities.extend(old);
+            distribute(dir, &authorities)?;
+            println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
+        }
+        Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => remove_old_authority(dir)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &str) -> Result<(), BoxError> {
+    let authority = Authority::open(dir, cluster)?;
+    let mut wanted = Vec::new();
+    for node in nodes {
+        let hosts: Vec<_> = node.split(',').map(str::to_owned).collect();
+        wanted.push((name(&hosts[0].replace(':', "-"))?, hosts, Role::Node));
+    }
+    for user in users {
+        let user = name(user)?;
+        wanted.push((format!("user-{user}"), Vec::new(), Role::User(user)));
+    }
+    if wanted.is_empty() {
+        for (subdirectory, certificate) in issued(dir)? {
+            let role =
+                certificate.owner.map(|owner| owner.role).ok_or("a certificate was not made by quorate")?;
+            wanted.push((subdirectory, certificate.hosts, role));
+        }
+    }
+    if wanted.is_empty() {
+        return Err(
+            "name the hosts of the nodes, such as `quorate certificates issue host1 host2 host3`".into()
+        );
+    }
+    for (subdirectory, hosts, role) in wanted {
+        println!("{}: for {days} days", authority.issue(&subdirectory, hosts, role, days)?.display());
+    }
+    Ok(())
+}
+
+fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
+    let authorities = read(dir, AUTHORITY_FILE)?;
+    let newest = Certificate::read_all(&authorities)?.swap_remove(0);
+    if let Some((name, _)) = issued(dir)?.into_iter().find(|(_, one)| one.issuer != newest.subject) {
+        return Err(format!(
+            "the certificate in {} is from the old authority; call `quorate certificates issue`, and copy the new ones first",
+            dir.join(name).display()
+        )
+        .into());
+    }
+    let end = "-----END CERTIFICATE-----\n";
+    let text = str::from_utf8(&authorities)?;
+    let length = text.find(end).map_or(text.len(), |at| at + end.len());
+    distribute(dir, &authorities[..length])?;
+    println!("copy each {AUTHORITY_FILE} to its node or client");
+    Ok(())
+}
+
+/// Writes the certificates of the authorities into the directory and all its subdirectories.
+fn distribute(dir: &Path, authorities: &[u8]) -> Result<(), BoxError> {
+    for (subdirectory, _) in issued(dir)? {
+        write_file(&dir.join(subdirectory).join(AUTHORITY_FILE), authorities, false)?;
+    }
+    Ok(write_file(&dir.join(AUTHORITY_FILE), authorities, false)?)
+}
+
+/// The subdirectories of nodes and users, with their certificates.
+fn issued(dir: &Path) -> Result<Vec<(String, Certificate)>, BoxError> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if dir.join(&name).join(CERTIFICATE_FILE).exists() {
+            let certificate =
+                Certificate::read_all(&read(&dir.join(&name), CERTIFICATE_FILE)?)?.swap_remove(0);
+            found.push((name, certificate));
+        }
+    }
+    found.sort_by(|(one, _), (next, _)| one.cmp(next));
+    Ok(found)
+}
+
+fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
+    let now = SystemTime::now();
+    let line = |file: PathBuf, certificate: Certificate| Listed {
+        file,
+        owner: certificate.owner.map_or(certificate.subject, |owner| owner.to_string()),
+        hosts: certificate.hosts,
+        issuer: certificate.issuer,
+        ends_at: certificate.ends_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        days_left: certificate.ends_at.duration_since(now).unwrap_or_default().as_secs() / DAY.as_secs(),
+    };
+    let mut lines = Vec::new();
+    for file in [AUTHORITY_FILE, CERTIFICATE_FILE].into_iter().filter(|file| dir.join(file).exists()) {
+        let certificates = Certificate::read_all(&read(dir, file)?)?;
+        lines.extend(certificates.into_iter().map(|one| line(file.into(), one)));
+    }
+    lines.extend(
+        issued(dir)?.into_iter().map(|(name, one)| line(Path::new(&name).join(CERTIFICATE_FILE), one)),
+    );
+    match output {
+        Some(Output::Json) => println!("{}", serde_json::to_string(&lines)?),
+        None => {
+            println!("{:<28}  {:<10}  {:>9}  owner", "file", "ends", "days left");
+            for Listed { file, owner, hosts, ends_at, days_left, .. } in &lines {
+                let ends =
+                    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*ends_at)).to_string();
+                println!(
+                    "{:<28}  {}  {days_left:>9}  {owner} {}",
+                    file.display().to_string(),
+                    &ends[..10],
+                    hosts.join(" ")
+                );
+            }
+        }
+    }
+    let ends_soon = lines.iter().any(|line| line.days_left < RENEWAL_TIME.as_secs() / DAY.as_secs());
+    Ok(if ends_soon { ExitCode::from(ENDS_SOON_STATUS) } else { ExitCode::SUCCESS })
+}
+
+fn read(dir: &Path, file: &str) -> Result<Vec<u8>, String> {
+    let path = dir.join(file);
+    fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_tokio::tls::{KEY_FILE, Owner};
+    use std::os::unix::fs::PermissionsExt;
+    use tempfile::TempDir;
+
+    #[test]
+    fn authority_is_replaced_without_a_moment_in_which_a_certificate_is_unknown() {
+        let directory = TempDir::new().expect("a directory");
+        let dir = directory.path();
+        let issuers = || {
+            let issued = issued(dir).expect("valid certificates");
+            issued.into_iter().map(|(name, one)| (name, one.issuer)).collect::<Vec<_>>()
+        };
+        let authorities = |name: &str| {
+            let known = Certificate::read_all(&read(&dir.join(name), AUTHORITY_FILE).expect("it was made"));
+            known.expect("valid").into_iter().map(|one| one.subject).collect::<Vec<_>>()
+        };
+        issue(dir, &["host,10.0.0.1".to_owned()], &["ann".to_owned()], 90, "billing").expect("it is new");
+        let [old] = &authorities("host")[..] else { panic!("one authority") };
+        let both = |issuer: &str| ["host", "user-ann"].map(|name| (name.to_owned(), issuer.to_owned()));
+        assert_eq!(issuers(), both(old));
+
+        let add = CertificatesCommand::AddCa { directory: Directory { dir: dir.to_owned() } };
+        let arguments = |command| CertificatesArgs {
+            command: Some(command),
+            directory: Directory { dir: dir.to_owned() },
+            output: None,
+        };
+        run(&arguments(add)).expect("it can sign");
+        let [new, kept] = &authorities("user-ann")[..] else { panic!("two authorities") };
+        assert!(kept == old && new != old);
+        assert!(remove_old_authority(dir).is_err(), "its certificates are still in use");
+        issue(dir, &[], &[], 90, "").expect("all are known");
+        assert_eq!(issuers(), both(new));
+        remove_old_authority(dir).expect("no certificate needs it");
+        assert_eq!(authorities("host"), std::slice::from_ref(new));
+
+        let certificate = Certificate::read_all(&read(&dir.join("host"), CERTIFICATE_FILE).expect("a file"));
+        let certificate = &certificate.expect("valid")[0];
+        assert_eq!(
+            certificate.owner.as_ref().map(Owner::to_string).as_deref(),
+            Some("quorate://billing/node")
+        );
+        assert_eq!(certificate.hosts, ["host", "10.0.0.1"]);
+        let key = fs::metadata(dir.join("host").join(KEY_FILE)).expect("a file");
+        assert_eq!(key.permissions().mode() & 0o777, 0o600);
+    }
+}

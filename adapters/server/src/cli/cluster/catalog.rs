@@ -1,0 +1,23 @@
+//! `quorate metrics`: lists the metrics of a node.
+
+use crate::cli::arguments::{MetricsArgs, Output};
+use quorate_server::METRICS;
+use serde_json::json;
+
+/// Prints the name, type, label and meaning of each metric.
+pub(crate) fn list_metrics(arguments: &MetricsArgs) {
+    match arguments.output {
+        Some(Output::Json) => {
+            let metric = |metric: &quorate_tokio::prometheus::Metric<_>| {
+                let (name, kind) = (metric.name, metric.kind());
+                json!({ "name": name, "type": kind, "label": metric.label, "help": metric.help })
+            };
+            println!("{}", json!(METRICS.iter().map(metric).collect::<Vec<_>>()));
+        }
+        None => {
+            for metric in METRICS {
+                println!("{:<39} {:<9}  {}\n    {}", metric.name, metric.kind(), metric.label, metric.help);
+            }
+        }
+    }
+}

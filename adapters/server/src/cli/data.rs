@@ -1,0 +1,5 @@
+//! Subcommands that copy data out of a cluster, or into one.
+
+pub(crate) mod archive;
+pub(crate) mod export;
+pub(crate) mod recover;

@@ -1,0 +1,130 @@
+//! `quorate backup` and `quorate restore`.
+
+mod file;
+
+use crate::cli::BoxError;
+use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
+use crate::cli::client::{Client, field, number, send_request, transfer_leaderships, with_timeout};
+use crate::cli::cluster::membership::check_votes;
+use crate::cli::data::recover::begin_cluster;
+use crate::cli::endpoint::Endpoint;
+use crate::cli::node::prepare::{check_unused, new_cluster_id};
+use crate::cli::node::settings::NodeSettings;
+use crate::cli::node::stop;
+use file::{Key, open};
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use quorate_server::{BackupHeader, check_backup, restore_backup};
+use quorate_tokio::backup::{NewBackup, explain};
+use redis_protocol::resp2::types::OwnedFrame;
+use std::path::Path;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// Time limit for one block.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which the node has to become the leader of all groups, and the pause between two attempts.
+const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAD_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Writes a backup, or shows one.
+pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
+    let BackupArgs { command, file, contact, encryption } = arguments;
+    match (command, file) {
+        (Some(BackupCommand::Inspect { file, encryption, output }), _) => {
+            inspect(file, &Key::read(encryption)?, *output)
+        }
+        (None, Some(file)) => {
+            let (node, key, stopped) = (contact.node()?, Key::read(encryption)?, stop::requested()?);
+            let created = tokio::select! {
+                created = create(&node, file, &key) => created,
+                () = stopped => Err("it was interrupted".into()),
+            };
+            created.map_err(|error| format!("no backup was written: {error}").into())
+        }
+        (None, None) => unreachable!("the file is required"),
+    }
+}
+
+async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
+    let mut file = NewBackup::create(path, key.0.as_ref())?;
+    let mut client = Client::connect(connect).await.map_err(|error| format!("{connect}: {error}"))?;
+    let first = begin(&mut client, connect).await?;
+    let header: BackupHeader = serde_json::from_slice(&first)?;
+    file.blocks.write_block(&first)?;
+    let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
+    let progress = ProgressBar::new(header.groups.iter().map(|group| group.bytes).sum()).with_style(style);
+    while let Some(block) = next_block(&mut client).await? {
+        file.blocks.write_block(&block)?;
+        progress.inc(block.len() as u64);
+    }
+    progress.finish_and_clear();
+    let bytes = file.finish()?;
+    let keys: u64 = header.groups.iter().map(|group| group.keys).sum();
+    println!("{}: {keys} keys, {}", path.display(), HumanBytes(bytes));
+    Ok(())
+}
+
+/// Makes the node the leader of all groups, and gets the first block from it.
+async fn begin(client: &mut Client, connect: &Endpoint) -> Result<Vec<u8>, BoxError> {
+    let status = send_request(connect, &["QUORATE.STATUS"]).await?;
+    let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
+    check_votes(connect, id).await?;
+    let started = Instant::now();
+    loop {
+        match next_block(client).await {
+            Ok(first) => return Ok(first.ok_or("the node sent an empty backup")?),
+            Err(error) if !error.to_string().starts_with("TRYAGAIN") => return Err(error),
+            Err(_) if started.elapsed() > LEAD_TIMEOUT => {
+                let reason = "a group has no majority, so its leadership cannot move to the node, or another backup takes long";
+                return Err(format!("{reason}; see `quorate status`").into());
+            }
+            Err(_) => {}
+        }
+        transfer_leaderships(connect, id).await?;
+        tokio::time::sleep(LEAD_INTERVAL).await;
+    }
+}
+
+/// Returns `None` after the last block.
+async fn next_block(client: &mut Client) -> Result<Option<Vec<u8>>, BoxError> {
+    match with_timeout(BLOCK_TIMEOUT, client.request(&["QUORATE.BACKUP"])).await? {
+        OwnedFrame::BulkString(block) => Ok(Some(block)),
+        OwnedFrame::Null => Ok(None),
+        OwnedFrame::Error(error) => Err(error.into()),
+        _ => Err("unexpected reply; is this a quorate node?".into()),
+    }
+}
+
+fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
+    let header = check(path, key)?;
+    if let Some(Output::Json) = output {
+        println!("{}", serde_json::to_string(&header)?);
+        return Ok(());
+    }
+    let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
+    println!("Backup of cluster {}, made by release {} at {created}\n", header.cluster, header.release);
+    println!("group        keys         size  last entry");
+    for (group, content) in header.groups.iter().enumerate() {
+        let size = HumanBytes(content.bytes).to_string();
+        println!("{group:>5}  {:>10}  {size:>11}  {:>10}", content.keys, content.last.index.get());
+    }
+    Ok(())
+}
+
+/// Reads the whole file, and loads each group.
+fn check(path: &Path, key: &Key) -> Result<BackupHeader, BoxError> {
+    let backup = open(path, key)?;
+    let header = backup.header().clone();
+    check_backup(backup).map_err(|error| explain(path, &error))?;
+    Ok(header)
+}
+
+/// Prepares the first node of a new cluster with the data of a backup.
+pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
+    let RestoreArgs { file, encryption, node } = arguments;
+    let key = Key::read(&encryption)?;
+    // Before anything is written.
+    check(&file, &key)?;
+    check_unused(&node.data)?;
+    let id = restore_backup(open(&file, &key)?, new_cluster_id(), &node.peer_address, &node.data)?;
+    begin_cluster(&node.data, id, &NodeSettings::prepared(&node))
+}

@@ -1,0 +1,61 @@
+//! Files of backups, and those with their keys.
+
+use crate::cli::arguments::Encryption;
+use quorate_server::{BackupReader, open_backup};
+use quorate_tokio::backup::{BackupKey, explain};
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+
+/// The key of encrypted backups, or none.
+pub(super) struct Key(pub(super) Option<BackupKey>);
+
+impl Key {
+    pub(super) fn read(Encryption { key }: &Encryption) -> Result<Self, String> {
+        let Some(path) = key else { return Ok(Self(None)) };
+        let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let key = parse_key(text.trim()).ok_or_else(|| {
+            format!(
+                "{} has no key of 64 hexadecimal digits; `openssl rand -hex 32` prints one",
+                path.display()
+            )
+        })?;
+        Ok(Self(Some(key)))
+    }
+}
+
+fn parse_key(digits: &str) -> Option<BackupKey> {
+    let (high, low) = digits.split_at_checked(32).filter(|(_, low)| low.len() == 32)?;
+    let decode = |half| u128::from_str_radix(half, 16).ok().map(u128::to_be_bytes);
+    [decode(high)?, decode(low)?].concat().try_into().ok()
+}
+
+/// Opens a backup and reads its header.
+pub(super) fn open(path: &Path, Key(key): &Key) -> Result<BackupReader<impl Read + use<>>, String> {
+    File::open(path).and_then(|file| open_backup(file, key.as_ref())).map_err(|error| {
+        let remedy = if key.is_some() {
+            "is not encrypted; omit --key"
+        } else {
+            "is encrypted; name the file with its key in --key"
+        };
+        if error.kind() == ErrorKind::InvalidInput {
+            format!("{} {remedy}", path.display())
+        } else {
+            explain(path, &error)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_key;
+
+    #[test]
+    fn key_has_64_hexadecimal_digits() {
+        let digits = "000102030405060708090a0b0c0d0e0f101112131415161718191A1B1C1D1E1F";
+        assert_eq!(parse_key(digits), Some(std::array::from_fn(|at| at as u8)));
+        for wrong in ["", &digits[1..], &format!("{digits}0"), &digits.replace('0', "x"), &"ä".repeat(32)] {
+            assert_eq!(parse_key(wrong), None, "{wrong}");
+        }
+    }
+}

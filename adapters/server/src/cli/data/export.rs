@@ -1,0 +1,370 @@
+//! `quorate export` and `quorate import`: keys and values as lines of JSON.
+
+use crate::cli::BoxError;
+use crate::cli::arguments::{ExportArgs, ImportArgs};
+use crate::cli::client::{Client, items, number, text};
+use crate::cli::endpoint::Endpoint;
+use quorate_kv::keyspace::parts;
+use quorate_server::ExportedKey;
+use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Keys that are requested or written at a time. Their requests fit into the buffers of a connection.
+const BATCH: usize = 32;
+/// Number of databases.
+const DATABASES: u8 = 16;
+/// Maximum length of a line: a key and a value that consist of control characters.
+const MAX_LINE_BYTES: u64 = 4 << 20;
+/// Attempts at a write that a busy node refuses, and the pause between them.
+const MAX_ATTEMPTS: usize = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum number of requests in a transaction that adds elements to a collection, and of elements in one of
+/// them. Even, as fields have values.
+const MAX_ADDED: usize = 1000;
+/// Maximum length of a value for `RESTORE`.
+const MAX_VALUE_BYTES: usize = 512 << 10;
+/// How often the export of a collection begins again because it has changed.
+const MAX_RESTARTS: usize = 3;
+
+type Request = Vec<Vec<u8>>;
+
+/// How a line of the input is written.
+enum Entry {
+    /// In any order with other lines.
+    Key(Request),
+    /// After the line before.
+    Elements(Vec<Request>),
+}
+
+/// Prints all keys.
+pub(crate) async fn export(ExportArgs { contact }: &ExportArgs) -> Result<(), BoxError> {
+    let mut client = connect(&contact.node()?).await?;
+    let mut output = BufWriter::new(io::stdout().lock());
+    for database in 0..DATABASES {
+        reply(client.request(&["SELECT", &database.to_string()]).await?)?;
+        let mut cursor = "0".to_owned();
+        loop {
+            let scanned = reply(client.request(&["SCAN", &cursor, "COUNT", "100"]).await?)?;
+            let Some([next, keys]) = items(&scanned) else { return Err("unexpected reply to SCAN".into()) };
+            let keys: Vec<_> =
+                items(keys).unwrap_or_default().iter().filter_map(OwnedFrame::as_bytes).collect();
+            for keys in keys.chunks(BATCH) {
+                print_values(&mut client, database, keys, &mut output).await?;
+            }
+            cursor = text(next).ok_or("unexpected reply to SCAN")?;
+            if cursor == "0" {
+                break;
+            }
+        }
+    }
+    Ok(output.flush()?)
+}
+
+async fn print_values(
+    client: &mut Client,
+    database: u8,
+    keys: &[&[u8]],
+    output: &mut impl Write,
+) -> Result<(), BoxError> {
+    for key in keys {
+        client.send(&[b"GET", *key]).await?;
+        client.send(&[b"PTTL", *key]).await?;
+    }
+    let mut received = Vec::new();
+    for key in keys {
+        received.push((*key, client.receive().await?, client.receive().await?));
+    }
+    for (key, mut value, remaining) in received {
+        let dump = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
+        if dump {
+            value = client.request(&[b"DUMP", key]).await?;
+        }
+        let is_large = matches!(&value, OwnedFrame::Error(error) if error.contains("value is longer"));
+        let value = match value {
+            OwnedFrame::BulkString(value) => value,
+            _ if is_large => Vec::new(),
+            // The key has expired or was deleted.
+            absent => match reply(absent)? {
+                OwnedFrame::Null => continue,
+                _ => return Err("unexpected reply to DUMP".into()),
+            },
+        };
+        let expires_at = match reply(remaining)? {
+            OwnedFrame::Integer(-1) => None,
+            OwnedFrame::Integer(remaining @ 0..) => Some(unix_millis().saturating_add_signed(remaining)),
+            _ => continue,
+        };
+        let key = ExportedKey { database, key: key.to_vec(), value, dump, continues: false, expires_at };
+        if is_large {
+            print_elements(client, key, output).await?;
+        } else {
+            print(&key, output)?;
+        }
+    }
+    Ok(())
+}
+
+fn print(key: &ExportedKey, output: &mut impl Write) -> Result<(), BoxError> {
+    serde_json::to_writer(&mut *output, key)?;
+    Ok(output.write_all(b"\n")?)
+}
+
+/// Prints several lines for a large collection. If it changes meanwhile, they begin again, and an import
+/// replaces the earlier ones.
+async fn print_elements(
+    client: &mut Client,
+    mut key: ExportedKey,
+    output: &mut impl Write,
+) -> Result<(), BoxError> {
+    let (mut position, mut first, mut restarts) = (0, None, 0);
+    loop {
+        let from = position.to_string();
+        let dumped = reply(client.request(&[b"DUMP", &key.key[..], b"FROM", from.as_bytes()]).await?)?;
+        let Some([next, revision, OwnedFrame::BulkString(value)]) = items(&dumped) else {
+            // It was deleted, so an import has to delete it.
+            key.expires_at = Some(0);
+            return print(&key, output);
+        };
+        let (next, revision) = (number(next).ok_or("unexpected reply to DUMP")?, number(revision));
+        if position == 0 {
+            first = revision;
+        } else if revision != first && restarts < MAX_RESTARTS {
+            (position, restarts) = (0, restarts + 1);
+            continue;
+        }
+        (key.value, key.continues) = (value.clone(), position > 0);
+        print(&key, output)?;
+        position = next;
+        if position == 0 {
+            break;
+        }
+    }
+    if restarts == MAX_RESTARTS {
+        let name = key.key.escape_ascii();
+        eprintln!(
+            "quorate: '{name}' changed all the time while it was exported, so elements may be missing or repeated"
+        );
+    }
+    Ok(())
+}
+
+/// Writes the keys in a file, or on standard input.
+pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<(), BoxError> {
+    let mut input: Box<dyn BufRead> = match file {
+        Some(file) => {
+            let opened =
+                File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
+            Box::new(BufReader::new(opened))
+        }
+        None => Box::new(io::stdin().lock()),
+    };
+    let mut client = connect(&contact.node()?).await?;
+    let (mut number, mut first, mut keys) = (0_u64, 1, 0);
+    let (mut selected, mut requests) = (0, Vec::new());
+    loop {
+        let entry = next_entry(&mut input, &mut number);
+        let joins_others = match &entry {
+            // Refused requests are repeated after the others, so a batch has each key once.
+            Ok(Some((database, Entry::Key(request)))) => {
+                let is_new = requests.iter().all(|other: &Request| other.get(1) != request.get(1));
+                *database == selected && requests.len() < BATCH && is_new
+            }
+            _ => false,
+        };
+        // The lines before an invalid one are written, too.
+        if !joins_others {
+            write(&mut client, &requests).await.map_err(|error| {
+                format!("{error}; of the lines from {first} to {}, some were not written", number - 1)
+            })?;
+            keys += requests.len();
+            requests.clear();
+            first = number;
+        }
+        let entry =
+            entry.map_err(|error| format!("line {number}: {error}; all lines before it were written"))?;
+        let Some((database, entry)) = entry else { break };
+        if database != selected {
+            reply(client.request(&["SELECT", &database.to_string()]).await?)?;
+            selected = database;
+        }
+        match entry {
+            Entry::Key(request) => requests.push(request),
+            Entry::Elements(requests) => {
+                for requests in requests.chunks(MAX_ADDED) {
+                    let written = write_at_once(&mut client, requests).await;
+                    written.map_err(|error| format!("{error}; line {number} was not written completely"))?;
+                }
+            }
+        }
+    }
+    println!("{keys} keys written");
+    Ok(())
+}
+
+/// Reads the next line that is not blank, and counts all lines in `number`. Returns `None` at the end.
+fn next_entry(input: &mut impl BufRead, number: &mut u64) -> Result<Option<(u8, Entry)>, BoxError> {
+    loop {
+        *number += 1;
+        let mut line = String::new();
+        if input.take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
+            return Ok(None);
+        }
+        if !line.trim().is_empty() {
+            return parse(&line).map(Some);
+        }
+    }
+}
+
+fn parse(line: &str) -> Result<(u8, Entry), BoxError> {
+    let ExportedKey { database, key, value, dump, continues, expires_at } = serde_json::from_str(line)?;
+    let delete = vec![b"DEL".to_vec(), key.clone()];
+    let request = match expires_at {
+        Some(at) if at <= unix_millis() => delete,
+        // One element can be longer than a value for `RESTORE`.
+        at if continues || dump && value.len() > MAX_VALUE_BYTES => {
+            let added = add_elements(&key, &value).ok_or("the value is no collection")?;
+            let expire = at.map(|at| vec![b"PEXPIREAT".to_vec(), key, at.to_string().into_bytes()]);
+            let requests = (!continues).then_some(delete).into_iter().chain(added);
+            // If the key has expired since the line before, the last request deletes the elements.
+            return Ok((database, Entry::Elements(requests.chain(expire).collect())));
+        }
+        at if dump => {
+            let at = at.unwrap_or(0).to_string().into_bytes();
+            vec![b"RESTORE".to_vec(), key, at, value, b"REPLACE".to_vec(), b"ABSTTL".to_vec()]
+        }
+        Some(at) => {
+            vec![b"SET".to_vec(), key, value, b"PXAT".to_vec(), at.to_string().into_bytes()]
+        }
+        None => vec![b"SET".to_vec(), key, value],
+    };
+    Ok((database, Entry::Key(request)))
+}
+
+/// The requests that add the elements of a dumped collection to a key. `None` if it is malformed.
+fn add_elements(key: &[u8], dump: &[u8]) -> Option<Vec<Request>> {
+    let (kind, encoded) = dump.split_first()?;
+    let mut all: Vec<_> = parts(encoded).map(<[u8]>::to_vec).collect();
+    let command = match kind {
+        1 => "HSET",
+        2 => "RPUSH",
+        3 => "SADD",
+        4 => {
+            for [member, score] in all.as_chunks_mut().0 {
+                *score = format!("{:e}", f64::from_le_bytes(score.as_slice().try_into().ok()?)).into();
+                std::mem::swap(member, score);
+            }
+            "ZADD"
+        }
+        5 => {
+            let add = |[id, fields]: &[Vec<u8>; 2]| {
+                let id = u128::from_le_bytes(id.as_slice().try_into().ok()?);
+                let id = format!("{}-{}", id >> 64, id as u64).into_bytes();
+                let fields = parts(fields).map(<[u8]>::to_vec);
+                Some([b"XADD".to_vec(), key.to_vec(), id].into_iter().chain(fields).collect())
+            };
+            // The first part describes the stream.
+            return all.get(1..)?.as_chunks().0.iter().map(add).collect();
+        }
+        _ => return None,
+    };
+    let request = |added: &[Vec<u8>]| [&[command.into(), key.to_vec()], added].concat();
+    Some(all.chunks(MAX_ADDED).map(request).collect())
+}
+
+/// Sends all requests, and those again that a busy node refuses.
+async fn write(client: &mut Client, requests: &[Vec<Vec<u8>>]) -> Result<(), BoxError> {
+    let mut refused: Vec<_> = requests.iter().collect();
+    for _ in 0..MAX_ATTEMPTS {
+        for request in &refused {
+            client.send(request).await?;
+        }
+        let mut again = Vec::new();
+        for request in refused {
+            match reply(client.receive().await?) {
+                Err(error) if error.to_string().starts_with("TRYAGAIN") => again.push(request),
+                done => _ = done?,
+            }
+        }
+        if again.is_empty() {
+            return Ok(());
+        }
+        refused = again;
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Err("the node is busy".into())
+}
+
+/// Executes all requests in a transaction. Tries again if a busy node refuses it.
+async fn write_at_once(client: &mut Client, requests: &[Request]) -> Result<(), BoxError> {
+    for _ in 0..MAX_ATTEMPTS {
+        client.send(&["MULTI"]).await?;
+        for request in requests {
+            client.send(request).await?;
+        }
+        client.send(&["EXEC"]).await?;
+        for _ in 0..=requests.len() {
+            reply(client.receive().await?)?;
+        }
+        match reply(client.receive().await?) {
+            Ok(OwnedFrame::Array(replies)) => {
+                return replies.into_iter().try_for_each(|done| reply(done).map(drop));
+            }
+            Err(error) if error.to_string().starts_with("TRYAGAIN") => tokio::time::sleep(RETRY_DELAY).await,
+            refused => return refused.map(drop),
+        }
+    }
+    Err("the node is busy".into())
+}
+
+async fn connect(node: &Endpoint) -> Result<Client, BoxError> {
+    Client::connect(node).await.map_err(|error| format!("{node}: {error}").into())
+}
+
+/// Turns an error reply into an error.
+fn reply(frame: OwnedFrame) -> Result<OwnedFrame, BoxError> {
+    match frame {
+        OwnedFrame::Error(error) => Err(error.into()),
+        frame => Ok(frame),
+    }
+}
+
+fn unix_millis() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(line: &str) -> Vec<Vec<String>> {
+        let requests = match parse(line).expect("a valid line").1 {
+            Entry::Key(request) => vec![request],
+            Entry::Elements(requests) => requests,
+        };
+        let text = |part: &Vec<u8>| String::from_utf8_lossy(part).into_owned();
+        requests.iter().map(|request| request.iter().map(text).collect()).collect()
+    }
+
+    #[test]
+    fn collection_is_restored() {
+        let restored = texts(r#"{"key":"key","value":"bytes","dump":true}"#);
+        assert_eq!(restored, [["RESTORE", "key", "0", "bytes", "REPLACE", "ABSTTL"]]);
+    }
+
+    #[test]
+    fn expired_key_is_deleted() {
+        assert_eq!(texts(r#"{"key":"key","value":"old","expires_at":1}"#), [["DEL", "key"]]);
+    }
+
+    #[test]
+    fn elements_are_added_and_expire() {
+        let line = r#"{"key":"key","value":"\u0002\u0001\u0000\u0000\u0000a","dump":true,"continues":true,"expires_at":"#;
+        let added = texts(&format!("{line}9999999999999}}"));
+        assert_eq!(added, [["RPUSH", "key", "a"], ["PEXPIREAT", "key", "9999999999999"]]);
+        assert!(parse(r#"{"key":"key","value":"text","continues":true}"#).is_err());
+    }
+}

@@ -1,0 +1,202 @@
+//! The register of a lock on several stores, each an acceptor (CASPaxos: D. Rystsov, 2018). The rules are in
+//! [`quorate::paxos::synod`].
+
+use super::store::{Answer, Request, Store};
+use crate::cli::endpoint::Endpoint;
+use futures_util::future::join_all;
+use quorate::Rng;
+use quorate::paxos::lock::Lock;
+use quorate::paxos::synod::{Ballot, Proposer, Reader};
+use quorate::quorum::{NodeSet, Quorum};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+
+/// Longest pause after the first failed attempt, and after any. It doubles with each attempt.
+const BACKOFF_MILLIS: (u64, u64) = (10, 320);
+
+/// A client of the stores.
+#[derive(Debug)]
+pub(super) struct Register {
+    quorum: Quorum,
+    rng: Rng,
+    /// Number of this client as a proposer.
+    proposer: u16,
+    /// Highest ballot that this client has used or seen.
+    highest: Ballot,
+    /// The last value that this client has proposed, with its ballot. The next ballot is reserved.
+    chosen: Option<(Ballot, Lock)>,
+    /// The latest request, with its number. A store that is slow skips earlier ones.
+    requests: watch::Sender<(u64, Request)>,
+    answers: mpsc::Receiver<(u64, usize, Result<Answer, String>)>,
+    /// The last error of each store that has not answered since.
+    errors: BTreeMap<usize, String>,
+}
+
+impl Register {
+    /// Connects to the stores.
+    ///
+    /// # Errors
+    /// Two of them are the same server, or no majority can keep the lock.
+    pub(super) async fn open(
+        urls: &[Endpoint],
+        lock: &str,
+        store_timeout: Duration,
+        mut rng: Rng,
+    ) -> Result<Self, String> {
+        let count = urls.len();
+        if count > NodeSet::MAX_NODES {
+            return Err(format!("--on lists {count} stores; {} are possible", NodeSet::MAX_NODES));
+        }
+        let mut stores: Vec<_> =
+            urls.iter().map(|url| Store::new(url.clone(), lock, store_timeout)).collect();
+        let checks = join_all(stores.iter_mut().map(Store::check)).await;
+        let (mut usable, mut servers, mut errors) = (NodeSet::EMPTY, BTreeMap::new(), BTreeMap::new());
+        for ((at, url), check) in urls.iter().enumerate().zip(checks) {
+            match check {
+                Ok(id) => {
+                    usable.insert(at);
+                    if let Some(other) = id.and_then(|id| servers.insert(id, url)) {
+                        return Err(format!(
+                            "{other} and {url} are the same server or cluster; name independent ones"
+                        ));
+                    }
+                }
+                Err(error) => {
+                    errors.insert(at, error);
+                }
+            }
+        }
+        let quorum = Quorum::new(NodeSet::first(count));
+        let (requests, _) = watch::channel((0, Request::Read));
+        let (answer, answers) = mpsc::channel(count);
+        let (proposer, highest, chosen) = (rng.next() as u16, Ballot::ZERO, None);
+        let register = Self { quorum, rng, proposer, highest, chosen, requests, answers, errors };
+        if !quorum.is_met(usable) {
+            let (usable, errors) = (usable.len(), register.errors());
+            return Err(format!(
+                "only {usable} of {count} stores can be used, which is no majority ({errors})"
+            ));
+        }
+        for error in register.errors.values() {
+            tracing::warn!("{error}; the other stores are a majority, and keep the lock");
+        }
+        for (at, store) in stores.into_iter().enumerate() {
+            tokio::spawn(serve(at, store, register.requests.subscribe(), answer.clone()));
+        }
+        Ok(register)
+    }
+
+    /// The errors of all stores that do not answer.
+    pub(super) fn errors(&self) -> String {
+        self.errors.values().map(String::as_str).collect::<Vec<_>>().join("; ")
+    }
+
+    /// The lock, if a majority of the stores agrees on it.
+    pub(super) async fn read(&mut self) -> Option<Lock> {
+        let mut reader = Reader::new(self.quorum);
+        self.ask(Request::Read, |store, answer| {
+            reader.on_answer(store, answer.acceptor.accepted(), *answer.acceptor.value());
+            reader.chosen().is_some() || reader.is_lost()
+        })
+        .await;
+        reader.chosen().copied()
+    }
+
+    /// Changes the lock. Returns it as it is afterwards, or as an error if it does not allow the change.
+    ///
+    /// Ends when a majority has accepted. If the caller drops the future before, the change may still take
+    /// effect. It must have no further effect when it is repeated.
+    pub(super) async fn change(
+        &mut self,
+        mut change: impl FnMut(&Lock) -> Option<Lock>,
+    ) -> Result<Lock, Lock> {
+        let reserved = self.chosen.take().map(|(ballot, lock)| Proposer::reserved(ballot, self.quorum, lock));
+        let mut proposer = reserved.unwrap_or_else(|| self.next_proposer());
+        let (mut longest_pause, most) = BACKOFF_MILLIS;
+        loop {
+            // A ballot is never used again, also if nobody has answered.
+            self.highest = self.highest.max(proposer.ballot());
+            if !proposer.has_quorum() {
+                self.ask(Request::Prepare(proposer.ballot()), |store, Answer { result, acceptor }| {
+                    match result {
+                        Ok(()) => proposer.on_promise(store, acceptor.accepted(), *acceptor.value()),
+                        Err(conflict) => proposer.on_conflict(store, conflict),
+                    }
+                    proposer.has_quorum() || proposer.is_lost()
+                })
+                .await;
+            }
+            if proposer.has_quorum() {
+                let changed = change(proposer.value());
+                // Another client may have left this value unfinished, so it is proposed again before it is
+                // returned.
+                let lock = changed.unwrap_or(*proposer.value());
+                proposer.propose(lock);
+                self.ask(Request::Accept(proposer.ballot(), lock), |store, Answer { result, .. }| {
+                    match result {
+                        Ok(()) => proposer.on_accepted(store),
+                        Err(conflict) => proposer.on_conflict(store, conflict),
+                    }
+                    proposer.has_quorum() || proposer.is_lost()
+                })
+                .await;
+                if proposer.has_quorum() {
+                    self.chosen = Some((proposer.ballot(), lock));
+                    return changed.ok_or(lock);
+                }
+            }
+            sleep(Duration::from_millis(self.rng.below(longest_pause))).await;
+            longest_pause = most.min(2 * longest_pause);
+            proposer = self.next_proposer();
+        }
+    }
+
+    fn next_proposer(&self) -> Proposer<Lock> {
+        Proposer::new(self.highest.next(self.proposer), self.quorum)
+    }
+
+    /// Sends a request to all stores. Returns when `count` does, or when each store has answered or failed.
+    async fn ask(&mut self, request: Request, mut count: impl FnMut(usize, Answer) -> bool) {
+        let number = self.requests.borrow().0 + 1;
+        self.requests.send_replace((number, request));
+        // Each store has a receiver, and answers the latest request once.
+        let mut waiting = self.requests.receiver_count();
+        while waiting > 0
+            && let Some((answered, store, answer)) = self.answers.recv().await
+        {
+            if answered != number {
+                continue;
+            }
+            waiting -= 1;
+            match answer {
+                Ok(answer) => {
+                    self.errors.remove(&store);
+                    self.highest = self.highest.max(answer.acceptor.promised());
+                    if count(store, answer) {
+                        return;
+                    }
+                }
+                Err(error) => {
+                    self.errors.insert(store, error);
+                }
+            }
+        }
+    }
+}
+
+/// Passes requests to a store until the register is dropped.
+async fn serve(
+    at: usize,
+    mut store: Store,
+    mut requests: watch::Receiver<(u64, Request)>,
+    answers: mpsc::Sender<(u64, usize, Result<Answer, String>)>,
+) {
+    while requests.changed().await.is_ok() {
+        let (number, request) = *requests.borrow_and_update();
+        let answer = store.ask(request).await;
+        // Fails if the register has been dropped.
+        let _ = answers.send((number, at, answer)).await;
+    }
+}

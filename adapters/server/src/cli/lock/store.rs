@@ -1,0 +1,178 @@
+//! A store that keeps an acceptor of the lock: Redis, Valkey, or a quorate node.
+//!
+//! The store knows no rules. The client reads the state of the acceptor from a key, applies the rule, and
+//! writes the new state if the key is unchanged. The state never returns to an earlier one, since each change
+//! raises the promised ballot.
+
+use super::cell;
+use crate::cli::client::{Client, text};
+use crate::cli::endpoint::Endpoint;
+use quorate::paxos::lock::Lock;
+use quorate::paxos::synod::{Acceptor, Ballot, Conflict};
+use redis_protocol::resp2::types::OwnedFrame;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// `SET key new IFEQ old` for servers before Redis 8.4 and Valkey 9.
+const COMPARE_AND_SET: &str =
+    "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('SET', KEYS[1], ARGV[2])";
+
+/// A request to an acceptor.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Request {
+    Read,
+    Prepare(Ballot),
+    Accept(Ballot, Lock),
+}
+
+/// The result of a request, and the state of the acceptor after it.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) result: Result<(), Conflict>,
+    pub(super) acceptor: Acceptor<Lock>,
+}
+
+/// One key of a store, and a connection to it.
+#[derive(Debug)]
+pub(super) struct Store {
+    url: Endpoint,
+    key: String,
+    /// Time limit for an answer.
+    timeout: Duration,
+    connection: Option<Client>,
+}
+
+impl Store {
+    pub(super) fn new(url: Endpoint, lock: &str, timeout: Duration) -> Self {
+        Self { url, key: format!("quorate-lock:{lock}"), timeout, connection: None }
+    }
+
+    /// Checks that the store can keep the lock. Returns the ID of its cluster or process, if it has one.
+    ///
+    /// # Errors
+    /// The URL of the store, and what to do.
+    pub(super) async fn check(&mut self) -> Result<Option<String>, String> {
+        let checked = timeout(self.timeout, self.try_check()).await;
+        checked.unwrap_or_else(|_| Err("it does not answer".to_owned())).map_err(|why| self.describe(&why))
+    }
+
+    /// Sends a request to the acceptor.
+    ///
+    /// # Errors
+    /// The URL of the store, and what to do. The request may have had an effect, or still have one.
+    pub(super) async fn ask(&mut self, request: Request) -> Result<Answer, String> {
+        let answer = timeout(self.timeout, self.try_ask(request)).await;
+        answer.unwrap_or_else(|_| Err("it does not answer".to_owned())).map_err(|why| self.describe(&why))
+    }
+
+    fn describe(&self, error: &str) -> String {
+        format!("{}: {error}", self.url)
+    }
+
+    async fn try_check(&mut self) -> Result<Option<String>, String> {
+        let mut client = self.connect().await?;
+        let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        if field("role") == Some("slave") {
+            return Err("it is a replica; name its primary".to_owned());
+        }
+        if field("aof_enabled") == Some("0") {
+            tracing::warn!(
+                "{} forgets locks when it restarts, and then two clients can hold one: configure it with \
+                 'appendonly yes' and 'appendfsync always'",
+                self.url
+            );
+        }
+        self.connection = Some(client);
+        self.try_ask(Request::Read).await?;
+        // A node without a cluster has the key 0.
+        let cluster = field("cluster").filter(|key| key.bytes().any(|digit| digit != b'0'));
+        Ok(cluster.or_else(|| field("run_id")).map(str::to_owned))
+    }
+
+    async fn connect(&self) -> Result<Client, String> {
+        let mut client = Client::connect(&self.url).await.map_err(|error| advise(error.to_string()))?;
+        if self.url.database > 0 {
+            send(&mut client, &["SELECT", &self.url.database.to_string()]).await?;
+        }
+        Ok(client)
+    }
+
+    async fn try_ask(&mut self, request: Request) -> Result<Answer, String> {
+        // If this future is dropped before the reply, the connection is closed with it and not used again.
+        let mut client = match self.connection.take() {
+            Some(client) => client,
+            None => self.connect().await?,
+        };
+        // Ends when the caller drops the future, if other clients change the key all the time.
+        loop {
+            let old = match send(&mut client, &["GET", &self.key]).await? {
+                OwnedFrame::Null => None,
+                value => Some(text(&value).unwrap_or_default()),
+            };
+            let before = old.as_deref().map_or(Some(Acceptor::default()), cell::decode).ok_or_else(|| {
+                format!(
+                    "its key '{}' has a value that this version of `quorate lock` does not write",
+                    self.key
+                )
+            })?;
+            let mut acceptor = before;
+            let result = match request {
+                Request::Read => Ok(()),
+                Request::Prepare(ballot) => acceptor.prepare(ballot),
+                Request::Accept(ballot, lock) => acceptor.accept(ballot, lock),
+            };
+            let new = cell::encode(&acceptor);
+            if acceptor == before || self.compare_and_set(&mut client, old.as_deref(), &new).await? {
+                self.connection = Some(client);
+                return Ok(Answer { result, acceptor });
+            }
+        }
+    }
+
+    /// Returns false if the key has another value than `old`.
+    async fn compare_and_set(
+        &self,
+        client: &mut Client,
+        old: Option<&str>,
+        new: &str,
+    ) -> Result<bool, String> {
+        let key = self.key.as_str();
+        let reply = match old {
+            None => send(client, &["SET", key, new, "NX"]).await?,
+            Some(old) => {
+                // Rule stores.unchanged: The state of an acceptor is replaced only if no other client has
+                // changed it.
+                let request = &["SET", key, new, "IFEQ", old];
+                match send(client, request).await {
+                    Err(error) if error.starts_with("ERR syntax error") => {
+                        send(client, &["EVAL", COMPARE_AND_SET, "1", key, old, new]).await?
+                    }
+                    reply => reply?,
+                }
+            }
+        };
+        Ok(reply != OwnedFrame::Null)
+    }
+}
+
+/// Sends a request. An error reply becomes an error, with advice.
+async fn send(client: &mut Client, request: &[&str]) -> Result<OwnedFrame, String> {
+    match client.request(request).await {
+        Ok(OwnedFrame::Error(error)) => Err(advise(error)),
+        reply => reply.map_err(|error| error.to_string()),
+    }
+}
+
+/// Adds to an error what to do.
+fn advise(error: String) -> String {
+    let advice = match error.split(' ').next().unwrap_or_default() {
+        "NOAUTH" | "WRONGPASS" => "write its URL as redis://USER:PASSWORD@HOST:PORT",
+        "NOPERM" => "the user needs GET, SET, EVAL and INFO, and keys that begin with 'quorate-lock:'",
+        "READONLY" => "name its primary",
+        "MOVED" | "ASK" => "name servers that do not belong to a Redis Cluster",
+        "WRONGTYPE" => "another program uses the key of the lock",
+        _ => return error,
+    };
+    format!("{error}; {advice}")
+}

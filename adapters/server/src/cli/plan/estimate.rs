@@ -1,0 +1,156 @@
+//! The model of a cluster under load.
+
+use super::queueing::Queue;
+use super::show::{grouped, time};
+use crate::cli::arguments::PlanArgs;
+use serde::Serialize;
+use std::time::Duration;
+
+/// Part of the time that cores may be busy. Above it, waiting times rise steeply.
+const MAX_UTILIZATION: f64 = 0.8;
+const MAX_CORES: u32 = 64;
+/// The highest rate of writes that this project has measured. More cores do not raise it without end, since
+/// the consensus of a node uses one.
+const MEASURED_WRITES: f64 = 62_000.0;
+/// Common links in Mbit/s. Half of a link is left for headers, snapshots and bursts.
+const LINKS: [u32; 5] = [100, 1_000, 10_000, 25_000, 100_000];
+
+/// The machines for a load, if it can be served. Times are in seconds.
+#[derive(Debug, Serialize)]
+pub(super) struct Estimate {
+    pub(super) met: bool,
+    /// Reasons why the load cannot be served in time, each with a way out.
+    pub(super) problems: Vec<String>,
+    pub(super) nodes: u16,
+    pub(super) cores_per_node: u32,
+    pub(super) busy_cores: f64,
+    /// Mean core time of a request.
+    pub(super) service_time: f64,
+    /// Part of the requests that wait for a core.
+    pub(super) waiting_probability: f64,
+    /// Values that a leader sends.
+    pub(super) sent_mbit: f64,
+    /// `None` if no common link suffices.
+    pub(super) link_mbit: Option<u32>,
+    /// The longest time of a sync that meets the target; not positive if none is short enough.
+    pub(super) longest_sync: f64,
+    pub(super) mean_latency: f64,
+    pub(super) requests_in_flight: f64,
+    pub(super) p99: Latency,
+    /// From the measurements, if there are any.
+    pub(super) measured: Option<Scaling>,
+}
+
+/// 99th percentile of the time that a write takes; of a read, if there are no writes.
+#[derive(Debug, Serialize)]
+pub(super) struct Latency {
+    pub(super) processor: f64,
+    pub(super) network: f64,
+    pub(super) disk: f64,
+    pub(super) total: f64,
+}
+
+/// The fitted curve.
+#[derive(Debug, Serialize)]
+pub(super) struct Scaling {
+    pub(super) peak_rate: f64,
+    /// `None` if the rate is a limit that is not reached.
+    pub(super) peak_clients: Option<f64>,
+    /// Clients that reach the planned rate, if any number does.
+    pub(super) clients: Option<f64>,
+}
+
+impl Estimate {
+    /// Assumes that one node serves all clients and leads all groups, which can happen after failures.
+    pub(super) fn new(load: &PlanArgs, sync_time: Duration) -> Self {
+        let (rate, writes) = (load.rate, load.writes);
+        let [target, network, sync, write_time, read_time] =
+            [load.p99, load.round_trip, sync_time, load.write_time, load.read_time]
+                .map(|time| time.as_secs_f64());
+        let nodes = 2 * load.survive + 1;
+
+        let network = if nodes > 1 { network } else { 0.0 };
+        // The log is a batch server: a write waits for the sync in progress, and then for its own.
+        let disk = if writes > 0.0 { 2.0 * sync } else { 0.0 };
+        let service_time = writes * write_time + (1.0 - writes) * read_time;
+        let busy_cores = rate * service_time;
+        let queue = choose_queue(busy_cores, service_time, target - network - disk);
+        let processor = queue.response_time(0.99);
+        let p99 = Latency { processor, network, disk, total: processor + network + disk };
+        // A write arrives in the middle of a sync on average.
+        let mean_latency = queue.mean_response_time() + network + writes * 1.5 * sync;
+
+        let copies = writes * f64::from(nodes - 1) + (1.0 - writes);
+        let sent_mbit = rate * copies * f64::from(load.value_bytes) * 8.0 / 1e6;
+        let mut estimate = Self {
+            met: false,
+            problems: Vec::new(),
+            nodes,
+            cores_per_node: queue.servers(),
+            busy_cores,
+            service_time,
+            waiting_probability: queue.waiting_probability(),
+            sent_mbit,
+            link_mbit: LINKS.into_iter().find(|link| sent_mbit <= f64::from(*link) / 2.0),
+            longest_sync: (target - processor - network) / 2.0,
+            mean_latency,
+            requests_in_flight: rate * mean_latency,
+            p99,
+            measured: load.measured.map(|curve| {
+                let (peak_rate, peak_clients) = curve.peak();
+                Scaling { peak_rate, peak_clients, clients: curve.load_for(rate) }
+            }),
+        };
+        estimate.problems = estimate.find_problems(load);
+        estimate.met = estimate.problems.is_empty();
+        estimate
+    }
+
+    fn find_problems(&self, load: &PlanArgs) -> Vec<String> {
+        let (target, mut problems) = (load.p99.as_secs_f64(), Vec::new());
+        if self.p99.total > target {
+            problems.push(match self.longest_sync {
+                sync if sync > 0.0 && load.writes > 0.0 => {
+                    format!("use disks that sync within {}", time(sync))
+                }
+                _ => format!("move the nodes closer together, or allow {}", time(self.p99.total)),
+            });
+        }
+        if self.cores_per_node > MAX_CORES {
+            problems.push(format!("no node has {} cores: use several clusters", self.cores_per_node));
+        }
+        if self.link_mbit.is_none() {
+            problems.push("no link is fast enough: use smaller values or several clusters".to_owned());
+        }
+        match &self.measured {
+            Some(Scaling { peak_rate, clients: None, .. }) => {
+                problems.push(format!(
+                    "the measured peak is {}/s: use faster nodes or several clusters",
+                    grouped(*peak_rate)
+                ));
+            }
+            // Little's law: the time of a request is the number in progress divided by the rate.
+            Some(Scaling { clients: Some(clients), .. }) if clients / load.rate > target => {
+                problems.push(format!(
+                    "the measured cluster takes {} at this rate: use faster nodes",
+                    time(clients / load.rate)
+                ))
+            }
+            None if load.rate * load.writes > MEASURED_WRITES => problems.push(format!(
+                "above {} writes/s, measure your cluster, and use --measured",
+                grouped(MEASURED_WRITES)
+            )),
+            Some(_) | None => {}
+        }
+        problems
+    }
+}
+
+/// The queue with the fewest cores that are not too busy, or a few more if that meets the target.
+fn choose_queue(busy_cores: f64, service_time: f64, target: f64) -> Queue {
+    let fewest = (busy_cores / MAX_UTILIZATION).ceil().max(1.0) as u32;
+    let queue =
+        |cores| Queue::new(cores, busy_cores, service_time).expect("at most 80 % of the cores are busy");
+    let enough = (fewest..fewest + 8).map(queue).find(|queue| queue.response_time(0.99) <= target);
+    enough.unwrap_or_else(|| queue(fewest))
+}

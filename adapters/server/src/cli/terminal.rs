@@ -1,0 +1,144 @@
+//! The terminal of `quorate dev`: a table that is redrawn in place, and single keys as input.
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rustix::process::getpgrp;
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
+};
+use std::io::{self, IsTerminal, Read, Write};
+use tokio::sync::mpsc;
+
+/// Keys that were pressed and not handled yet. The terminal buffers any further ones.
+const MAX_PENDING_KEYS: usize = 16;
+/// Ctrl-C as a byte: the terminal does not turn it into a signal while [`Keyboard`] exists.
+const CTRL_C: u8 = 3;
+/// Terminal height if the terminal does not report one.
+const DEFAULT_HEIGHT: usize = 24;
+
+/// A style of text, with its code in ECMA-48.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Colour {
+    Faint = 2,
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+}
+
+/// A text in a colour, unless the user has set `NO_COLOR`.
+pub(crate) fn paint(colour: Colour, text: &str) -> String {
+    let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    if is_plain || text.is_empty() { text.to_owned() } else { format!("\x1b[{}m{text}\x1b[0m", colour as u8) }
+}
+
+/// Text that stays at the bottom of the terminal. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct LiveText(ProgressBar);
+
+impl LiveText {
+    /// `None` if standard output is no terminal.
+    pub(crate) fn open() -> Option<Self> {
+        io::stdout().is_terminal().then(|| {
+            let style = ProgressStyle::with_template("{msg}");
+            let text = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
+            Self(text.with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner())))
+        })
+    }
+
+    /// Replaces the text.
+    pub(crate) fn show(&self, lines: &[String]) {
+        self.0.set_message(lines.join("\n"));
+    }
+
+    /// Number of lines that fit on the terminal.
+    pub(crate) fn height() -> usize {
+        tcgetwinsize(io::stdout()).ok().map_or(DEFAULT_HEIGHT, |size| match size.ws_row {
+            0 => DEFAULT_HEIGHT,
+            rows => usize::from(rows),
+        })
+    }
+}
+
+/// Writes log lines to standard error, above the live text if there is one.
+#[derive(Debug)]
+pub(crate) struct LogWriter(pub(crate) Option<LiveText>);
+
+impl Write for LogWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.0 {
+            Some(text) => text.0.suspend(|| io::stderr().write(bytes)),
+            None => io::stderr().write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
+/// A key that has a meaning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Key {
+    /// `1` to `9`.
+    Node(u64),
+    /// `q` or Ctrl-C.
+    Quit,
+}
+
+impl Key {
+    fn parse(byte: u8) -> Option<Self> {
+        match byte {
+            b'1'..=b'9' => Some(Self::Node(u64::from(byte - b'0'))),
+            b'q' | b'Q' | CTRL_C => Some(Self::Quit),
+            _ => None,
+        }
+    }
+}
+
+/// Standard input without line editing and echo. Dropping it restores the terminal, also during a panic.
+pub(crate) struct Keyboard {
+    original: Termios,
+    keys: mpsc::Receiver<Key>,
+}
+
+impl Keyboard {
+    /// `None` if standard input is no terminal, or belongs to another job of the shell.
+    pub(crate) fn open() -> Option<Self> {
+        // A background job that changed the terminal would be stopped by the system.
+        if tcgetpgrp(io::stdin()).ok() != Some(getpgrp()) {
+            return None;
+        }
+        let original = tcgetattr(io::stdin()).ok()?;
+        let mut unbuffered = original.clone();
+        // Without `ISIG`, no key ends or suspends the process before the terminal is restored.
+        unbuffered.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG);
+        unbuffered.special_codes[SpecialCodeIndex::VMIN] = 1;
+        unbuffered.special_codes[SpecialCodeIndex::VTIME] = 0;
+        tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered).ok()?;
+        let (pressed, keys) = mpsc::channel(MAX_PENDING_KEYS);
+        // A thread of its own: a pending read would keep the runtime from shutting down.
+        std::thread::spawn(move || {
+            let bytes = io::stdin().lock().bytes().map_while(Result::ok);
+            for key in bytes.filter_map(Key::parse) {
+                if pressed.blocking_send(key).is_err() {
+                    return;
+                }
+            }
+        });
+        Some(Self { original, keys })
+    }
+
+    /// The next key; pending for ever after the end of the input.
+    pub(crate) async fn next(&mut self) -> Key {
+        match self.keys.recv().await {
+            Some(key) => key,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for Keyboard {
+    fn drop(&mut self) {
+        // A terminal that was closed needs no restoring.
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.original);
+    }
+}

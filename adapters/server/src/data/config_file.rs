@@ -1,0 +1,111 @@
+//! Configuration files: options of a command in TOML.
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, Command};
+use std::error::Error;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+/// The options in a configuration file, which the definition of the command allows.
+#[derive(Debug)]
+pub struct ConfigFile(Vec<Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    /// ID of the argument.
+    id: String,
+    value: String,
+    /// The option as it would be on a command line. `None` for a flag that is not set.
+    argument: Option<String>,
+}
+
+impl ConfigFile {
+    /// Parses the text of a file. Checks each option by itself, then all of them together. Those that the
+    /// command requires may be missing.
+    ///
+    /// # Errors
+    /// What is wrong, after the name of the file and the line.
+    pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, String> {
+        let table = DeTable::parse(text).map_err(|error| format!("{name}: {error}"))?;
+        let command = command.clone().mut_args(|argument| argument.required(false));
+        let mut entries = Vec::new();
+        for (key, value) in table.get_ref() {
+            let line = text[..key.span().start].matches('\n').count() + 1;
+            let entry = Entry::parse(key.get_ref(), value, text, &command);
+            entries.push(entry.map_err(|error| format!("{name}:{line}: {error}"))?);
+        }
+        match check(&command, entries.iter().filter_map(|entry| entry.argument.as_deref())) {
+            Err(error) if error.kind() == ErrorKind::ArgumentConflict => Err(format!("{name}: {error}")),
+            Ok(()) | Err(_) => Ok(Self(entries)),
+        }
+    }
+
+    /// Makes the values the defaults of the command's options.
+    #[must_use]
+    pub fn set_defaults(self, command: Command) -> Command {
+        self.0.into_iter().fold(command, |command, Entry { id, value, .. }| {
+            command.mut_arg(id, |argument| argument.required(false).default_value(value))
+        })
+    }
+}
+
+impl Entry {
+    fn parse(
+        key: &str,
+        value: &Spanned<DeValue<'_>>,
+        source: &str,
+        command: &Command,
+    ) -> Result<Self, String> {
+        let known = command.get_arguments().find(|argument| argument.get_long() == Some(key));
+        let known = known.ok_or_else(|| unknown(key, command))?;
+        let value = value_text(value, source)
+            .ok_or("the value must be a text, a number, true or false, or a list")?;
+        let argument = match value.as_str() {
+            "false" if is_flag(known) => None,
+            "true" if is_flag(known) => Some(format!("--{key}")),
+            _ => Some(format!("--{key}={value}")),
+        };
+        match check(command, argument.as_deref()) {
+            // It needs another option, which may be anywhere.
+            Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
+                let reason = error.source().map(|reason| format!(": {reason}")).unwrap_or_default();
+                Err(format!("invalid value '{value}' for `{key}`{reason}"))
+            }
+            Ok(()) | Err(_) => Ok(Self { id: known.get_id().to_string(), value, argument }),
+        }
+    }
+}
+
+fn is_flag(argument: &Arg) -> bool {
+    matches!(argument.get_action(), ArgAction::SetTrue)
+}
+
+fn check<'a>(command: &'a Command, arguments: impl IntoIterator<Item = &'a str>) -> Result<(), clap::Error> {
+    let arguments = [command.get_name()].into_iter().chain(arguments);
+    command.clone().try_get_matches_from(arguments).map(|_| ())
+}
+
+/// The value as on a command line, where a list has commas.
+fn value_text(value: &Spanned<DeValue<'_>>, source: &str) -> Option<String> {
+    match value.get_ref() {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) => {
+            Some(source[value.span()].to_owned())
+        }
+        DeValue::Array(items) => {
+            let items: Option<Vec<_>> = items.iter().map(|item| value_text(item, source)).collect();
+            Some(items?.join(","))
+        }
+        DeValue::Datetime(_) | DeValue::Table(_) => None,
+    }
+}
+
+fn unknown(key: &str, command: &Command) -> String {
+    let error = check(command, [&*format!("--{key}")]).err();
+    let similar = error.as_ref().and_then(|error| error.get(ContextKind::SuggestedArg));
+    let hint = match similar {
+        Some(similar) => format!("did you mean `{}`?", similar.to_string().trim_start_matches('-')),
+        None => format!("`quorate {} --help` lists all options", command.get_name()),
+    };
+    format!("unknown option `{key}`; {hint}")
+}

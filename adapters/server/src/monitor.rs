@@ -1,0 +1,8 @@
+//! Measurements, metrics, health checks and the status page.
+
+pub(crate) mod disk;
+pub(crate) mod http;
+pub(crate) mod metrics;
+pub(crate) mod observation;
+pub(crate) mod observed_node;
+pub(crate) mod round_trips;

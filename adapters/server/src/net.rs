@@ -1,0 +1,7 @@
+//! Runs a node and its front, and moves the bytes of clients.
+
+mod host;
+pub(crate) mod replica;
+pub(crate) mod server;
+mod socket;
+mod tls;

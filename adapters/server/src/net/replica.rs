@@ -1,0 +1,178 @@
+//! One node of a cluster, and its front.
+
+use super::host::{FrontDriver, Program};
+use crate::monitor::disk::report_disk;
+use crate::monitor::round_trips::{self, RoundTrips};
+use quorate::cluster;
+use quorate_front::{Config, Front, Host, Machine, Release, cluster_settings};
+use quorate_tokio::tls::Tls;
+use quorate_tokio::{Builder, DiskStorage, Handle, Limits, Node, StartError, StopReason};
+use ring::rand::{self, SystemRandom};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::runtime;
+use tokio::sync::watch;
+
+/// Longest pause between two attempts to connect to a peer.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Settings of a [`Replica`].
+#[derive(Debug)]
+pub struct ReplicaConfig {
+    /// The addresses of the node, and how it finds its cluster. The server sets the version and the limit of
+    /// members.
+    pub cluster: cluster::Config,
+    /// Socket for connections from peers.
+    pub listener: TcpListener,
+    /// Certificates for the connections to peers and from them. `None` if they are not encrypted.
+    pub tls: Option<Arc<Tls>>,
+    /// Data directory of this node.
+    pub disk: DiskStorage,
+    /// Time after which a silent client is disconnected.
+    pub idle_timeout: Option<Duration>,
+    /// The versions of the commands.
+    pub release: Release,
+}
+
+impl ReplicaConfig {
+    /// A node of this release, without TLS.
+    #[must_use]
+    pub const fn new(cluster: cluster::Config, listener: TcpListener, disk: DiskStorage) -> Self {
+        Self { cluster, listener, tls: None, disk, idle_timeout: None, release: Release::THIS }
+    }
+}
+
+/// A node that runs under one ID after the other, with a front for each. Dropping it stops the node as a
+/// crash would.
+#[derive(Debug)]
+pub struct Replica {
+    node: Node<Machine>,
+    config: Config,
+    fronts: watch::Sender<Arc<Front>>,
+    pub(super) program: Arc<Program>,
+    pub(super) round_trips: RoundTrips,
+}
+
+impl Replica {
+    /// Starts a node from its data directory.
+    ///
+    /// # Errors
+    /// The stored state cannot be read or restored.
+    pub fn start(
+        config: ReplicaConfig,
+    ) -> futures_util::future::BoxFuture<'static, Result<Self, StartError>> {
+        // Each crate that awaits an `async fn` compiles it again, and this one contains the whole machine.
+        Box::pin(async move {
+            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, release } = config;
+            let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
+            let (measured, space) = watch::channel(None);
+            let program = Arc::new(Program::new(space));
+            let front = new_front(&program, config);
+            let (fronts, latest) = watch::channel(Arc::clone(&front));
+            let node = Builder::<Machine>::new(cluster_settings(cluster, release))
+                .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
+                .companion(FrontDriver { program: Arc::clone(&program), front, fronts: latest });
+            let node = if let Some(tls) = tls { node.security(tls) } else { node };
+            let (data, listener) = (disk.directory().to_owned(), listener.into_std());
+            let start = async {
+                let listener = listener.and_then(TcpListener::from_std);
+                node.listener(
+                    listener.map_err(|source| StartError::Listen { address: "a socket".into(), source })?,
+                )
+                .start(disk)
+                .await
+            };
+            let node = node_runtime().spawn(start).await.map_err(|_| StartError::RestorePanicked)??;
+            let (handle, round_trips) =
+                (program.node.get_or_init(|| node.handle().clone()), RoundTrips::default());
+            tokio::spawn(report_disk(handle.clone(), data, measured));
+            tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
+            let replica = Self { node, config, fronts, program, round_trips };
+            if replica.groups() != config.groups {
+                replica.renew();
+            }
+            Ok(replica)
+        })
+    }
+
+    /// The front for the present ID of the node, or for its first one.
+    #[must_use]
+    pub fn front(&self) -> Arc<Front> {
+        Arc::clone(&self.fronts.borrow())
+    }
+
+    /// Ends the front, and makes one for the next ID of the node.
+    pub fn renew(&self) {
+        self.fronts
+            .send_replace(new_front(&self.program, Config { groups: self.groups(), ..self.config }))
+            .end();
+        // A node that stops for good may do so only after its front has ended.
+        if self.program.has_stopped.load(Ordering::SeqCst) {
+            self.front().end();
+        }
+        self.program.wake();
+    }
+
+    /// The groups of the cluster, or the expected ones while the node has none.
+    fn groups(&self) -> u64 {
+        Some(self.handle().status().borrow().groups)
+            .filter(|groups| *groups > 0)
+            .unwrap_or(self.config.groups)
+    }
+
+    /// Waits until the node has stopped, and returns the reason; or until it needs [another
+    /// front](Self::renew).
+    pub async fn ended(&self) -> Option<StopReason> {
+        self.front().ended().await;
+        match self.handle().inspect(|_| ()).await {
+            Ok(()) | Err(StopReason::NotMember) => None,
+            Err(reason) => Some(reason),
+        }
+    }
+
+    /// Transfers the leadership of all groups to other nodes, as far as that is possible within six election
+    /// timeouts. Call it before the clients of a node that stops are disconnected.
+    pub async fn resign(&self) {
+        self.handle().hand_over().await;
+    }
+
+    /// Stops the node after its accepted writes are durable. Pending requests fail with an error.
+    pub async fn shutdown(&self) -> StopReason {
+        self.handle().shutdown().await
+    }
+
+    /// Stops the node as a crash would, and waits until its storage is closed. Takes effect when the last
+    /// clone of the `Arc` is dropped, so the caller stops the servers of this replica first.
+    pub async fn kill(self: Arc<Self>) -> StopReason {
+        let handle = self.handle().clone();
+        drop(self);
+        handle.stopped().await
+    }
+
+    pub(super) const fn handle(&self) -> &Handle<Machine> {
+        self.node.handle()
+    }
+}
+
+fn new_front(program: &Arc<Program>, config: Config) -> Arc<Front> {
+    let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
+    Arc::new(Front::new(program.clone(), config, &secret.expose()))
+}
+
+/// The thread of the nodes of this process. It runs its tasks in the order in which they become ready, so all
+/// requests that have arrived share one step of a machine.
+pub(super) fn node_runtime() -> &'static runtime::Handle {
+    static RUNTIME: LazyLock<runtime::Handle> = LazyLock::new(|| {
+        let runtime =
+            runtime::Builder::new_current_thread().enable_all().build().expect("the system has a poller");
+        let (handle, thread) =
+            (runtime.handle().clone(), std::thread::Builder::new().name("quorate-node".into()));
+        thread
+            .spawn(move || runtime.block_on(std::future::pending::<()>()))
+            .expect("the system can start threads");
+        handle
+    });
+    &RUNTIME
+}
