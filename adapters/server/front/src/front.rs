@@ -134,13 +134,13 @@ impl Front {
 
     /// Lets requests look at the machine.
     pub fn after_poll(&self, cluster: &Cluster<Machine>) {
-        self.node().inspect_all(cluster);
+        self.node().end_step(cluster);
     }
 
     /// The time of the next step, if nothing asks for one before.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        self.node().timers.deadline()
+        self.node().deadline()
     }
 
     /// Lets all connections end, after the replies to their requests in flight.
