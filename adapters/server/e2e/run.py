@@ -35,6 +35,7 @@ from operation.addresses import addresses
 from operation.backup import backup
 from operation.bootstrap import bootstrap
 from operation.config import config
+from operation.costs import costs
 from operation.dev import dev
 from operation.distance import distance
 from operation.formats import formats
@@ -813,6 +814,7 @@ def main():
         "clients": clients,
         "locks": functools.partial(clients, only_locks=True),
         "distance": distance,
+        "costs": costs,
         "page": page,
         "dask": functools.partial(jobs, options=["--dask"]),
         "late-writes": functools.partial(fencing, holders=1000),
@@ -822,7 +824,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, and `client-libraries` and `redis-py` what `.ci/deep` installs"
+    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep` installs"
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
@@ -833,7 +835,7 @@ def main():
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
-    long = ("locks", "stores", "distance", "page", "dask", "late-writes", "client-libraries", "redis-py")
+    long = ("locks", "stores", "distance", "costs", "page", "dask", "late-writes", "client-libraries", "redis-py")
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):

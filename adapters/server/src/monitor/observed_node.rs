@@ -123,7 +123,8 @@ pub struct HeldLock {
     /// The time for which it has held the lock.
     #[serde(serialize_with = "as_seconds")]
     pub held_for: Duration,
-    /// Seconds until a key expires. A key has no session and no age, and its value is the secret of its holder.
+    /// Seconds until a key expires. A key has no session and no age, and its value is the secret of its
+    /// holder.
     pub key_expires_in: Option<u64>,
     /// Number of holders.
     pub holders: usize,

@@ -22,7 +22,8 @@ use std::time::Duration;
 /// Time between two looks at the requests whose clients have given up.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Requests in flight from which on new ones [wait for others](Requests::is_collecting), and their longest wait.
+/// Requests in flight from which on new ones [wait for others](Requests::is_collecting), and their longest
+/// wait.
 const BUSY_REQUESTS: usize = 8;
 const MAX_COLLECTING: Duration = Duration::from_millis(2);
 
@@ -44,13 +45,14 @@ pub(super) struct Requests {
     in_flight: HashMap<Ticket, Client, BuildHasherDefault<DefaultHasher>>,
     operations: Vec<(cluster::Ticket<Ticket>, Operator)>,
     /// The time at which the queue goes to the machine at the latest.
-collects_until: Option<Instant>,
-has_ended: bool,
+    collects_until: Option<Instant>,
+    has_ended: bool,
 }
 
 impl Requests {
-    /// Returns true if the queue should grow before it goes to the machine. Each batch costs messages and a sync on every node,
-    /// whatever its size. So a busy node has few batches in flight, as in Nagle's algorithm (RFC 896).
+    /// Returns true if the queue should grow before it goes to the machine. Each batch costs messages and a
+    /// sync on every node, whatever its size. So a busy node has few batches in flight, as in Nagle's
+    /// algorithm (RFC 896).
     fn is_collecting(&self) -> bool {
         self.in_flight.len() >= BUSY_REQUESTS && (1..self.in_flight.len()).contains(&self.queue.len())
     }
@@ -331,12 +333,13 @@ impl Node {
     /// Passes the queued work to the machine.
     pub(crate) fn submit_all(&self, now: Instant, cluster: &mut Cluster<Machine>) {
         let requests = &mut *self.requests.lock();
-if requests.is_collecting() && now < *requests.collects_until.get_or_insert(now.after(MAX_COLLECTING)) {
-    return;
-}
-requests.collects_until = None;
-let Requests { queue, in_flight, operations, .. } = requests;
-for work in queue.drain(..) {
+        if requests.is_collecting() && now < *requests.collects_until.get_or_insert(now.after(MAX_COLLECTING))
+        {
+            return;
+        }
+        requests.collects_until = None;
+        let Requests { queue, in_flight, operations, .. } = requests;
+        for work in queue.drain(..) {
             match work {
                 Work::Request(_, Some(client)) if client.reply.is_canceled() => {}
                 Work::Request(request, client) => {
@@ -363,19 +366,19 @@ for work in queue.drain(..) {
     }
 
     /// The time at which a timer ends, or the queue is due.
-pub(crate) fn deadline(&self) -> Option<Instant> {
-    let collects_until = self.requests.lock().collects_until;
-    collects_until.into_iter().chain(self.timers.deadline()).min()
-}
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let collects_until = self.requests.lock().collects_until;
+        collects_until.into_iter().chain(self.timers.deadline()).min()
+    }
 
-/// Runs the inspections, and asks for another step if the outcomes of this one have made the queue due.
-pub(crate) fn end_step(&self, cluster: &Cluster<Machine>) {
-let mut requests = self.requests.lock();
-if requests.collects_until.is_some() && !requests.is_collecting() {
-    self.driver.wake_by_ref();
-}
-let inspections = mem::take(&mut requests.inspections);
-drop(requests);
+    /// Runs the inspections, and asks for another step if the outcomes of this one have made the queue due.
+    pub(crate) fn end_step(&self, cluster: &Cluster<Machine>) {
+        let mut requests = self.requests.lock();
+        if requests.collects_until.is_some() && !requests.is_collecting() {
+            self.driver.wake_by_ref();
+        }
+        let inspections = mem::take(&mut requests.inspections);
+        drop(requests);
         for inspect in inspections {
             inspect(self.id().and_then(|_| cluster.machine().ok_or(Unavailable::NotMember)));
         }
