@@ -98,6 +98,8 @@ fn final_reads() -> Vec<Operation> {
 pub(crate) struct Clients {
     groups: u64,
     max_job_micros: u64,
+    /// Few faults last as long as the timeout of the program.
+    request_timeout: Duration,
     /// The names under which the machines know the nodes.
     routes: Vec<NodeId>,
     clients: Vec<Client>,
@@ -114,6 +116,7 @@ impl Clients {
         Self {
             groups: rng.choose(&[1, 2, 2, 3, 4]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
+            request_timeout: Duration::from_millis(rng.choose(&[300, 300, 1_000, 5_000])),
             routes: Vec::new(),
             clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),
             world: World {
@@ -138,10 +141,13 @@ impl Workload<Server> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings {
         let script_limits = ScriptLimits { time: Duration::MAX, steps: 2_000 };
         let mut settings = Settings::new(node, nodes, Config { script_limits, ..Config::new(self.groups) });
-        // A run has few entries, and shall have snapshots.
+        settings.cluster.machine.groups[0].1.request_timeout = self.request_timeout;
         settings.cluster.configure = |example, identity| {
-            let mut settings = group_settings(identity, example.groups[0].1.raft.election_timeout);
+            let example = &example.groups[0].1;
+            let mut settings = group_settings(identity, example.raft.election_timeout);
             for (_, group) in &mut settings.groups {
+                group.request_timeout = example.request_timeout;
+                // A run has few entries, and shall have snapshots.
                 (group.snapshot_entries, group.raft.trailing_entries) = (40, 8);
             }
             settings

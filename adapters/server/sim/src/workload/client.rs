@@ -162,9 +162,11 @@ impl Client {
             return;
         };
         let mut length = connection.unsent.len();
-        if context.rng.below(8) == 0 {
+        // Some connections hardly ever send a pipeline at once.
+        if connection.socket.is_multiple_of(4) && length > 32 || context.rng.below(8) == 0 {
             length = 1 + context.rng.below(length as u64) as usize;
-            connection.resumes_at = now.after(Duration::from_millis(context.rng.choose(&[0, 0, 100, 6_000])));
+            connection.resumes_at =
+                now.after(Duration::from_millis(context.rng.choose(&[0, 0, 0, 100, 400])));
         }
         context.submit(
             connection.node,
