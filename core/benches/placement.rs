@@ -1,6 +1,6 @@
 //! Cost of a look-up, compared with a sorted array of the standard library's hashes.
 //!
-//! `cargo bench -p quorate-kv --bench placement`
+//! `cargo bench -p quorate --all-features --bench placement`
 //!
 //! 100 nodes with 160 points each, 8-byte keys. The candidates run in alternating rounds, and the best round
 //! of each counts, because other load on the machine only adds time. Valgrind's callgrind counts instructions
