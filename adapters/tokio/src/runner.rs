@@ -16,8 +16,8 @@ use crate::handle::{Control, Driven, QueuedRequest, ReplySender};
 use crate::transport::dial::Dialers;
 use crate::transport::stream::ReceivedFrames;
 
-/// Real time for which a paused clock waits for the threads of a node.
-const MAX_HOLD: Duration = Duration::from_millis(250);
+/// Real time for which a paused clock waits for the threads of a node. A sync on a busy disk takes seconds.
+const MAX_HOLD: Duration = Duration::from_secs(5);
 
 /// The clock of tokio, which a test may pause.
 #[derive(Clone, Copy)]
