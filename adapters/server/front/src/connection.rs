@@ -43,7 +43,7 @@ use std::time::Duration;
 /// Size of one read.
 const READ_BYTES: usize = 16 * 1024;
 /// Turns in one poll. Then other connections go first.
-const MAX_TURNS: usize = 256;
+const MAX_TURNS: usize = 64;
 /// Time in which a client has to send the rest of a request, or to take a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a client has to ask for the next block of a backup. Meanwhile, the node can make no other

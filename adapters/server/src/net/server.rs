@@ -21,7 +21,6 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -206,11 +205,12 @@ impl Turn {
     async fn run(&self, client: impl Future<Output = io::Result<End>>) {
         let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
         let ended = poll_fn(|context| {
+            let polled = client.as_mut().poll(context);
+            // The set of all clients yields when they wake themselves. Those that were not polled keep their places.
             if self.is_over() {
                 context.waker().wake_by_ref();
-                return Poll::Pending;
             }
-            client.as_mut().poll(context)
+            polled
         });
         if let Ok(ended @ (Err(_) | Ok(End::Failed | End::TimedOut | End::Overloaded))) = ended.await {
             tracing::debug!(?ended, "client connection failed");

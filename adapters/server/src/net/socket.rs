@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 /// Reads and writes in one poll. Then other clients go first.
-const MAX_TRANSFERS: usize = 8;
+const MAX_TRANSFERS: usize = 3;
 
 /// Serves a client until its connection ends.
 pub(super) async fn serve(

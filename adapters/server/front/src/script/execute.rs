@@ -255,6 +255,8 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
             .map(|(key, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() })),
     )
     .await?;
-    let is_same = |(reply, (_, read)): (OperationReply, &(Blob, Option<Index>))| matches!(reply, OperationReply::Revision(Some(revision)) if Some(revision.modified) == *read);
-    Ok(latest.into_iter().zip(&present).all(is_same))
+    Ok(latest.into_iter().zip(&present).all(|(reply, (_, read))| match reply {
+        OperationReply::Revision(Some(revision)) => Some(revision.modified) == *read,
+        _ => false,
+    }))
 }
