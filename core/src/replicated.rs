@@ -254,6 +254,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.is_transferring()
     }
 
+    /// Takes the next steps towards these members: see [`Raft::change_towards`].
+    pub fn change_towards(&mut self, now: Instant, wanted: &[raft::WantedMember]) -> bool {
+        self.advance_clock(now);
+        self.raft.change_towards(now, wanted)
+    }
+
+    /// The session that [`Request::OpenSession`] has opened for a client, as far as this node has applied the log.
+    pub fn session_of(&self, client_id: u64) -> Option<SessionId> {
+        self.sessions.find_by_client(client_id)
+    }
+
     /// An estimate of the current cluster time.
     pub fn time(&self) -> Timestamp {
         self.clock.estimate(self.now)
@@ -393,7 +404,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Cluster time of the next tick in the log: at the application's deadline, and before that once per
-    /// `tick_interval`, since a new leader continues from the last logged time.
+    /// `tick_interval`, since a cluster that restarts continues from the last logged time.
     fn next_tick(&self) -> Option<Timestamp> {
         // A full log accepts no tick. This is evaluated again once it has space.
         let may_tick = self.clock.is_running() && self.raft.accepts_command(ENVELOPE_BYTES);
@@ -486,6 +497,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         self.advance_clock(now);
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
+                if let raft::Message::Heartbeat { .. } | raft::Message::HeartbeatReply { .. } = message {
+                    self.clock.on_heartbeat(self.now);
+                }
                 self.raft.handle(now, Input::Message { from, message });
             }
             Input::Message { from, message: Message::Forward(operations) } => {

@@ -605,6 +605,57 @@ fn frequent_leader_changes_do_not_stop_cluster_time() {
     assert!(cluster.hosts.iter().any(|host| !host.notifications.is_empty()), "the alarm has fired");
 }
 
+fn with_rare_ticks(id: u64) -> Settings<Space> {
+    Settings { tick_interval: Duration::from_secs(3600), ..settings(id) }
+}
+
+#[test]
+fn time_passes_across_leaders_without_an_entry_each_second() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    let has_fired = |cluster: &Cluster| cluster.hosts.iter().any(|host| !host.notifications.is_empty());
+    for _ in 0..4 {
+        cluster.advance(Duration::from_secs(24));
+        cluster.partitioned = vec![NodeId::new(cluster.leader())];
+        cluster.advance(Duration::from_secs(1));
+        cluster.partitioned.clear();
+    }
+    assert!(!has_fired(&cluster), "time without a leader does not count");
+    cluster.advance(Duration::from_secs(5));
+    assert!(has_fired(&cluster));
+    assert!(cluster.hosts[0].node.status().last.get() < 16, "two entries for each leader");
+}
+
+#[test]
+fn new_leader_adds_no_time_to_an_entry_that_it_has_not_applied() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let (leader, alarm) = (cluster.leader(), Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.request_outcome(leader, alarm);
+    cluster.advance(Duration::from_secs(60));
+    // The followers store a command, and do not learn that it is committed.
+    cluster.drop_acknowledgements = true;
+    cluster.request(leader, Request::Command(SumCommand::Add(1)));
+    let before = cluster.hosts[leader as usize - 1].node.time();
+    cluster.advance(Duration::from_secs(2));
+    (cluster.partitioned, cluster.drop_acknowledgements) = (vec![NodeId::new(leader)], false);
+    cluster.advance(Duration::from_secs(1));
+    let after = cluster.hosts[cluster.leader() as usize - 1].node.time();
+    assert!(after.since(before) < Duration::from_secs(1), "{before:?}, {after:?}");
+}
+
+#[test]
+fn lost_command_is_repeated_after_the_forward_timeout() {
+    let timeout = |id| Settings { forward_timeout: Some(Duration::from_millis(10)), ..settings(id) };
+    let mut cluster = Cluster::with(timeout);
+    let follower = cluster.follower();
+    cluster.add(follower, 1);
+    let ticket = cluster.request(follower, Request::Command(SumCommand::Add(5)));
+    cluster.in_flight.clear();
+    cluster.advance(Duration::from_millis(11));
+    let outcome = cluster.hosts[follower as usize - 1].outcomes.remove(&ticket);
+    assert!(matches!(outcome, Some(Outcome::Applied { reply: 6, .. })), "{outcome:?}");
+}
+
 #[test]
 fn all_replicas_have_identical_state() {
     let mut cluster = Cluster::new();

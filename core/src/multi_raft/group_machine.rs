@@ -167,7 +167,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     }
 
     fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        self.raft_at(now).change_towards(now, wanted)
+        self.change_towards(now, wanted)
     }
 
     fn group_status(&self) -> Option<GroupStatus> {

@@ -6,9 +6,16 @@
 //! repeats the last applied time.
 //!
 //! A leader does not restart its estimate with each entry that it applies. Otherwise cluster time would lose
-//! the duration of every commit. `docs/decisions/0001-cluster-time.md` has the proof.
+//! the duration of every commit.
+//!
+//! Time also passes without entries: a new leader that has applied its whole log continues from its estimate
+//! at the last heartbeat. `docs/decisions/0001-cluster-time.md` has the proof.
 
 use crate::{Index, Instant, Term, Timestamp};
+use core::time::Duration;
+
+/// Less time than this is not worth an entry, and is lost with the leader.
+const MIN_UNLOGGED_TIME: Duration = Duration::from_secs(1);
 
 /// A node's knowledge of cluster time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +26,8 @@ pub(super) struct ClusterClock {
     anchor: (Timestamp, Instant),
     /// The term in which this node leads and keeps its anchor.
     leading_term: Option<Term>,
+    /// The local time of the last heartbeat, or of the last reply to one.
+    heard_at: Instant,
 }
 
 impl ClusterClock {
@@ -29,7 +38,7 @@ impl ClusterClock {
 
     /// The clock of a state from a snapshot.
     pub(super) const fn starting_at(time: Timestamp, now: Instant) -> Self {
-        Self { applied: time, anchor: (time, now), leading_term: None }
+        Self { applied: time, anchor: (time, now), leading_term: None, heard_at: now }
     }
 
     /// The estimated cluster time.
@@ -54,6 +63,16 @@ impl ClusterClock {
         self.leading_term.is_some()
     }
 
+    /// The cluster had a leader at this local time.
+    pub(super) const fn on_heartbeat(&mut self, now: Instant) {
+        self.heard_at = now;
+    }
+
+    /// The time that the cluster had reached at the last heartbeat, if the log is far behind it.
+    pub(super) fn unlogged_time(&self) -> Option<Timestamp> {
+        Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied.after(MIN_UNLOGGED_TIME))
+    }
+
     /// Processes the timestamp of an applied entry. Returns the time at which the entry is applied.
     pub(super) fn on_applied(&mut self, term: Term, stamp: Option<Timestamp>, now: Instant) -> Timestamp {
         let before = self.applied;
@@ -63,6 +82,9 @@ impl ClusterClock {
         // Rule clock.leader: The entries of a leader do not slow its own clock.
         if self.leading_term != Some(term) {
             self.leading_term = None;
+            self.anchor = (self.applied, now);
+        } else if self.applied > self.anchor.0.after(now.since(self.anchor.1)) {
+            // The entry has the time that passed under the previous leader.
             self.anchor = (self.applied, now);
         }
         self.applied

@@ -28,8 +28,12 @@ pub struct Settings<S: Space> {
     /// Maximum duration of a request. After that, its outcome is
     /// [`Failure::TimedOut`](super::Failure::TimedOut).
     pub request_timeout: Duration,
-    /// Maximum interval between log entries while the application has a deadline. After a change of leader,
-    /// cluster time continues from the last entry.
+    /// Time after which a follower asks whether its forwarded commands were lost, and asks again. Set it to a round
+    /// trip on a network that loses many messages. By default it is the election timeout, and then the heartbeat
+    /// interval.
+    pub forward_timeout: Option<Duration>,
+    /// Maximum interval between log entries while the application has a deadline. If all nodes restart, cluster
+    /// time continues from the last entry, so a deadline is late by up to this interval.
     pub tick_interval: Duration,
     /// Number of log entries that triggers a snapshot. A log that is smaller than the last snapshot may become half
     /// longer, so that a large state is written less often. A leader keeps its log for a follower that catches up,
@@ -53,6 +57,7 @@ impl<S: Space> Settings<S> {
     pub fn with_raft(raft: Config<S>) -> Self {
         Self {
             request_timeout: Duration::from_secs(5),
+            forward_timeout: None,
             tick_interval: Duration::from_secs(1),
             snapshot_entries: S::WINDOW / 2,
             snapshot_bytes: raft.window_bytes / 2,
@@ -62,8 +67,8 @@ impl<S: Space> Settings<S> {
     }
 
     fn limits(&self) -> Limits {
-        let &Self { request_timeout, tick_interval, snapshot_entries, snapshot_bytes, .. } = self;
-        Limits { request_timeout, tick_interval, snapshot_entries, snapshot_bytes }
+        let &Self { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, .. } = self;
+        Limits { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes }
     }
 }
 
@@ -71,6 +76,7 @@ impl<S: Space> Settings<S> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) request_timeout: Duration,
+    pub(super) forward_timeout: Option<Duration>,
     pub(super) tick_interval: Duration,
     pub(super) snapshot_entries: usize,
     pub(super) snapshot_bytes: u64,
@@ -80,6 +86,9 @@ impl Limits {
     fn check<S: Space>(&self, raft: &Config<S>) -> Result<(), RestoreError> {
         if S::REQUESTS < 2 {
             return Err(RestoreError::InvalidSettings("`Space::REQUESTS` is less than 2"));
+        }
+        if self.forward_timeout.is_some_and(|timeout| crate::time::duration_to_micros(timeout) == 0) {
+            return Err(RestoreError::InvalidSettings("`forward_timeout` is 0"));
         }
         let (entries, bytes) = raft.proposal_limits();
         let largest = raft.append_bytes as u64;

@@ -35,11 +35,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.pending_commands.sent_count == 0 || !may_be_lost {
             return None;
         }
-        match self.delivery {
-            Delivery::Progressing { since } => Some(since.after(self.raft.election_timeout())),
-            Delivery::Flushing { sent_at, .. } => Some(sent_at.after(self.raft.config().heartbeat_interval)),
-            Delivery::Flushed { .. } => None,
-        }
+        let (since, default_timeout) = match self.delivery {
+            Delivery::Progressing { since } => (since, self.raft.election_timeout()),
+            Delivery::Flushing { sent_at, .. } => (sent_at, self.raft.config().heartbeat_interval),
+            Delivery::Flushed { .. } => return None,
+        };
+        Some(since.after(self.limits.forward_timeout.unwrap_or(default_timeout)))
     }
 
     /// Schedules the pending commands again if they were lost. Returns whether it did.

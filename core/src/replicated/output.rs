@@ -267,6 +267,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             // Rule session.resend: Pending commands are sent again when the leader changes.
             self.pending_commands.sent_count = 0;
             self.note_progress();
+            self.propose_unlogged_time();
         }
         self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index);
         if self.raft.leader_first_index().is_none() {
@@ -324,6 +325,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.last_stamp = time;
         }
         proposed
+    }
+
+    /// On a new leader, logs the time that has passed under its predecessor since the last entry.
+    #[cold]
+    fn propose_unlogged_time(&mut self) {
+        // Rule clock.unlogged: A new leader adds time only if it has applied all entries before its own.
+        let is_current = self.raft.leader_first_index() == Some(self.applied.index.next());
+        if let Some(time) = self.clock.unlogged_time()
+            && is_current
+            && self.application.deadline().is_some()
+        {
+            self.last_stamp = self.last_stamp.max(time);
+            self.propose(LogOperation::Tick);
+        }
     }
 
     fn propose_tick(&mut self) {

@@ -25,7 +25,8 @@ pub enum Request<A: Application> {
     Submit {
         /// The session of the command.
         session: SessionId,
-        /// The number of the command in its session. The first is 1, and all numbers must be used.
+        /// The number of the command in its session. The first is 1. A number that `acknowledged` does not
+        /// cover must be used before the next one.
         sequence: Sequence,
         /// The client has received all replies up to this number, so the session may delete them.
         acknowledged: Sequence,

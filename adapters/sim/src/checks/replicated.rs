@@ -23,7 +23,13 @@ use std::time::Duration;
 pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Settings<S> {
     let mut settings = Settings::with_raft(config);
     settings.request_timeout = Duration::from_millis(500 + rng.below(2_000) * (1 + rng.below(3)));
-    settings.tick_interval = Duration::from_millis(50 + rng.below(1_000));
+    let millis = 50 + rng.below(1_000);
+    settings.tick_interval = Duration::from_millis(millis);
+    if millis.is_multiple_of(5) {
+        // As on a board, which spares its flash and loses many messages.
+        settings.tick_interval = Duration::from_secs(120);
+        settings.forward_timeout = Some(Duration::from_millis(20 + millis / 10));
+    }
     settings.snapshot_entries = 4 + rng.below(40) as usize;
     vary_snapshots(settings, rng)
 }
