@@ -151,7 +151,7 @@ pub mod transaction;
 pub mod two_phase;
 
 use base::{batch, command, id, rng, time};
-use machine::{application, cluster_config, durable_machine, state};
+use machine::{application, bounded, cluster_config, durable_machine, state};
 
 #[doc(inline)]
 pub use {
@@ -163,6 +163,7 @@ pub use {
 
 pub use application::{Application, EntryMeta, Timestamp};
 pub use batch::Batch;
+pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;
 pub use command::Command;
 pub use durable::{Pending, Receipt, Write};

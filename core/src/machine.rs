@@ -1,6 +1,7 @@
 //! The contract between a protocol and its driver: one trait with four methods, and two enums.
 
 pub(crate) mod application;
+pub(crate) mod bounded;
 pub(crate) mod cluster_config;
 pub mod durable;
 pub(crate) mod durable_machine;

@@ -218,8 +218,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.counters()
     }
 
-    /// The members of the cluster, as this node knows them. Nodes that are not members have the role `Former` or
-    /// `Stranger`.
+    /// The members of the cluster, as this node knows them. Nodes that are not members have the role `Former`
+    /// or `Stranger`.
     pub fn members(&self) -> &[Member] {
         self.raft.members()
     }
@@ -260,7 +260,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.change_towards(now, wanted)
     }
 
-    /// The session that [`Request::OpenSession`] has opened for a client, as far as this node has applied the log.
+    /// The session that [`Request::OpenSession`] has opened for a client, as far as this node has applied the
+    /// log.
     pub fn session_of(&self, client_id: u64) -> Option<SessionId> {
         self.sessions.find_by_client(client_id)
     }
@@ -346,7 +347,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.enqueue(true, LogOperation::Apply { session, sequence, acknowledged, command: Some(command) })
     }
 
-    /// Checks a request. Its command is replaced by the one that other nodes decode, so that all apply the same.
+    /// Checks a request. Its command is replaced by the one that other nodes decode, so that all apply the
+    /// same.
     fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
         let (command, is_own) = match request {
             Request::Command(command) => (Some(command), true),

@@ -1,7 +1,10 @@
 //! Items of the lock table in a snapshot.
 
+use super::LockTable;
+use crate::bounded::NUMBER_BYTES;
 use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::space::List;
+use crate::{Bounded, Space};
 use core::fmt::Debug;
 
 /// Session, lock or waiter.
@@ -27,4 +30,16 @@ pub(crate) fn decode_rows<R: SnapshotRow>(
         rows.push(R::decode(input)?).map_err(|_| Malformed::Content)?;
     }
     Ok(())
+}
+
+impl<S: Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, const NAME: usize> Bounded
+    for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME>
+{
+    /// `Acquire` with a time limit: two tags, a session, a name, seconds and nanoseconds.
+    const COMMAND_BYTES: usize = 2 + NUMBER_BYTES + (2 + NAME) + NUMBER_BYTES + 5;
+    const REPLY_BYTES: usize = 1 + NUMBER_BYTES;
+    const STATE_BYTES: usize = (3 + 4 * NUMBER_BYTES)
+        + SESSIONS * 4 * NUMBER_BYTES
+        + LOCKS * (2 + NAME + 2 * NUMBER_BYTES)
+        + WAITERS * (3 + NAME + 3 * NUMBER_BYTES);
 }

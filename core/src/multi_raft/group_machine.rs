@@ -57,8 +57,8 @@ pub trait GroupMachine: SplitPoll {
         let _ = now;
     }
 
-    /// Takes the next steps towards these members, as [`Raft::change_towards`](crate::Raft::change_towards). Returns
-    /// whether steps are left for this node.
+    /// Takes the next steps towards these members, as [`Raft::change_towards`](crate::Raft::change_towards).
+    /// Returns whether steps are left for this node.
     fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
         let _ = (now, wanted);
         false

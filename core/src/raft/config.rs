@@ -33,12 +33,14 @@ pub enum CommitPropagation {
 pub struct Config<S: Space> {
     /// ID of this node.
     pub id: NodeId,
-    /// IDs of the first voters of the cluster, including this node. The list must be identical on all of them.
+    /// IDs of the first voters of the cluster, including this node. The list must be identical on all of
+    /// them.
     pub voters: S::NodeIds,
     /// This node joins a running cluster, and `voters` is empty. It waits until a leader adds it.
     pub joins: bool,
-    /// The shortest election timeout. A follower starts an election after a random time without a leader, between
-    /// one and two [election timeouts](super::Raft::election_timeout). They grow with round trips and syncs.
+    /// The shortest election timeout. A follower starts an election after a random time without a leader,
+    /// between one and two [election timeouts](super::Raft::election_timeout). They grow with round trips and
+    /// syncs.
     pub election_timeout: Duration,
     /// The longest election timeout. If it does not exceed `election_timeout`, that is the fixed timeout.
     pub max_election_timeout: Duration,
@@ -54,7 +56,7 @@ pub struct Config<S: Space> {
     pub window_bytes: u64,
     /// Number of entries that stay in memory although a snapshot covers them, so that a follower which is a
     /// little behind needs no snapshot. They take at most a quarter of `window_bytes` more, and yield their
-    /// places to new entries. The default is 0. Only a log on the heap keeps any.
+    /// places to new entries. The default is 0.
     pub trailing_entries: u32,
     /// The propagation of a new commit index to followers.
     pub commit_propagation: CommitPropagation,
@@ -64,8 +66,8 @@ pub struct Config<S: Space> {
     /// a live leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
     /// A node saves its commit index when the log has become idle, with one more record. It then
-    /// [notices another history](crate::Raft::has_diverged) also in its last entries. The default is true on the
-    /// heap, and false on `Fixed`, where it would wear flash.
+    /// [notices another history](crate::Raft::has_diverged) also in its last entries. The default is true on
+    /// the heap, and false on `Fixed`, where it would wear flash.
     pub saves_idle_commit: bool,
 }
 
@@ -93,8 +95,8 @@ impl<S: Space> Config<S> {
         }
     }
 
-    /// Default settings for a new node that joins a running cluster. `id` is greater than the ID of any earlier
-    /// member.
+    /// Default settings for a new node that joins a running cluster. `id` is greater than the ID of any
+    /// earlier member.
     pub fn joining(id: NodeId) -> Self {
         Self { joins: S::MEMBERSHIP_CHANGES, ..Self::new(id, &[]) }
     }

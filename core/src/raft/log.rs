@@ -22,6 +22,7 @@ pub(super) struct Log<C: Command, S: Space> {
     last_epoch: Epoch,
     saved: Index,
     durable: Index,
+    /// The number of entries in the window that the snapshot covers.
     trailing: usize,
     window: S::Window<WindowSlot<Entry<C>>>,
 }
@@ -64,7 +65,7 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// A follower that has this entry can get all later ones. Its term is known.
     pub(super) const fn start(&self) -> Index {
-        Index::new(self.base.index.get() - self.trailing().saturating_sub(1) as u64)
+        Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64)
     }
 
     /// The last entry, or `base` if there is none.
@@ -84,7 +85,7 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// Number of entries after the base.
     pub(super) fn len(&self) -> usize {
-        self.window.len() - self.trailing()
+        self.window.len() - self.trailing
     }
 
     /// Total size of the entries after the base.
@@ -131,7 +132,7 @@ impl<C: Command, S: Space> Log<C, S> {
     pub(super) fn push(&mut self, entry: Entry<C>, epoch: Epoch) -> Option<Position> {
         let at = Position { term: entry.term, index: self.last.index.next() };
         let end_bytes = self.last_end_bytes + entry_size_bytes(&entry);
-        if self.trailing() > 0 && self.window.len() == S::WINDOW {
+        if self.trailing > 0 && self.window.len() == S::WINDOW {
             self.trim(self.trailing - 1, u64::MAX);
         }
         self.window.push_back(WindowSlot { item: entry, epoch, end_bytes }).ok()?;
@@ -150,7 +151,8 @@ impl<C: Command, S: Space> Log<C, S> {
         };
         (self.last, self.last_epoch) = (Position { term, index }, epoch);
         self.saved = self.saved.min(index);
-        // Rule raft.log.overwritten: The receipt for a removed entry says nothing about the entry that replaces it.
+        // Rule raft.log.overwritten: The receipt for a removed entry says nothing about the entry that
+        // replaces it.
         self.durable = self.durable.min(index);
     }
 
@@ -170,7 +172,7 @@ impl<C: Command, S: Space> Log<C, S> {
     fn trim(&mut self, entries: usize, bytes: u64) {
         let is_kept = |log: &Self| {
             let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= bytes;
-            S::IS_ON_HEAP && log.trailing <= entries && log.window.get(0).is_some_and(is_small)
+            log.trailing <= entries && log.window.get(0).is_some_and(is_small)
         };
         while self.trailing > 0 && !is_kept(self) {
             self.window.pop_front();
@@ -246,12 +248,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     const fn before_window(&self) -> u64 {
-        self.base.index.get() - self.trailing() as u64
-    }
-
-    /// The number of entries in the window that the snapshot covers. A chip has no code for them.
-    const fn trailing(&self) -> usize {
-        if S::IS_ON_HEAP { self.trailing } else { 0 }
+        self.base.index.get() - self.trailing as u64
     }
 }
 

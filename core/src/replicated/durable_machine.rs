@@ -28,16 +28,16 @@ pub struct Settings<S: Space> {
     /// Maximum duration of a request. After that, its outcome is
     /// [`Failure::TimedOut`](super::Failure::TimedOut).
     pub request_timeout: Duration,
-    /// Time after which a follower asks whether its forwarded commands were lost, and asks again. Set it to a round
-    /// trip on a network that loses many messages. By default it is the election timeout, and then the heartbeat
-    /// interval.
+    /// Time after which a follower asks whether its forwarded commands were lost, and asks again. Set it to a
+    /// round trip on a network that loses many messages. By default it is the election timeout, and then the
+    /// heartbeat interval.
     pub forward_timeout: Option<Duration>,
-    /// Maximum interval between log entries while the application has a deadline. If all nodes restart, cluster
-    /// time continues from the last entry, so a deadline is late by up to this interval.
+    /// Maximum interval between log entries while the application has a deadline. If all nodes restart,
+    /// cluster time continues from the last entry, so a deadline is late by up to this interval.
     pub tick_interval: Duration,
-    /// Number of log entries that triggers a snapshot. A log that is smaller than the last snapshot may become half
-    /// longer, so that a large state is written less often. A leader keeps its log for a follower that catches up,
-    /// until it is nearly full.
+    /// Number of log entries that triggers a snapshot. A log that is smaller than the last snapshot may
+    /// become half longer, so that a large state is written less often. A leader keeps its log for a follower
+    /// that catches up, until it is nearly full.
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
@@ -67,7 +67,9 @@ impl<S: Space> Settings<S> {
     }
 
     fn limits(&self) -> Limits {
-        let &Self { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, .. } = self;
+        let &Self {
+            request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, ..
+        } = self;
         Limits { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes }
     }
 }

@@ -1,8 +1,9 @@
 //! Finds out whether forwarded commands were lost, or merely take long.
 //!
-//! On a narrow link a large command takes longer than any timeout, and each copy would delay it further. So a follower
-//! whose commands make no progress first sends a `Flush` behind them. The leader answers with the end of its log.
-//! A command that is still pending when the follower has applied that entry was lost or refused, and is sent again.
+//! On a narrow link a large command takes longer than any timeout, and each copy would delay it further. So a
+//! follower whose commands make no progress first sends a `Flush` behind them. The leader answers with the
+//! end of its log. A command that is still pending when the follower has applied that entry was lost or
+//! refused, and is sent again.
 
 use super::Replicated;
 use super::output::ReplicatedPlan;
@@ -28,8 +29,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.delivery = Delivery::Progressing { since: self.now };
     }
 
-    /// The time at which to check on the commands that were sent. A leader repeats only commands that arrived out of
-    /// order, since its own log loses none.
+    /// The time at which to check on the commands that were sent. A leader repeats only commands that arrived
+    /// out of order, since its own log loses none.
     pub(super) fn delivery_deadline(&self) -> Option<Instant> {
         let may_be_lost = self.raft.leader_first_index().is_none() || self.is_out_of_order;
         if self.pending_commands.sent_count == 0 || !may_be_lost {
@@ -46,7 +47,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Schedules the pending commands again if they were lost. Returns whether it did.
     pub(super) fn resend_if_lost(&mut self) -> bool {
         let is_lost = match self.delivery {
-            // Rule replicated.forward.slow: A follower sends a command again only if the leader has not appended it.
+            // Rule replicated.forward.slow: A follower sends a command again only if the leader has not
+            // appended it.
             Delivery::Flushed { last } => last <= self.applied.index,
             Delivery::Progressing { .. } | Delivery::Flushing { .. } => {
                 self.raft.leader_first_index().is_some() && self.is_delivery_overdue()

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::application::{Application, Timestamp};
 use crate::batch::Batch;
+use crate::bounded::{Bounded, NUMBER_BYTES};
 use crate::codec::{BufferFull, Sink, VERSION, encode, encoded_bytes};
 use crate::raft::output::{EventPlan, RaftPlan};
 use crate::raft::{self, Content, Member, Status};
@@ -52,8 +53,8 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         /// The last entry that the state covers.
         last_included: Position,
     },
-    /// A snapshot was due, but could not have been read back. The node keeps its log, and refuses commands once
-    /// that is full. Correct the encoding and restart the node.
+    /// A snapshot was due, but could not have been read back. The node keeps its log, and refuses commands
+    /// once that is full. Correct the encoding and restart the node.
     SnapshotRefused(RefusedSnapshot),
     /// The role, the term or the leader changed.
     Status(Status),
@@ -159,6 +160,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
+impl<A: Bounded, S: Space, const SESSIONS: usize, const REPLIES: usize> Replicated<A, S, SESSIONS, REPLIES> {
+    /// Length of the longest snapshot in bytes: version, time, members, sessions with their replies, and
+    /// state.
+    pub const SNAPSHOT_BYTES: usize = (1 + 3 * NUMBER_BYTES)
+        + S::PEERS * (NUMBER_BYTES + 1)
+        + SESSIONS * (4 * NUMBER_BYTES + 3 + REPLIES * (1 + A::REPLY_BYTES + 2 * NUMBER_BYTES))
+        + A::STATE_BYTES;
+}
+
 /// The next action, without borrowed contents.
 pub enum ReplicatedPlan<A: Application> {
     Raft(RaftPlan),
@@ -200,7 +210,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             if !self.apply_next() && !self.resend_if_lost() {
                 break;
             }
-            // The entry may have opened the node's own session, for which commands wait. Lost ones are due as well.
+            // The entry may have opened the node's own session, for which commands wait. Lost ones are due as
+            // well.
             self.propose_pending();
         }
         self.plan_flush()
@@ -355,8 +366,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         let _ = operations.try_for_each_owned(|mut operation| {
             if let LogOperation::Apply { command, .. } = &mut operation {
-                // Rule replicated.forward.size: The leader skips the number of a command that is too large for it.
-                // The sender then reports that, and its later commands go on.
+                // Rule replicated.forward.size: The leader skips the number of a command that is too large
+                // for it. The sender then reports that, and its later commands go on.
                 command.take_if(|command| encoded_bytes(command) > self.max_command_bytes());
             }
             if self.is_applied(&operation) || self.propose(operation) { Ok(()) } else { Err(()) }
@@ -451,14 +462,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Each snapshot writes the whole state again, so a log that is smaller may grow by half.
         let is_cheaper =
             size_bytes < last_size && len < entries + entries / 2 && size_bytes < bytes + bytes / 2;
-        // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there is space.
+        // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
+        // is space.
         let keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
         let (freed_entries, freed_bytes) = self.raft.window_usage_to(self.applied.index);
         let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
-        // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no later
-        // entry may commit without the follower that needs it.
+        // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no
+        // later entry may commit without the follower that needs it.
         let is_repeated = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
         // A node with a nearly full log rejects entries, and the leader may need it for a quorum.
         (self.applied.index > base || is_repeated && self.applied.index == base)

@@ -114,7 +114,7 @@ pub enum Failure {
     /// The client has acknowledged the reply to this command before, or the command is too far ahead of its
     /// acknowledgements.
     OutOfOrder,
-    /// The command had no effect: it is too large for the leader, whose `append_bytes` is less than that of this
-    /// node.
+    /// The command had no effect: it is too large for the leader, whose `append_bytes` is less than that of
+    /// this node.
     TooLarge,
 }
