@@ -1,29 +1,40 @@
 //! Records and snapshots in NOR flash.
 //!
-//! Pages are used in turn, which levels their wear. A *chain* of pages holds the log or a snapshot as
-//! *entries*, one for each record or chunk. An entry has a checksum and a mark that is written last. So the
-//! store can tell an entry that a power cut tore, which is dropped, from an acknowledged one that is damaged,
-//! which is an error. Each incarnation starts a new page that states how far the log was valid at that time.
-//! `docs/storage.md` describes the format and its reasons.
+//! The pages of a region form a ring. All data are *entries* of one *segment*: a header, and the pages that
+//! follow it. When the segment is full, and at each boot, the entries that are still needed move to a new
+//! segment behind it. So the pages wear evenly, and an incarnation never writes near data that a power cut
+//! may have torn. `docs/storage.md` has the format, and `docs/decisions/flash.md` its reasons.
+//!
+//! ```text
+//! | erased or old | header entry entry en|try entry   | header entry entry     | erased or old |
+//!                  \__ previous segment, sealed __/    \__ current segment __/
+//! ```
 
+mod blocking;
+mod contents;
 mod error;
-mod format;
-mod open;
-mod reader;
-mod region;
-mod snapshots;
-mod writer;
+mod recovery;
+mod ring;
+mod segment;
 
-pub use error::{Corruption, FlashError, InvalidOption};
+pub use blocking::Blocking;
+pub use error::FlashError;
 
-use crate::store::{Snapshots, StartError, Store};
-use embedded_storage::nor_flash::NorFlash;
-use format::{Identity, PageKind, SNAPSHOT_NAME_BYTES, encode_snapshot_name, entry};
-use quorate::codec::{BufferFull, Sink};
-use quorate::{ClusterId, DurableMachine, NodeId, Position, RecordKind, RestoreError, Snapshot, SnapshotId};
-use region::{FlashRegion, Result};
-use snapshots::{CURRENT, INCOMING, StoredSnapshot};
-use writer::{Writer, entry_bytes};
+use contents::{Contents, Kind, NAME_BYTES, encode_name};
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::{ClusterId, NodeId, SnapshotId};
+use ring::{Result, Ring};
+use segment::{Body, Segment};
+
+/// The smallest chunk in which a snapshot is received.
+const MIN_CHUNK_BYTES: u32 = 64;
+/// The longest record and the longest snapshot.
+const MAX_ITEM_BYTES: u32 = 1 << 22;
+/// A segment is at most this many times as long as its live data can be. That limits the time to check it at
+/// a boot.
+const SEGMENT_FACTOR: u32 = 8;
+/// The longest [note](Flash::write_note).
+pub(crate) const MAX_NOTE_BYTES: u32 = 288;
 
 /// The owner, the region and the limits of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,290 +43,258 @@ pub struct FlashOptions {
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeId,
-    /// Offset of the region in bytes: the start of a page.
+    /// Offset of the region in bytes: the start of a page, which is the unit of erasing.
     pub start_bytes: u32,
     /// Number of pages in the region.
     pub pages: u32,
-    /// Length of the longest record in bytes. A checkpoint holds the whole window.
+    /// Length of the longest record in bytes, at most 4 MiB. A later firmware may raise it.
     pub record_bytes: u32,
-    /// Length of the longest snapshot in bytes. It can be received in chunks of 64 bytes or more.
+    /// Length of the longest snapshot in bytes, at most 4 MiB. It is received in chunks of 64 bytes or more.
     pub snapshot_bytes: u32,
 }
 
 impl FlashOptions {
-    /// The smallest number of pages that these options need. More pages reduce wear.
+    /// The smallest number of pages that these options need, which is at least two. More pages last longer.
     #[must_use]
     pub const fn min_pages<F: NorFlash>(&self) -> u32 {
-        3 * self.record_pages::<F>() + 3 * self.snapshot_pages::<F>() + 4
+        2 * self.live_pages::<F>()
     }
 
-    const fn record_pages<F: NorFlash>(&self) -> u32 {
-        pages_for_bytes::<F>(entry_bytes::<F>(self.record_bytes.saturating_add(SNAPSHOT_NAME_BYTES as u32)))
+    /// Pages for the log, a note, and three snapshots of which two were received.
+    const fn live_pages<F: NorFlash>(&self) -> u32 {
+        let log = 2 * Ring::<F>::entry_bytes(self.record_bytes);
+        let local = Ring::<F>::entry_bytes(NAME_BYTES) + Ring::<F>::entry_bytes(self.snapshot_bytes);
+        let entries = log + Ring::<F>::entry_bytes(MAX_NOTE_BYTES) + local + 2 * self.received_bytes::<F>();
+        // At each end of a page, an entry may move by a word.
+        (Ring::<F>::FIRST_ENTRY + entries).div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
     }
 
-    /// A received snapshot takes more pages than a local one: each chunk is an entry, and each incarnation
-    /// that receives chunks starts a new page.
-    const fn snapshot_pages<F: NorFlash>(&self) -> u32 {
-        let with_overhead = entry_bytes::<F>(self.snapshot_bytes.saturating_add(self.snapshot_bytes / 2));
-        // With long words the headers of chunks take more, and the last words of a page stay empty.
-        let chunks =
-            self.snapshot_bytes.div_ceil(MIN_CHUNK_BYTES).saturating_mul(entry_bytes::<F>(MIN_CHUNK_BYTES));
-        let pieces = chunks.saturating_add(chunks / 16);
-        2 + pages_for_bytes::<F>(if with_overhead > pieces { with_overhead } else { pieces })
-    }
-
-    /// Pages that the log may take, including a checkpoint.
-    const fn log_pages<F: NorFlash>(&self) -> u32 {
-        // Two pages are reserved: one for the next incarnation, and one for the incarnation after it if the
-        // checkpoint is interrupted.
-        self.pages.saturating_sub(3 * self.snapshot_pages::<F>()).saturating_sub(2)
+    const fn received_bytes<F: NorFlash>(&self) -> u32 {
+        let chunks = self.snapshot_bytes.div_ceil(MIN_CHUNK_BYTES);
+        Ring::<F>::entry_bytes(NAME_BYTES) + chunks * Ring::<F>::entry_bytes(MIN_CHUNK_BYTES)
     }
 }
 
-/// The smallest chunk in which a snapshot is received.
-const MIN_CHUNK_BYTES: u32 = 64;
-
-const fn pages_for_bytes<F: NorFlash>(bytes: u32) -> u32 {
-    bytes.div_ceil(FlashRegion::<F>::BODY_END - FlashRegion::<F>::BODY_START)
-}
-
-/// A [`Store`] in NOR flash.
+/// The durable state of one node in NOR flash. The effect of a call is durable when it returns.
 ///
-/// It takes a few hundred bytes of memory, whatever the flash holds. Each word is written once between two
-/// erases, with one exception: zeros may be written again over a word that a power cut tore.
-pub struct Flash<F: NorFlash> {
-    writer: Writer<F>,
-    options: FlashOptions,
+/// It writes only to pages that it has erased since it was opened, and each word once. So it suits flash with
+/// error correction, where a word that a power cut tore is a read error. After an error, or if the future of
+/// a write is dropped, open the store again.
+pub struct Flash<F> {
+    ring: Ring<F>,
+    segment: Segment,
+    is_poisoned: bool,
 }
 
 impl<F: NorFlash> Flash<F> {
-    /// Opens the store and starts a new incarnation. Blank flash becomes an empty store.
+    /// Opens the store and starts an incarnation, which erases at least one page. Blank flash becomes an
+    /// empty store.
     ///
     /// # Errors
-    /// The options are invalid, the flash belongs to another node or format, the flash is not empty, durable
-    /// data are damaged, or the device failed.
-    pub fn open(flash: F, options: FlashOptions) -> Result<Self, F> {
-        let identity = Identity { cluster: options.cluster, node: options.node };
-        let region = FlashRegion { flash, start_bytes: options.start_bytes, pages: options.pages, identity };
-        region.validate()?;
-        if options.record_bytes.max(options.snapshot_bytes) > 1 << 22 {
-            return Err(FlashError::InvalidOptions(InvalidOption::Limits));
+    /// The region is invalid or too small, holds other data or those of another node, or is damaged; or the
+    /// device failed.
+    pub async fn open_async(flash: F, options: FlashOptions) -> Result<Self, F> {
+        let mut ring = Ring::new(flash, options)?;
+        if options.record_bytes.max(options.snapshot_bytes) > MAX_ITEM_BYTES {
+            return Err(FlashError::TooLong { limit_bytes: MAX_ITEM_BYTES });
         }
-        let needed = options.min_pages::<F>();
-        if options.pages < needed {
-            return Err(FlashError::TooSmall { pages: needed });
+        if options.pages < options.min_pages::<F>() {
+            return Err(FlashError::TooSmall { pages: options.min_pages::<F>() });
         }
-        let writer = Writer::open(region, options.snapshot_pages::<F>())?;
-        Ok(Self { writer, options })
+        let mut segment = ring.recover().await?;
+        segment.incarnation = segment.incarnation.saturating_add(1);
+        let mut store = Self { ring, segment, is_poisoned: false };
+        store.write(None).await?;
+        Ok(store)
     }
 
-    /// Erases the region with all its data.
+    /// A number that grows each time the store is opened, from 1.
+    pub const fn incarnation(&self) -> u32 {
+        self.segment.incarnation
+    }
+
+    /// The snapshots in the store, each with the number of its bytes that are present.
+    pub fn snapshots(&self) -> heapless::Vec<(SnapshotId, u64), 3> {
+        self.segment.contents.snapshots()
+    }
+
+    /// Returns true if the log is longer than the longest record. Write a checkpoint next.
+    pub const fn needs_checkpoint(&self) -> bool {
+        self.segment.contents.log_bytes > Ring::<F>::entry_bytes(self.ring.options.record_bytes)
+    }
+
+    /// Appends a record to the log.
     ///
     /// # Errors
-    /// The device failed.
-    pub fn erase(flash: F, options: FlashOptions) -> Result<(), F> {
-        let identity = Identity { cluster: options.cluster, node: options.node };
-        let mut region =
-            FlashRegion { flash, start_bytes: options.start_bytes, pages: options.pages, identity };
-        region.validate()?;
-        (0..options.pages).try_for_each(|page| region.erase(page))
-    }
-
-    /// Releases the device.
-    pub fn into_inner(self) -> F {
-        self.writer.region.flash
-    }
-
-    /// Runs a write. If it fails, all later writes are refused.
-    fn write_guarded<T>(&mut self, write: impl FnOnce(&mut Writer<F>) -> Result<T, F>) -> Result<T, F> {
-        if core::mem::replace(&mut self.writer.poisoned, true) {
-            return Err(FlashError::Poisoned);
-        }
-        let written = write(&mut self.writer)?;
-        self.writer.poisoned = false;
-        Ok(written)
-    }
-
-    fn check_len(bytes: u64, limit_bytes: u32) -> Result<u32, F> {
-        let len = u32::try_from(bytes).ok().filter(|len| *len <= limit_bytes);
-        len.ok_or(FlashError::TooLong { limit_bytes })
-    }
-
-    fn append(
-        &mut self,
-        put: &mut dyn FnMut(&mut Writer<F>) -> core::result::Result<(), BufferFull>,
-    ) -> Result<(), F> {
-        let len = Self::check_len(self.writer.measure(put)?.into(), self.options.record_bytes)?;
-        // Room for a checkpoint is reserved, so that the log can always be compacted.
-        let limit = self.options.log_pages::<F>().saturating_sub(self.options.record_pages::<F>());
-        if self.writer.log_pages + Writer::<F>::additional_pages(&self.writer.log_end, len) > limit {
+    /// The record is too long, the log is full, or the device failed.
+    pub async fn append(&mut self, record: &[u8]) -> Result<(), F> {
+        let limit = self.ring.options.record_bytes;
+        let bytes = Ring::<F>::entry_bytes(checked_len(record.len() as u64, limit)?);
+        if self.segment.contents.log_bytes + bytes > 2 * Ring::<F>::entry_bytes(limit) {
             return Err(FlashError::Full);
         }
-        self.write_guarded(|writer| {
-            writer.log_end = writer.write_entry(writer.log_end, entry::RECORD, len, put)?;
-            Ok(())
-        })
+        self.write(Some((Kind::Record, record))).await
     }
 
-    fn write_checkpoint(
-        &mut self,
-        snapshot: Option<SnapshotId>,
-        put: &mut dyn FnMut(&mut Writer<F>) -> core::result::Result<(), BufferFull>,
-    ) -> Result<(), F> {
-        let len = Self::check_len(self.writer.measure(put)?.into(), self.options.record_bytes)?;
-        let len = len + SNAPSHOT_NAME_BYTES as u32;
-        if self.writer.log_pages + pages_for_bytes::<F>(entry_bytes::<F>(len))
-            > self.options.log_pages::<F>() + 1
-        {
-            return Err(FlashError::Full);
-        }
-        let is_kept = |stored: &StoredSnapshot| snapshot == Some(stored.id) && stored.is_complete();
-        let kept_snapshot = self.writer.snapshots.iter().copied().flatten().find(is_kept);
-        if snapshot.is_some() && kept_snapshot.is_none() {
-            return Err(FlashError::MissingSnapshot);
-        }
-        self.write_guarded(|writer| {
-            let before = writer.log_pages;
-            let head = writer.begin_page(PageKind::Checkpoint, 0, Some(&{ writer.log_end }))?;
-            let prefix = encode_snapshot_name(snapshot);
-            writer.log_end = writer.write_entry(head, entry::CHECKPOINT, len, &mut |sink| {
-                sink.put(&prefix)?;
-                put(sink)
-            })?;
-            // The checkpoint is durable, so the pages before it can be reused.
-            writer.log_start = head.header.serial;
-            writer.log_pages -= before;
-            writer.snapshots = [kept_snapshot, None, None];
-            Ok(())
-        })
+    /// Atomically replaces the log by one record, and deletes all snapshots but `keep`.
+    ///
+    /// # Errors
+    /// The record is too long, the snapshot is not complete, or the device failed.
+    pub async fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
+        checked_len(record.len() as u64, self.ring.options.record_bytes)?;
+        let slot = keep.map(|id| self.segment.contents.complete(id).ok_or(FlashError::MissingSnapshot));
+        self.write(Some((Kind::Checkpoint(slot.transpose()?), record))).await
     }
 
-    fn append_snapshot_chunk(&mut self, of: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
-        let size = Self::check_len(of.size_bytes, self.options.snapshot_bytes)?;
-        if self.writer.snapshots.iter().flatten().any(|held| held.id == of && held.is_complete()) {
+    /// Stores a whole snapshot of this node. It replaces an earlier one, unless a checkpoint keeps that.
+    ///
+    /// # Errors
+    /// The snapshot is too long, or the device failed.
+    pub async fn write_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), F> {
+        checked_len(bytes.len() as u64, self.ring.options.snapshot_bytes)?;
+        if self.segment.contents.complete(id).is_some() {
             return Ok(());
         }
-        // A chunk at 0 starts the snapshot again.
-        let is_continued = |held: &StoredSnapshot| held.id == of && offset > 0;
-        let incoming = self.writer.snapshots.get(INCOMING).copied().flatten().filter(is_continued);
-        let received = incoming.map_or(0, |held| held.stored_bytes);
-        let next = u64::from(received);
-        let end = offset.checked_add(bytes.len() as u64).filter(|end| *end <= u64::from(size));
-        if offset > next || end.is_none() {
-            return Err(FlashError::OutOfOrder { next_offset: received });
-        }
-        // A chunk that is stored already may be received again.
-        let new =
-            usize::try_from(next - offset).ok().and_then(|known| bytes.get(known..)).unwrap_or_default();
-        if incoming.is_none() {
-            self.write_guarded(|writer| writer.begin_snapshot(INCOMING, PageKind::IncomingSnapshot, of))?;
-        }
-        let held = self.writer.snapshots.get(INCOMING).copied().flatten();
-        let Some((held, head)) = held.and_then(|held| Some((held, held.end?))) else {
-            return Err(FlashError::Poisoned);
-        };
-        if new.is_empty() {
+        let slot = self.segment.contents.local_slot();
+        self.write(Some((Kind::Name(slot), &encode_name(id)))).await?;
+        self.write(Some((Kind::Chunk(slot), bytes))).await
+    }
+
+    /// Stores a chunk of a snapshot that is being received. A chunk at 0 starts the snapshot again.
+    ///
+    /// # Errors
+    /// The snapshot is too long, the chunk leaves a gap, the chunks are too small, or the device failed.
+    pub async fn write_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
+        let size = checked_len(id.size_bytes, self.ring.options.snapshot_bytes)?;
+        if self.segment.contents.complete(id).is_some() {
             return Ok(());
         }
-        let more = Writer::<F>::additional_pages(&head, new.len() as u32);
-        if held.page_count + more > self.options.snapshot_pages::<F>() {
-            // The snapshot has used one page for each incarnation that received it. It is discarded, or the
-            // next incarnation would run out of pages too.
-            self.write_guarded(Writer::discard_incoming)?;
+        let slot = self.segment.contents.incoming_slot();
+        let begun = self.segment.contents.slot(slot).filter(|stored| stored.id == id && offset > 0);
+        let (stored, used) = begun.map_or((0, 0), |begun| (begun.stored_bytes, begun.flash_bytes));
+        if offset > stored.into() || offset + bytes.len() as u64 > size.into() {
+            return Err(FlashError::OutOfOrder { next_offset: stored });
+        }
+        // A part of the chunk may be stored already.
+        let new = bytes.get((stored - offset as u32) as usize..).unwrap_or_default();
+        if begun.is_none() {
+            self.write(Some((Kind::Name(slot), &encode_name(id)))).await?;
+        } else if used + Ring::<F>::entry_bytes(new.len() as u32) > self.ring.options.received_bytes::<F>() {
             return Err(FlashError::Full);
         }
-        self.write_guarded(|writer| writer.append_snapshot_chunk(head, new))
+        self.write(Some((Kind::Chunk(slot), new))).await
     }
-}
 
-/// A sink that computes the ID of a snapshot.
-struct Identified(SnapshotId);
+    /// Replaces a few bytes that belong to the driver, and outlast checkpoints.
+    pub(crate) async fn write_note(&mut self, note: &[u8]) -> Result<(), F> {
+        checked_len(note.len() as u64, MAX_NOTE_BYTES)?;
+        self.write(Some((Kind::Note, note))).await
+    }
 
-impl Sink for Identified {
-    fn put(&mut self, bytes: &[u8]) -> core::result::Result<(), BufferFull> {
-        self.0 = self.0.followed_by(bytes);
+    /// Reads the last note, if there is one.
+    pub(crate) async fn read_note<'b>(&mut self, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, F> {
+        let Some(at) = self.segment.contents.note else { return Ok(None) };
+        let entry = self.ring.read_entry(at, 0, into).await?;
+        into.get(..entry.len as usize).map(Some).ok_or(FlashError::BufferTooSmall)
+    }
+
+    /// Reads all records from the last checkpoint on. They take at most twice the longest record and 72
+    /// bytes, or one plain record more than the longest if [`needs_checkpoint`](Self::needs_checkpoint) was
+    /// heeded.
+    ///
+    /// # Errors
+    /// The buffer is too small, the log is damaged, or the device failed.
+    pub async fn read_log<'b>(
+        &mut self,
+        buffer: &'b mut [u8],
+    ) -> Result<impl Iterator<Item = &'b [u8]> + use<'b, F>, F> {
+        let (mut at, mut used) = (self.segment.contents.log_start, 0);
+        while at < self.segment.end {
+            let entry = self.ring.read_entry(at, 0, buffer.get_mut(used + 4..).unwrap_or_default()).await?;
+            if let Kind::Record | Kind::Checkpoint(_) = entry.kind {
+                let room = buffer.get_mut(used..used + 4 + entry.len as usize);
+                let (len, _) =
+                    room.and_then(<[u8]>::split_first_chunk_mut).ok_or(FlashError::BufferTooSmall)?;
+                *len = entry.len.to_le_bytes();
+                used += 4 + entry.len as usize;
+            }
+            at = entry.next;
+        }
+        let mut rest = buffer.get(..used).unwrap_or_default();
+        Ok(core::iter::from_fn(move || {
+            let len = rest.split_off(..4)?.first_chunk()?;
+            rest.split_off(..u32::from_le_bytes(*len) as usize)
+        }))
+    }
+
+    /// Fills `into` with a part of a snapshot. Returns whether the store has that part.
+    ///
+    /// # Errors
+    /// The snapshot is damaged, or the device failed.
+    pub async fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
+        let end = offset.saturating_add(into.len() as u64);
+        let Some((slot, mut at)) = self.segment.contents.find(id, end) else { return Ok(false) };
+        let (offset, mut passed) = (offset as u32, 0_u32);
+        while passed < end as u32 {
+            // Other entries between the chunks write to the same place, and the next chunk replaces that.
+            let rest = into.get_mut(passed.saturating_sub(offset) as usize..).unwrap_or_default();
+            let entry = self.ring.read_entry(at, offset.saturating_sub(passed), rest).await?;
+            if entry.kind == Kind::Chunk(slot) {
+                passed += entry.len;
+            }
+            at = entry.next;
+        }
+        Ok(true)
+    }
+
+    /// Writes an entry. Begins a segment if it does not fit, or if there is none to write.
+    async fn write(&mut self, entry: Option<(Kind, &[u8])>) -> Result<(), F> {
+        // Rule flash.poisoned: Nothing is written after a write that has not ended well.
+        if core::mem::replace(&mut self.is_poisoned, true) {
+            return Err(FlashError::Poisoned);
+        }
+        let fits = entry.is_some_and(|(_, body)| self.segment.has_room::<F>(body.len() as u32));
+        let previous = self.segment.start;
+        if !fits {
+            let mut live = self.segment.contents;
+            if let Some((kind, body)) = entry {
+                live.track::<F>(kind, self.segment.end, 0, body);
+            }
+            self.copy_to_new_segment(&live).await?;
+        }
+        if let Some((kind, body)) = entry {
+            self.segment.append(&mut self.ring, kind, body.len() as u32, Body::New(body)).await?;
+        }
+        if !fits {
+            self.segment.commit(&mut self.ring).await?;
+            // Rule flash.seal: A segment is sealed before its successor acknowledges anything.
+            self.ring.write_mark(previous + Ring::<F>::SEAL).await?;
+            let FlashOptions { pages, .. } = self.ring.options;
+            let live = self.ring.options.live_pages::<F>();
+            // Rule flash.reserve: A segment leaves room for its successor.
+            self.segment.limit =
+                self.segment.start + (pages - live).min(SEGMENT_FACTOR * live) * Ring::<F>::PAGE;
+        }
+        self.is_poisoned = false;
+        Ok(())
+    }
+
+    async fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
+        let (mut at, end) = (self.segment.start + Ring::<F>::FIRST_ENTRY, self.segment.end);
+        self.segment = self.segment.successor(&self.ring);
+        while at < end {
+            let mut name = [0; NAME_BYTES as usize];
+            let entry = self.ring.read_entry(at, 0, &mut name).await?;
+            if live.needs(entry.kind, at) {
+                let body = Body::Stored { at: entry.content, name: &name };
+                self.segment.append(&mut self.ring, entry.kind, entry.len, body).await?;
+            }
+            at = entry.next;
+        }
         Ok(())
     }
 }
 
-impl<F: NorFlash> Store for Flash<F> {
-    type Error = FlashError<F::Error>;
-
-    fn incarnation(&self) -> u32 {
-        self.writer.incarnation
-    }
-
-    fn replay(
-        &mut self,
-        scratch: &mut [u8],
-        visit: &mut dyn FnMut(&[u8]) -> core::result::Result<(), RestoreError>,
-    ) -> core::result::Result<(), StartError<Self::Error>> {
-        let writer = &mut self.writer;
-        let corrupt = StartError::Store(FlashError::Corrupt { page: 0, cause: Corruption::MissingLogStart });
-        let base = writer.log_start;
-        let first = writer.region.find_newest_page(&|page| page.chain == 0 && page.serial == base);
-        let Some((page, header)) = first.map_err(StartError::Store)? else { return Err(corrupt) };
-        let mut cursor = writer.region.open_page(page, header).map_err(StartError::Store)?;
-        let mut skip = if header.kind == PageKind::Checkpoint { SNAPSHOT_NAME_BYTES } else { 0 };
-        while let Some(entry) =
-            writer.region.read_entry(&mut cursor, skip as u32, scratch).map_err(StartError::Store)?
-        {
-            let bytes = (entry.len as usize).saturating_sub(skip);
-            skip = 0;
-            visit(scratch.get(..bytes).ok_or(StartError::ScratchTooSmall { bytes })?)
-                .map_err(StartError::InvalidRecords)?;
-        }
-        if (cursor.page, cursor.offset) == (writer.log_end.page, writer.log_end.offset) {
-            Ok(())
-        } else {
-            Err(corrupt)
-        }
-    }
-
-    fn snapshots(&self) -> Snapshots {
-        let mut snapshots = Snapshots::new();
-        for stored in self.writer.snapshots.iter().flatten() {
-            let _ = snapshots.push((stored.id, u64::from(stored.stored_bytes)));
-        }
-        snapshots
-    }
-
-    fn save<M: DurableMachine>(&mut self, record: &M::Record<'_>) -> Result<(), F> {
-        match M::record_kind(record) {
-            RecordKind::Log => self.append(&mut |sink| M::encode_record(record, sink)),
-            RecordKind::Checkpoint { snapshot } => {
-                self.write_checkpoint(snapshot, &mut |sink| M::encode_record(record, sink))
-            }
-            RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
-                self.append_snapshot_chunk(snapshot, offset, bytes)
-            }
-        }
-    }
-
-    fn needs_checkpoint(&self) -> bool {
-        let room = self.options.log_pages::<F>().saturating_sub(2 * self.options.record_pages::<F>());
-        self.writer.log_pages >= room
-    }
-
-    fn write_snapshot(&mut self, at: Position, image: &dyn Snapshot) -> Result<SnapshotId, F> {
-        let mut identified = Identified(SnapshotId::new(at, 0));
-        let written = image.write(&mut identified);
-        let Identified(of) = identified;
-        // A state that cannot be encoded fits no limit.
-        let len = Self::check_len(written.map_or(u64::MAX, |()| of.size_bytes), self.options.snapshot_bytes)?;
-        if !self.writer.snapshots.iter().flatten().any(|stored| stored.id == of && stored.is_complete()) {
-            self.write_guarded(|writer| writer.write_local_snapshot(of, len, image))?;
-        }
-        Ok(of)
-    }
-
-    fn read_snapshot(&mut self, of: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
-        let Some(stored) = self.writer.stored_snapshot(of).copied() else { return Ok(false) };
-        let end = offset.checked_add(into.len() as u64).filter(|end| *end <= u64::from(stored.stored_bytes));
-        let (Some(_), Ok(offset)) = (end, u32::try_from(offset)) else { return Ok(false) };
-        self.writer.read_snapshot(stored.chain, offset, into)?;
-        Ok(true)
-    }
+fn checked_len<E>(bytes: u64, limit_bytes: u32) -> core::result::Result<u32, FlashError<E>> {
+    u32::try_from(bytes).ok().filter(|len| *len <= limit_bytes).ok_or(FlashError::TooLong { limit_bytes })
 }
-
-const _: () = assert!(CURRENT == 0, "a restart leaves what it keeps in the first place");

@@ -18,7 +18,7 @@ pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 // Computed bit by bit, without a table of a kilobyte: on the slowest chip this still takes less time than the
 // frame is on the air.
-static CRC: Crc<u32, Table<0>> = Crc::<u32, Table<0>>::new(&CRC_32_ISO_HDLC);
+pub(crate) static CRC: Crc<u32, Table<0>> = Crc::<u32, Table<0>>::new(&CRC_32_ISO_HDLC);
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,14 +31,60 @@ pub(crate) struct FrameHeader {
     pub cluster: ClusterId,
     /// The sender.
     pub from: NodeId,
-    /// The receiver.
-    pub to: NodeId,
+    /// The receivers.
+    pub to: Receivers,
     /// The sender's incarnation.
     pub incarnation: u32,
     /// The number of the frame within that incarnation.
     pub counter: u64,
     /// The fragment's position, if the frame does not hold a whole message.
     pub fragment: Option<Fragment>,
+}
+
+/// The nodes that a frame is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Receivers {
+    One(NodeId),
+    /// Nodes with IDs from 1 to 64, as the bits of a number from the lowest on. No bits stand for all nodes.
+    Several(u64),
+}
+
+impl Receivers {
+    pub const ALL: Self = Self::Several(0);
+
+    pub fn contains(self, node: NodeId) -> bool {
+        self == Self::ALL || self == Self::One(node) || self.rank(node).is_some()
+    }
+
+    /// The number of listed receivers before this one, if there are several.
+    pub fn rank(self, node: NodeId) -> Option<u32> {
+        let (Self::Several(bits), bit) = (self, Self::One(node).bits()?) else { return None };
+        (bits & bit != 0).then(|| (bits & (bit - 1)).count_ones())
+    }
+
+    /// Both sets as one, if all their IDs have a bit.
+    pub fn union(self, other: Self) -> Option<Self> {
+        Some(Self::Several(self.bits()? | other.bits()?))
+    }
+
+    fn bits(self) -> Option<u64> {
+        match self {
+            Self::One(node) => (1..=64).contains(&node.get()).then(|| 1 << (node.get() - 1)),
+            Self::Several(bits) => (bits != 0).then_some(bits),
+        }
+    }
+
+    /// A flag for the first byte of a frame, and a number.
+    pub const fn encode(self) -> (u8, u64) {
+        match self {
+            Self::One(node) => (0, node.get()),
+            Self::Several(bits) => (SEVERAL_FLAG, bits),
+        }
+    }
+
+    pub const fn decode(flags: u8, number: u64) -> Self {
+        if flags & SEVERAL_FLAG == 0 { Self::One(NodeId::new(number)) } else { Self::Several(number) }
+    }
 }
 
 /// The position of a fragment in its message.
@@ -68,8 +114,9 @@ pub(crate) enum FrameError {
 
 const SEALED_FLAG: u8 = 0x80;
 const FRAGMENT_FLAG: u8 = 0x40;
-const KIND_MASK: u8 = 0x30;
-const VERSION_MASK: u8 = 0x0F;
+const KIND_MASK: u8 = 0x38;
+const SEVERAL_FLAG: u8 = 0x04;
+const VERSION_MASK: u8 = 0x03;
 const LAST_FRAGMENT_FLAG: u8 = 0x80;
 
 /// Returns true if the first byte marks the frame as authenticated. Noise can do so too.
@@ -81,9 +128,9 @@ impl FrameHeader {
     pub fn put(&self, sink: &mut impl Sink) -> Result<(), BufferFull> {
         let sealed = if self.sealed { SEALED_FLAG } else { 0 };
         let piece = if self.fragment.is_some() { FRAGMENT_FLAG } else { 0 };
-        sink.put(&[sealed | piece | self.kind.bits() | (VERSION & VERSION_MASK)])?;
-        let numbers =
-            [self.cluster.get(), self.from.get(), self.to.get(), u64::from(self.incarnation), self.counter];
+        let (several, to) = self.to.encode();
+        sink.put(&[sealed | piece | self.kind.bits() | several | (VERSION & VERSION_MASK)])?;
+        let numbers = [self.cluster.get(), self.from.get(), to, u64::from(self.incarnation), self.counter];
         for number in numbers {
             codec::encode(&number, sink)?;
         }
@@ -107,9 +154,10 @@ impl FrameHeader {
         if what & VERSION_MASK != VERSION & VERSION_MASK {
             return Err(FrameError::Version);
         }
-        let kind = MessageKind::from_bits(what & KIND_MASK).ok_or(FrameError::Damaged)?;
+        let kind = MessageKind::from_bits(what).ok_or(FrameError::Damaged)?;
         let mut number = || codec::decode::<u64>(frame).map_err(|_| FrameError::Damaged);
-        let (cluster, from, to) = (ClusterId::new(number()?), NodeId::new(number()?), NodeId::new(number()?));
+        let (cluster, from) = (ClusterId::new(number()?), NodeId::new(number()?));
+        let to = Receivers::decode(what, number()?);
         let incarnation = u32::try_from(number()?).map_err(|_| FrameError::Damaged)?;
         let counter = number()?;
         let fragment = if what & FRAGMENT_FLAG == 0 { None } else { Some(take_fragment(frame, counter)?) };
@@ -143,14 +191,20 @@ impl MessageKind {
             Self::Peer => 0x00,
             Self::Request => 0x10,
             Self::Reply => 0x20,
+            Self::Claim => 0x30,
+            Self::Heartbeat => 0x08,
+            Self::Beacon => 0x18,
         }
     }
 
     pub(crate) const fn from_bits(bits: u8) -> Option<Self> {
-        match bits {
+        match bits & KIND_MASK {
             0x00 => Some(Self::Peer),
             0x10 => Some(Self::Request),
             0x20 => Some(Self::Reply),
+            0x30 => Some(Self::Claim),
+            0x08 => Some(Self::Heartbeat),
+            0x18 => Some(Self::Beacon),
             _ => None,
         }
     }
@@ -178,7 +232,7 @@ mod tests {
         kind: MessageKind::Peer,
         cluster: ClusterId::new(7),
         from: NodeId::new(1),
-        to: NodeId::new(2),
+        to: Receivers::One(NodeId::new(2)),
         incarnation: 300,
         counter: 5,
         fragment: None,
@@ -205,6 +259,14 @@ mod tests {
         let fragment = Some(Fragment { frames_since_first: 3, index: 2, is_last: true });
         let golden = [0x61, 7, 1, 2, 0xAC, 2, 5, 3, 0x82, b'h', b'i', 0x61, 0x3F, 0x32, 0x21];
         assert_eq!(frame(FrameHeader { kind: MessageKind::Reply, fragment, ..HEADER }, b"hi"), golden);
+    }
+
+    #[test]
+    fn frame_for_several_nodes_has_golden_bytes() {
+        let to = HEADER.to.union(Receivers::One(NodeId::new(7))).expect("the IDs are small");
+        let beacon = frame(FrameHeader { kind: MessageKind::Beacon, to, ..HEADER }, b"hi");
+        assert_eq!(beacon[..9], [0x1D, 7, 1, 0x42, 0xAC, 2, 5, b'h', b'i']);
+        assert_eq!([1, 2, 7].map(|id| to.rank(NodeId::new(id))), [None, Some(0), Some(1)]);
     }
 
     #[test]

@@ -1,17 +1,20 @@
-//! Runs any [`quorate`] machine on a microcontroller: frames over a lossy radio, records in flash, no
-//! allocator.
+//! [`quorate`] on a microcontroller: frames over a lossy radio and records in flash, without an allocator.
 //!
-//! You provide a [`Radio`], which sends and receives short frames.
+//! With embassy, use `quorate-embassy`, which runs these types. They have no clock, radio or executor of
+//! their own, so a main loop or another runtime can run them too. Only flash is awaited, and [`Blocking`]
+//! flash is ready at once.
 //!
-//! - [`Link`] sends messages over it. It checks them, splits those that do not fit a frame, drops duplicates,
-//!   and keeps to the legal duty cycle. [`Phy`] computes the airtime of a frame. `docs/wire.md` describes the
-//!   bytes.
-//! - [`Serial`] is a `Radio` over a UART, to a modem or from board to board.
+//! - [`Member`] is a voter or a learner of a replicated application, and [`Client`] a board that only sends
+//!   commands.
+//! - [`Link`] turns messages into frames. It checks and splits them, drops duplicates, and decides when to
+//!   send. [`Phy`] computes their airtime. `docs/wire.md` describes the bytes.
+//! - [`Flash`] is a log that survives power cuts, and [`Node`] keeps the records of any machine in it.
+//! - [`Fence`] checks the tokens of a lock at the resource that it protects.
 //!
 //! # Features
 //!
-//! None are enabled by default. `auth` adds authenticated encryption (`Key`). `smoltcp` adds a `Radio` over
-//! UDP, 6LoWPAN and IEEE 802.15.4 (`udp`).
+//! None are enabled by default. `auth` adds authenticated encryption (`Key`). `defmt` lets errors and
+//! counters be logged.
 #![no_std]
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -24,29 +27,26 @@ extern crate std;
 
 #[cfg(feature = "auth")]
 mod auth;
+mod client;
+mod config;
+mod fence;
 mod flash;
 mod frame;
 mod link;
+mod member;
 mod node;
 mod phy;
-mod radio;
-pub mod remote;
-mod serial;
-mod settings;
-mod store;
-#[cfg(feature = "smoltcp")]
-pub mod udp;
 
 #[cfg(feature = "auth")]
 pub use auth::Key;
-pub use flash::{Corruption, Flash, FlashError, FlashOptions, InvalidOption};
+pub use client::{Client, CommandError, Request, Response};
+pub use config::{BoardLink, Config, FRAME_BYTES, MAX_BOARDS, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
+pub use fence::{Fence, FenceDecision};
+pub use flash::{Blocking, Flash, FlashError, FlashOptions};
 pub use link::{
     Backoff, ConfigError, Counters, DroppedFrames, DutyCycle, Link, LinkConfig, MessageBuffer, MessageKind,
-    Received,
+    Received, Transmission,
 };
-pub use node::{DroppedInputs, Node, NodeError, NodeEvent};
+pub use member::{Machine, Member, Membership, Memory, Receiver};
+pub use node::{Error, Node, NodeOutput};
 pub use phy::Phy;
-pub use radio::{Radio, SendError};
-pub use serial::{Port, Serial};
-pub use settings::settings;
-pub use store::{MAX_SNAPSHOTS, Snapshots, StartError, Store};

@@ -1,9 +1,9 @@
 //! Messages over a radio that loses frames.
 
-use crate::frame::{self, FrameError, FrameHeader};
+use crate::frame::{self, FrameError, FrameHeader, Receivers};
 use core::ops::Range;
 use quorate::codec::BufferFull;
-use quorate::{Instant, NodeId};
+use quorate::{Instant, NodeId, Rng};
 
 mod channel_access;
 mod config;
@@ -16,9 +16,10 @@ mod transmit;
 pub use config::{Backoff, ConfigError, DutyCycle, LinkConfig};
 pub use counters::{Counters, DroppedFrames};
 pub use send_queue::MessageBuffer;
+pub use transmit::Transmission;
 
 use channel_access::ChannelAccess;
-use config::to_micros;
+pub(crate) use config::to_micros;
 pub(crate) use counters::DropReason;
 use counters::increment;
 use peers::PeerTable;
@@ -31,57 +32,73 @@ use transmit::FragmentProgress;
 pub enum MessageKind {
     /// A message between the machines of two peers.
     Peer,
+    /// A heartbeat of a leader. It goes before other messages, and without a random wait.
+    Heartbeat,
+    /// A heartbeat after which its leader has nothing to send. The receiver may sleep until the next one.
+    Beacon,
+    /// A [`Claim`](quorate::cluster::Claim). It is delivered even if it looks old or repeated, because the
+    /// frames of a board that was erased do.
+    Claim,
     /// A request from a remote client.
     Request,
     /// A reply to a remote client.
     Reply,
 }
 
+impl MessageKind {
+    const fn is_of_client(self) -> bool {
+        matches!(self, Self::Request | Self::Reply)
+    }
+}
+
+type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
+
+/// Messages that are reassembled at a time.
+const REASSEMBLIES: usize = 2;
+
 /// A complete message that was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received<'a> {
     /// The sender.
     pub from: NodeId,
+    /// The sender's incarnation.
+    pub incarnation: u32,
+    /// True if it was sent with [`Link::broadcast`].
+    pub is_broadcast: bool,
     /// The kind of the message.
     pub kind: MessageKind,
     /// The message itself.
     pub message: &'a [u8],
 }
 
-/// Sends and receives messages over a [`Radio`](crate::Radio).
+/// Turns messages into frames and back. It has no I/O: the caller passes frames to and from a radio.
 ///
 /// The link tracks up to `PEERS` senders and queues up to `QUEUE` bytes of outgoing messages. It sends frames
-/// of up to `FRAME` bytes, and reassembles up to `PARTIAL` messages of up to `MESSAGE` bytes at a time.
+/// of up to `FRAME` bytes, and reassembles two messages of up to `MESSAGE` bytes at a time.
 ///
 /// # Guarantees
 ///
 /// A message arrives complete, unchanged, from the sender it names, for this node's incarnation and at most
-/// once; or it does not arrive. Messages can overtake each other. There are two exceptions. Damage can match
-/// the checksum (one damaged frame in 2^32; practically none with a key). A duplicate is accepted if the link
-/// has forgotten its sender, after a restart or after a long silence.
+/// once; or it does not arrive. Messages can overtake each other. Besides claims, there are two exceptions.
+/// Damage can match the checksum (one damaged frame in 2^32; practically none with a key). A duplicate is
+/// accepted if the link has forgotten its sender, after a restart or after a long silence.
 ///
 /// # Queueing
 ///
 /// The link sends one frame at a time, after a random wait. Messages that fit a frame go first, but every
 /// fifth frame is a fragment of a longer message. A queued message is never replaced while there is room,
 /// since the link cannot know whether a newer one makes it obsolete. If the queue is full, the link drops the
-/// oldest [`MessageKind::Peer`] message, preferably one to the same node: machines resend what still matters.
+/// oldest message between peers, preferably one to the same node: machines resend what still matters.
 /// Requests and replies of clients are never dropped, so the link refuses new ones while they fill half of
 /// the queue. A message that is queued already, byte for byte, is not queued again.
+///
+/// Equal messages for several nodes with IDs from 1 to 64 share a frame. Each of these nodes gets a slot for
+/// its reply, in the order of their IDs.
 ///
 /// ```
 /// use quorate::codec::Sink;
 /// use quorate::{ClusterId, Instant, NodeId};
 /// use quorate_radio::{MessageKind, Link, LinkConfig, Phy};
-/// # use quorate_radio::{Radio, SendError};
-/// # #[derive(Default)]
-/// # struct Wire(Vec<Vec<u8>>);
-/// # impl Radio for Wire {
-/// #     type Error = ();
-/// #     fn mtu(&self) -> usize { 127 }
-/// #     fn send(&mut self, frame: &[u8]) -> Result<(), SendError<()>> { self.0.push(frame.to_vec()); Ok(()) }
-/// #     fn receive(&mut self, _: &mut [u8]) -> Result<Option<usize>, ()> { Ok(None) }
-/// # }
 ///
 /// /// Four peers, a queue of half a kilobyte, messages of up to 256 bytes.
 /// type SmallLink = Link<4, 512, 256>;
@@ -89,22 +106,17 @@ pub struct Received<'a> {
 /// let config = |id| LinkConfig::new(ClusterId::new(7), NodeId::new(id), 1, Phy::IEEE_802_15_4);
 /// let (mut one, mut two) = (SmallLink::new(config(1), 11)?, SmallLink::new(config(2), 22)?);
 ///
-/// let mut wire = Wire::default();
 /// one.enqueue(Instant::default(), NodeId::new(2), MessageKind::Peer, |room| room.put(b"hello"));
 /// let now = one.deadline().expect("a message is queued");
-/// one.transmit(now, &mut wire).expect("this wire never fails");
+/// let transmission = one.transmit(now, 127).expect("it is due");
+/// let mut frame = transmission.frame().to_vec();
+/// transmission.sent(now);
 ///
-/// let received = two.receive(now, &mut wire.0[0]).expect("it is complete, and for this node");
+/// let received = two.receive(now, &mut frame).expect("it is complete, and for this node");
 /// assert_eq!((received.from, received.message), (NodeId::new(1), &b"hello"[..]));
 /// # Ok::<(), quorate_radio::ConfigError>(())
 /// ```
-pub struct Link<
-    const PEERS: usize,
-    const QUEUE: usize,
-    const MESSAGE: usize,
-    const FRAME: usize = 127,
-    const PARTIAL: usize = 2,
-> {
+pub struct Link<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize = 127> {
     config: LinkConfig,
     channel: ChannelAccess,
     /// The counter of the next frame. Each counter is used once per incarnation, even if the frame could not
@@ -113,18 +125,27 @@ pub struct Link<
     queue: SendQueue<QUEUE>,
     fragment_progress: FragmentProgress,
     peers: PeerTable<PEERS>,
-    reassembler: Reassembler<MESSAGE, PARTIAL>,
+    reassembler: Reassembler<MESSAGE, REASSEMBLIES>,
     counters: Counters,
 }
 
-impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize, const PARTIAL: usize>
-    Link<PEERS, QUEUE, MESSAGE, FRAME, PARTIAL>
+impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
+    Link<PEERS, QUEUE, MESSAGE, FRAME>
 {
     /// A link that has received nothing yet.
     ///
     /// # Errors
     /// The configuration is contradictory.
     pub fn new(config: LinkConfig, seed: u64) -> Result<Self, ConfigError> {
+        let (incarnation, mut link) = (config.incarnation, Self::unchecked(config));
+        link.begin(incarnation, seed)?;
+        Ok(link)
+    }
+
+    /// A link that can be built in its place, since that cannot fail. Call [`begin`](Self::begin) before it
+    /// is used.
+    #[inline(never)]
+    pub(crate) fn unchecked(config: LinkConfig) -> Self {
         const {
             assert!(PEERS > 0, "a link without peers");
             assert!(MESSAGE <= u16::MAX as usize, "messages of 64 kB are not for radios");
@@ -133,9 +154,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                 "the longest message has to fit into the queue, with its head"
             );
         }
-        config.validate::<FRAME>()?;
-        Ok(Self {
-            channel: ChannelAccess::new(&config, seed),
+        Self {
+            channel: ChannelAccess::new(&config, 0),
             next_counter: 0,
             queue: SendQueue::new(),
             fragment_progress: FragmentProgress::default(),
@@ -143,7 +163,12 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             reassembler: Reassembler::new(to_micros(config.reassembly_timeout)),
             counters: Counters::default(),
             config,
-        })
+        }
+    }
+
+    pub(crate) fn begin(&mut self, incarnation: u32, seed: u64) -> Result<(), ConfigError> {
+        (self.config.incarnation, self.channel.rng) = (incarnation, Rng::new(seed));
+        self.config.validate::<FRAME>()
     }
 
     /// Queues a message that `put` encodes. `put` is called again if the link has to drop another message
@@ -157,35 +182,42 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         kind: MessageKind,
         put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
     ) -> bool {
-        let now = now.as_micros();
+        self.enqueue_for(now.as_micros(), Receivers::One(to), kind, &put)
+    }
+
+    /// [`enqueue`](Self::enqueue) for all nodes of the cluster.
+    pub fn broadcast(
+        &mut self,
+        now: Instant,
+        kind: MessageKind,
+        put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
+    ) -> bool {
+        self.enqueue_for(now.as_micros(), Receivers::ALL, kind, &put)
+    }
+
+    fn enqueue_for(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         self.drop_expired(now);
         let was_empty = self.queue.is_empty();
-        let accepted = to != self.config.id && self.try_enqueue(now, to, kind, put);
+        let accepted = to != Receivers::One(self.config.id) && self.try_enqueue(now, to, kind, put);
         if !accepted {
             increment(&mut self.counters.rejected);
+        } else if let MessageKind::Heartbeat | MessageKind::Beacon = kind {
+            self.channel.on_heartbeat(now);
         } else if was_empty {
             self.channel.on_queued(now);
         }
         accepted
     }
 
-    fn try_enqueue(
-        &mut self,
-        now: u64,
-        to: NodeId,
-        kind: MessageKind,
-        put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
-    ) -> bool {
+    fn try_enqueue(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         // Rule radio.queue.clients: Messages to clients fill at most half of the queue.
-        if kind != MessageKind::Peer && self.queue.client_bytes() >= QUEUE / 2 {
+        if kind.is_of_client() && self.queue.client_bytes() >= QUEUE / 2 {
             return false;
         }
         for _ in 0..=SendQueue::<QUEUE>::MAX_MESSAGES {
-            match self.queue.push((to, kind, now), MESSAGE, &put) {
+            match self.queue.push((to, kind, now), MESSAGE, put) {
                 Ok(added) => {
-                    if self.queue.has_duplicate(&added) {
-                        self.queue.remove(&added);
-                    }
+                    self.queue.merge(&added);
                     return true;
                 }
                 Err(EnqueueError::TooLong) => {
@@ -203,9 +235,9 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     }
 
     /// Drops the oldest message to a peer that was not sent in part, preferably one for `to`.
-    fn evict_oldest(&mut self, to: NodeId) -> bool {
+    fn evict_oldest(&mut self, to: Receivers) -> bool {
         // Rule radio.queue.drop: Only an unsent message to a peer may be dropped for a newer one.
-        let is_evictable = |waiting: &QueuedMessage| waiting.kind == MessageKind::Peer && !waiting.is_started;
+        let is_evictable = |waiting: &QueuedMessage| !waiting.kind.is_of_client() && !waiting.is_started;
         let same = self.queue.iter().find(|waiting| is_evictable(waiting) && waiting.to == to);
         let Some(oldest) = same.or_else(|| self.queue.iter().find(is_evictable)) else { return false };
         self.queue.remove(&oldest);
@@ -216,6 +248,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// Takes in a frame. Returns the message that it holds or completes. Dropped frames are counted.
     ///
     /// The frame is decrypted in place.
+    #[inline(never)]
     pub fn receive<'a>(&'a mut self, now: Instant, frame: &'a mut [u8]) -> Option<Received<'a>> {
         increment(&mut self.counters.frames_received);
         let now = now.as_micros();
@@ -241,7 +274,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             }
         };
         increment(&mut self.counters.messages_received);
-        Some(Received { from: header.from, kind: header.kind, message })
+        if let Some(rank) = header.to.rank(self.config.id) {
+            self.channel.on_shared_message(now, rank);
+        }
+        let FrameHeader { from, incarnation, to, kind, .. } = header;
+        Some(Received { from, incarnation, is_broadcast: to == Receivers::ALL, kind, message })
     }
 
     /// Checks whether a frame is new and for this node, and records its sender. Returns the range of its
@@ -262,7 +299,12 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         let start = content.len().saturating_sub(rest.len());
         let end = content.len();
         self.check_recipient(&header)?;
-        let sender = self.peers.check(now, header.from, header.incarnation, header.counter)?;
+        let sender = match self.peers.check(now, header.from, header.incarnation, header.counter) {
+            Err(_) if header.kind == MessageKind::Claim && header.fragment.is_none() => {
+                peers::SenderState::Unrecorded
+            }
+            checked => checked?,
+        };
         // Rule radio.auth.first: A forged frame changes nothing.
         let message = if claims_sealed { self.open_sealed(&header, start, frame)? } else { start..end };
         if let peers::SenderState::New { evicted } = sender {
@@ -283,7 +325,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             return Err(DropReason::OwnId);
         }
         // Rule radio.frame.receiver: A frame for another node is dropped.
-        if header.to != self.config.id {
+        if !header.to.contains(self.config.id) {
             return Err(DropReason::Overheard);
         }
         // Rule radio.auth.required: A node with a key drops frames without authentication.

@@ -1,376 +1,226 @@
-//! The driver of a machine on a microcontroller.
-//!
-//! It never blocks. A main loop calls [`Node::poll`], then sleeps until the returned time or an interrupt. A
-//! task of embassy does the same with a timer and a signal. The interrupt handler of the radio fills the
-//! queue that [`Radio::receive`] empties.
+//! Keeps the records and the snapshots of any machine in flash.
 
-use crate::{Link, MessageBuffer, MessageKind, Radio, Received, StartError, Store};
-use core::fmt::Debug;
-use quorate::Unrestored;
-use quorate::codec::{BufferFull, Malformed};
+use crate::{ConfigError, Flash, FlashError, MessageBuffer};
+use core::fmt;
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::codec::{BufferFull, Sink};
 use quorate::{
-    DurableMachine, Input, Instant, NodeId, Output, Receipt, RestoreError, SnapshotId, SnapshotRequest,
-    SnapshotResult, Write,
+    DurableMachine, Input, Instant, NodeId, Output, Pending, RecordKind, RestoreError, SnapshotId,
+    SnapshotRequest, SnapshotResult, StoredState, Unrestored,
 };
 
-/// Frames handled before the machine is polled.
-const MAX_FRAMES_PER_POLL: usize = 32;
-
-/// Outputs carried out before the radio is checked again.
-const MAX_OUTPUTS_PER_POLL: usize = 256;
-
-/// An event of [`Node::poll`].
-pub enum NodeEvent<'t, M: DurableMachine + 't> {
-    /// A request was completed.
-    Ended {
-        /// The ticket of the request.
-        ticket: M::Ticket,
-        /// Its outcome.
-        outcome: M::Outcome,
-    },
-    /// An event of the machine that completes no request.
-    Machine(M::Event<'t>),
-    /// A request from a client or a reply to one: [`MessageKind::Request`] or [`MessageKind::Reply`]. Send
-    /// the reply after `poll` has returned, with [`Node::enqueue`].
-    Message(Received<'t>),
-    /// The link has dropped a message that is too long for it, and will do so each time that the message is repeated.
-    /// Raise the link's `MESSAGE`, or lower `append_bytes` and `Space::CHUNK`.
-    MessageTooLong,
-}
-
-/// The reason why a node stopped. The node has dropped its machine: reopen the store and start again, or
-/// report the error.
+/// The reason why a board has stopped. `E` is the error of its flash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeError<S, R> {
-    /// The store failed. Records that were not acknowledged may or may not be durable.
-    Store(S),
-    /// A snapshot is invalid.
-    InvalidSnapshot(RestoreError),
-    /// A snapshot does not fit the scratch buffer: make the buffer larger.
-    ScratchTooSmall {
-        /// Length of the snapshot.
-        bytes: u64,
-    },
-    /// The radio failed.
-    Radio(R),
-    /// The node was not started, or has stopped.
-    NotRunning,
+#[cfg_attr(feature = "defmt", derive(defmt::Format))]
+#[non_exhaustive]
+pub enum Error<E> {
+    /// The store failed, or refused to open.
+    Flash(FlashError<E>),
+    /// A setting is invalid. The text names it.
+    InvalidConfig(&'static str),
+    /// Records or a snapshot have valid checksums, but make no sense to this firmware.
+    InvalidRecords,
+    /// The state or a reply does not decode after it was encoded. The log is kept.
+    InvalidEncoding,
+    /// Another board remembers more of this one than its flash holds. It must not vote under its ID again.
+    DataLost,
 }
 
-/// Numbers of inputs that the node dropped.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DroppedInputs {
-    /// Messages that do not decode although their frames are valid.
-    pub malformed_messages: u32,
-    /// Reads of snapshots that no longer exist.
-    pub stale_snapshot_requests: u32,
+impl<E> From<FlashError<E>> for Error<E> {
+    fn from(error: FlashError<E>) -> Self {
+        Self::Flash(error)
+    }
 }
 
-/// A node: a machine with its link, radio and store.
-///
-/// The caller keeps the large parts, so that the node itself can be moved: the machine, the link, and
-/// `scratch`. The scratch buffer holds the longest frame, the longest record during a restart, and a whole
-/// snapshot.
-pub struct Node<
-    'n,
-    M: DurableMachine,
-    R: Radio,
-    S: Store,
-    const PEERS: usize,
-    const QUEUE: usize,
-    const MESSAGE: usize,
-    const FRAME: usize = 127,
-    const PARTIAL: usize = 2,
-> {
-    machine: Option<&'n mut M>,
-    link: &'n mut Link<PEERS, QUEUE, MESSAGE, FRAME, PARTIAL>,
-    radio: R,
-    store: S,
-    scratch: &'n mut [u8],
-    dropped: DroppedInputs,
-    /// The count of messages that were too long, when the last was reported.
-    reported_too_long: u32,
+impl<E> From<ConfigError> for Error<E> {
+    fn from(ConfigError(why): ConfigError) -> Self {
+        Self::InvalidConfig(why)
+    }
 }
 
-/// The input that follows an output, once the output is no longer borrowed.
-enum FollowUp {
-    Nothing,
-    Saved(Receipt),
-    Written(SnapshotId),
-    Read { to: NodeId, of: SnapshotId, offset: u64, len: usize },
-    Load { of: SnapshotId },
-}
-
-impl<
-    'n,
-    M: DurableMachine,
-    R: Radio,
-    S: Store,
-    const PEERS: usize,
-    const QUEUE: usize,
-    const MESSAGE: usize,
-    const FRAME: usize,
-    const PARTIAL: usize,
-> Node<'n, M, R, S, PEERS, QUEUE, MESSAGE, FRAME, PARTIAL>
-{
-    /// A node without a machine. Call [`start`](Self::start) next.
-    pub fn new(
-        link: &'n mut Link<PEERS, QUEUE, MESSAGE, FRAME, PARTIAL>,
-        radio: R,
-        store: S,
-        scratch: &'n mut [u8],
-    ) -> Self {
-        Self {
-            machine: None,
-            link,
-            radio,
-            store,
-            scratch,
-            dropped: DroppedInputs::default(),
-            reported_too_long: 0,
+impl<E> From<RestoreError> for Error<E> {
+    fn from(error: RestoreError) -> Self {
+        if let RestoreError::InvalidSettings(why) = error {
+            Self::InvalidConfig(why)
+        } else {
+            Self::InvalidRecords
         }
     }
+}
 
-    /// Restores the machine in place from the store. `seed` must differ between incarnations and between
-    /// nodes. The store's incarnation, mixed with the node's ID and any available entropy, is enough.
+impl<E> From<BufferFull> for Error<E> {
+    fn from(BufferFull: BufferFull) -> Self {
+        Self::Flash(FlashError::BufferTooSmall)
+    }
+}
+
+impl<E: fmt::Debug> fmt::Display for Error<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Flash(error) => return error.fmt(f),
+            Self::InvalidConfig(why) => why,
+            Self::InvalidRecords => "the stored state cannot be read: use the firmware that wrote it",
+            Self::InvalidEncoding => {
+                "the state or a reply does not decode again: check its attributes of serde"
+            }
+            Self::DataLost => {
+                "this board has lost data: erase it, and let it replace its old ID under a new one"
+            }
+        })
+    }
+}
+
+impl<E: fmt::Debug> core::error::Error for Error<E> {}
+
+/// An output of a machine that is not for the flash.
+pub enum NodeOutput<'o, M: DurableMachine + 'o> {
+    /// Encode the message into a [`Link`](crate::Link).
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: M::Message<'o>,
+    },
+    /// An event for the application.
+    Event(M::Event<'o>),
+}
+
+/// A machine with its flash. [`Member`](crate::Member) is one for a replicated application. For another
+/// machine, pass it the messages of a [`Link`](crate::Link), and call [`poll`](Self::poll) after each and at
+/// its deadline.
+///
+/// The caller keeps the machine, which is too large to be moved, and a buffer for the log and for a whole
+/// snapshot.
+pub struct Node<'n, M, F> {
+    /// The machine.
+    pub machine: &'n mut M,
+    pub(crate) flash: Flash<F>,
+    pub(crate) buffer: &'n mut [u8],
+}
+
+/// Work on the flash, once the output that asks for it is no longer borrowed. Lengths refer to the buffer.
+enum Task {
+    Save { pending: Pending, kind: RecordKind<'static>, len: usize },
+    WriteSnapshot { snapshot: SnapshotId, len: usize },
+    ReadSnapshot { to: Option<NodeId>, snapshot: SnapshotId, offset: u64, len: usize },
+    Nothing,
+}
+
+impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
+    /// Restores the machine in place. `seed` must differ between boots and between nodes.
     ///
     /// # Errors
     /// The store is damaged, or the machine cannot be restored from it.
-    pub fn start(&mut self, memory: &'n mut Unrestored<M>, seed: u64) -> Result<(), StartError<S::Error>> {
-        self.machine = Some(self.store.restore(memory, seed, self.scratch)?);
-        Ok(())
+    pub async fn restore(
+        memory: &'n mut Unrestored<M>,
+        mut flash: Flash<F>,
+        buffer: &'n mut [u8],
+        seed: u64,
+    ) -> Result<Self, Error<F::Error>> {
+        let records = flash.read_log(buffer).await?;
+        let machine = memory.restore(seed, StoredState { records, snapshots: &flash.snapshots() })?;
+        Ok(Self { machine, flash, buffer })
     }
 
-    /// The machine, if the node runs.
-    pub fn machine(&self) -> Option<&M> {
-        self.machine.as_deref()
-    }
-
-    /// The link.
-    pub fn link(&self) -> &Link<PEERS, QUEUE, MESSAGE, FRAME, PARTIAL> {
-        self.link
-    }
-
-    /// The store.
-    pub fn store(&self) -> &S {
-        &self.store
-    }
-
-    /// The radio.
-    pub fn radio(&mut self) -> &mut R {
-        &mut self.radio
-    }
-
-    /// Dropped inputs, without those that the link dropped.
-    pub fn dropped(&self) -> DroppedInputs {
-        self.dropped
-    }
-
-    /// Makes a request. Call [`poll`](Self::poll) after it. `None` if there is no machine.
-    pub fn request(&mut self, now: Instant, request: M::Request) -> Option<Result<M::Ticket, M::Refusal>> {
-        self.machine.as_mut().map(|machine| machine.request(now, request))
-    }
-
-    /// Queues a message for a client, or for a node that this one is a client of. Returns whether it was
-    /// queued.
-    pub fn enqueue(
-        &mut self,
-        now: Instant,
-        to: NodeId,
-        kind: MessageKind,
-        put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
-    ) -> bool {
-        self.link.enqueue(now, to, kind, put)
-    }
-
-    /// Takes in frames, wakes the machine if its deadline has passed, and carries out its outputs. Returns
-    /// the time of the next call if no frame arrives before.
+    /// Wakes the machine if its deadline has passed, and carries out its next output. Returns whether there
+    /// was one.
     ///
     /// # Errors
-    /// The node has stopped and dropped its machine.
-    pub fn poll(
+    /// The store failed, or a snapshot is invalid. Drop the node, and open the store again.
+    pub async fn poll(
         &mut self,
         now: Instant,
-        mut on_event: impl FnMut(NodeEvent<'_, M>),
-    ) -> Result<Option<Instant>, NodeError<S::Error, R::Error>> {
-        let result = self.try_poll(now, &mut on_event);
-        if result.is_err() {
-            // After a failed write, only a reopened store can tell which records are durable.
-            self.machine = None;
-        }
-        result
-    }
-
-    fn try_poll(
-        &mut self,
-        now: Instant,
-        on_event: &mut impl FnMut(NodeEvent<'_, M>),
-    ) -> Result<Option<Instant>, NodeError<S::Error, R::Error>> {
-        // All frames are taken in before the machine is polled, so that one reply can answer several.
-        let more = self.receive(now, on_event)?;
-        let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-        if machine.deadline().is_some_and(|deadline| deadline <= now) {
-            machine.handle(now, Input::Wake);
-        }
-        let is_drained = self.process_outputs(now, on_event)?;
-        self.link.transmit(now, &mut self.radio).map_err(NodeError::Radio)?;
-        let too_long = self.link.counters().too_long;
-        if core::mem::replace(&mut self.reported_too_long, too_long) != too_long {
-            on_event(NodeEvent::MessageTooLong);
-        }
-        if more || !is_drained {
-            return Ok(Some(now));
-        }
-        let machine = self.machine.as_ref().and_then(|machine| machine.deadline());
-        Ok([machine, self.link.deadline()].into_iter().flatten().min())
-    }
-
-    /// Takes in frames in place. Returns whether there may be more.
-    fn receive(
-        &mut self,
-        now: Instant,
-        on_event: &mut impl FnMut(NodeEvent<'_, M>),
-    ) -> Result<bool, NodeError<S::Error, R::Error>> {
-        let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-        for _ in 0..MAX_FRAMES_PER_POLL {
-            let Some(len) = self.radio.receive(self.scratch).map_err(NodeError::Radio)? else {
-                return Ok(false);
-            };
-            let Some(frame) = self.scratch.get_mut(..len) else { continue };
-            let Some(received) = self.link.receive(now, frame) else { continue };
-            match received.kind {
-                MessageKind::Peer => match M::decode_message(received.message) {
-                    Ok(message) => machine.handle(now, Input::Message { from: received.from, message }),
-                    Err(_) => {
-                        self.dropped.malformed_messages = self.dropped.malformed_messages.saturating_add(1)
+        on_output: impl FnOnce(NodeOutput<'_, M>),
+    ) -> Result<bool, Error<F::Error>> {
+        let Some(task) = self.next_task(now, on_output)? else { return Ok(false) };
+        let result = match task {
+            Task::Nothing => return Ok(true),
+            Task::Save { pending, kind, len } => {
+                let bytes = self.buffer.get(..len).ok_or(BufferFull)?;
+                match kind {
+                    RecordKind::Log => self.flash.append(bytes).await?,
+                    RecordKind::Checkpoint { snapshot } => self.flash.checkpoint(bytes, snapshot).await?,
+                    RecordKind::SnapshotChunk { snapshot, offset, .. } => {
+                        self.flash.write_chunk(snapshot, offset, bytes).await?;
                     }
-                },
-                MessageKind::Request | MessageKind::Reply => on_event(NodeEvent::Message(received)),
+                }
+                self.machine.handle(now, Input::Saved(pending.assert_durable()));
+                return Ok(true);
             }
-        }
+            Task::WriteSnapshot { snapshot, len } => {
+                self.flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?).await?;
+                SnapshotResult::Written(snapshot)
+            }
+            Task::ReadSnapshot { to, snapshot, offset, len } => {
+                let bytes = self.buffer.get_mut(..len).ok_or(BufferFull)?;
+                let is_stored = self.flash.read_snapshot(snapshot, offset, bytes).await?;
+                match to {
+                    _ if !is_stored => return Ok(true),
+                    Some(to) => SnapshotResult::Read { to, snapshot, offset, bytes },
+                    None if snapshot.matches(bytes) => SnapshotResult::Loaded { snapshot, bytes },
+                    None => return Err(Error::InvalidRecords),
+                }
+            }
+        };
+        self.machine.handle_snapshot_result(now, result)?;
         Ok(true)
     }
 
-    /// Polls the machine and carries out its outputs. Returns whether it has none left.
-    fn process_outputs(
+    #[inline(never)]
+    fn next_task(
         &mut self,
         now: Instant,
-        on_event: &mut impl FnMut(NodeEvent<'_, M>),
-    ) -> Result<bool, NodeError<S::Error, R::Error>> {
-        for _ in 0..MAX_OUTPUTS_PER_POLL {
-            let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-            if self.store.needs_checkpoint() {
-                machine.checkpoint(now);
-            }
-            let next = match machine.poll() {
-                None => return Ok(true),
-                Some(Output::Save(write)) => {
-                    save::<M, S>(&mut self.store, write).map_err(NodeError::Store)?
-                }
-                Some(Output::Send { to, message }) => {
-                    self.link.enqueue(now, to, MessageKind::Peer, |room| M::encode_message(&message, room));
-                    FollowUp::Nothing
-                }
-                Some(Output::Event(event)) => {
-                    process_event::<M, S>(&mut self.store, event, on_event).map_err(NodeError::Store)?
-                }
-            };
-            self.complete_output(now, next)?;
+        on_output: impl FnOnce(NodeOutput<'_, M>),
+    ) -> Result<Option<Task>, BufferFull> {
+        if self.flash.needs_checkpoint() {
+            self.machine.checkpoint(now);
         }
-        Ok(false)
-    }
-
-    /// Passes the result of an output to the machine.
-    fn complete_output(&mut self, now: Instant, next: FollowUp) -> Result<(), NodeError<S::Error, R::Error>> {
-        let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-        match next {
-            FollowUp::Nothing => Ok(()),
-            FollowUp::Saved(receipt) => {
-                machine.handle(now, Input::Saved(receipt));
-                Ok(())
-            }
-            FollowUp::Written(of) => machine
-                .handle_snapshot_result(now, SnapshotResult::Written(of))
-                .map_err(NodeError::InvalidSnapshot),
-            FollowUp::Read { to, of: snapshot, offset, len } => {
-                self.read_snapshot(now, snapshot, offset, len as u64, |bytes| SnapshotResult::Read {
-                    to,
-                    snapshot,
-                    offset,
-                    bytes,
-                })
-            }
-            FollowUp::Load { of: snapshot } => {
-                self.read_snapshot(now, snapshot, 0, snapshot.size_bytes, |bytes| SnapshotResult::Loaded {
-                    snapshot,
-                    bytes,
-                })
-            }
+        if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
+            self.machine.handle(now, Input::Wake);
         }
-    }
-
-    /// Reads a part of a snapshot for the machine. A request for a snapshot that no longer exists is dropped.
-    fn read_snapshot(
-        &mut self,
-        now: Instant,
-        of: SnapshotId,
-        offset: u64,
-        len: u64,
-        done: impl FnOnce(&[u8]) -> SnapshotResult<'_>,
-    ) -> Result<(), NodeError<S::Error, R::Error>> {
-        let bytes = usize::try_from(len).ok().and_then(|len| self.scratch.get_mut(..len));
-        let bytes = bytes.ok_or(NodeError::ScratchTooSmall { bytes: len })?;
-        if !self.store.read_snapshot(of, offset, bytes).map_err(NodeError::Store)? {
-            self.dropped.stale_snapshot_requests = self.dropped.stale_snapshot_requests.saturating_add(1);
-            return Ok(());
-        }
-        let result = done(bytes);
-        if matches!(result, SnapshotResult::Loaded { bytes, .. } if !of.matches(bytes)) {
-            return Err(NodeError::InvalidSnapshot(Malformed::Checksum.into()));
-        }
-        let machine = self.machine.as_mut().ok_or(NodeError::NotRunning)?;
-        machine.handle_snapshot_result(now, result).map_err(NodeError::InvalidSnapshot)
+        let mut buffer = MessageBuffer::new(self.buffer);
+        let output = match self.machine.poll() {
+            None => return Ok(None),
+            Some(Output::Save(write)) => {
+                let (record, pending) = write.split();
+                let kind = match M::record_kind(&record) {
+                    RecordKind::Log => RecordKind::Log,
+                    RecordKind::Checkpoint { snapshot } => RecordKind::Checkpoint { snapshot },
+                    RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
+                        buffer.put(bytes)?;
+                        let kind = RecordKind::SnapshotChunk { snapshot, offset, bytes: &[] };
+                        return Ok(Some(Task::Save { pending, kind, len: bytes.len() }));
+                    }
+                };
+                M::encode_record(&record, &mut buffer)?;
+                return Ok(Some(Task::Save { pending, kind, len: buffer.filled().len() }));
+            }
+            Some(Output::Send { to, message }) => NodeOutput::Send { to, message },
+            Some(Output::Event(event)) => match M::snapshot_request(&event) {
+                Some(request) => return snapshot_task(request, buffer).map(Some),
+                None => NodeOutput::Event(event),
+            },
+        };
+        on_output(output);
+        Ok(Some(Task::Nothing))
     }
 }
 
-/// Makes the record durable before the machine is polled again for outputs that depend on it.
-fn save<M: DurableMachine, S: Store>(
-    store: &mut S,
-    write: Write<M::Record<'_>>,
-) -> Result<FollowUp, S::Error> {
-    write.commit(|record| store.save::<M>(&record)).map(FollowUp::Saved)
-}
-
-/// Starts a snapshot request while its data are borrowed, and passes on any other event.
-fn process_event<M: DurableMachine, S: Store>(
-    store: &mut S,
-    event: M::Event<'_>,
-    on_event: &mut impl FnMut(NodeEvent<'_, M>),
-) -> Result<FollowUp, S::Error> {
-    match M::snapshot_request(&event) {
-        Some(SnapshotRequest::Write { last_included, snapshot, .. }) => {
-            return store.write_snapshot(last_included, snapshot).map(FollowUp::Written);
+fn snapshot_task(request: SnapshotRequest<'_>, mut buffer: MessageBuffer<'_>) -> Result<Task, BufferFull> {
+    Ok(match request {
+        SnapshotRequest::Write { last_included, snapshot, .. } => {
+            snapshot.write(&mut buffer)?;
+            Task::WriteSnapshot {
+                snapshot: SnapshotId::of(last_included, buffer.filled()),
+                len: buffer.filled().len(),
+            }
         }
-        Some(SnapshotRequest::Read { to, snapshot: of, offset, len }) => {
-            return Ok(FollowUp::Read { to, of, offset, len });
+        SnapshotRequest::Read { to, snapshot, offset, len } => {
+            Task::ReadSnapshot { to: Some(to), snapshot, offset, len }
         }
-        Some(SnapshotRequest::Load { snapshot: of }) => return Ok(FollowUp::Load { of }),
-        None => {}
-    }
-    match M::outcome(event) {
-        Ok((ticket, outcome)) => on_event(NodeEvent::Ended { ticket, outcome }),
-        Err(event) => on_event(NodeEvent::Machine(event)),
-    }
-    Ok(FollowUp::Nothing)
-}
-
-impl<M: DurableMachine + Debug> Debug for NodeEvent<'_, M> {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        match self {
-            Self::Ended { ticket, outcome } => write!(f, "Ended({ticket:?}, {outcome:?})"),
-            Self::Machine(_) => f.write_str("Event"),
-            Self::MessageTooLong => f.write_str("MessageTooLong"),
-            Self::Message(received) => write!(f, "{received:?}"),
+        SnapshotRequest::Load { snapshot } => {
+            let len = usize::try_from(snapshot.size_bytes).map_err(|_| BufferFull)?;
+            Task::ReadSnapshot { to: None, snapshot, offset: 0, len }
         }
-    }
+    })
 }

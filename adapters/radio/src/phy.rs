@@ -38,6 +38,12 @@ impl Phy {
     /// FSK below 1 GHz, 50 kbit/s, with 8 bytes of preamble, 4 of delimiter and length, and a checksum of 2.
     pub const SUB_GHZ_50K: Self = Self::new(50_000, 14, 1_000);
 
+    /// ESP-NOW at its default of 1 Mbit/s, with a long preamble and 43 bytes of Wi-Fi around each frame.
+    pub const ESP_NOW: Self = Self::new(1_000_000, 24 + 43, 200);
+
+    /// UDP over Ethernet or Wi-Fi, at no less than 10 Mbit/s.
+    pub const UDP: Self = Self::new(10_000_000, 66, 100);
+
     /// A serial line at 115,200 baud, 8N1 (10 bits a byte), with 3 bytes of framing.
     pub const UART_115_200: Self = Self::new(92_160, 3, 0);
 

@@ -160,7 +160,7 @@ fn unsent_frame_consumes_its_counter() {
     let mut radio = RecordingRadio { busy: true, ..RecordingRadio::new(127) };
     assert!(enqueue(&mut one, 2, b"first"));
     let now = one.deadline().expect("it waits");
-    one.transmit(now, &mut radio).expect("never fails");
+    radio.serve(&mut one, now);
     // A part of the frame may have been sent. The next frame must not use the same nonce.
     let (frames, _) = transmit_all(&mut one, 127);
     assert_eq!(frames[0][5], 1, "the counter of the frame: {:?}", frames[0]);

@@ -1,267 +1,344 @@
-//! The flash store meets requirements 9 to 14 of `docs/driver.md`.
+//! The flash store meets requirements 9 to 14 of `docs/driver.md`, whenever its power is cut.
 
-mod support;
+use embassy_futures::block_on;
+use embedded_storage::nor_flash::NorFlash;
+use quorate::{ClusterId, Index, NodeId, Position, Rng, SnapshotId, Term};
+use quorate_air::{Nor, NorError};
+use quorate_radio::{Blocking, Flash, FlashError, FlashOptions};
 
-use quorate::{ClusterId, NodeId, SnapshotId};
-use quorate_radio::{Flash, FlashError, FlashOptions, Store};
-use support::model::{perform, records};
-use support::nor::{Nor, NorError};
-use support::record_machine::{SnapshotContent, StoreWrite, snapshot_id};
-
-type Device = Nor<4, 256>;
+type Store<'d, F> = Flash<Blocking<&'d mut F>>;
+type Result<T> = std::result::Result<T, FlashError<NorError>>;
+type Small = Nor<4, 256>;
 
 const OPTIONS: FlashOptions = FlashOptions {
     cluster: ClusterId::new(7),
     node: NodeId::new(3),
     start_bytes: 0,
-    pages: 40,
+    pages: 32,
     record_bytes: 400,
     snapshot_bytes: 300,
 };
 
-fn device() -> Device {
-    Device::new(40, 1)
+#[derive(Clone, Debug)]
+enum Write {
+    Append(Vec<u8>),
+    Checkpoint(Vec<u8>, Option<SnapshotId>),
+    Chunk(SnapshotId, u64),
+    Snapshot(SnapshotId),
 }
 
-fn open(device: &mut Device) -> Flash<&mut Device> {
-    Flash::open(device, OPTIONS).expect("it opens")
+fn content(id: SnapshotId) -> Vec<u8> {
+    (0..id.size_bytes).map(|at| (at * 7 + id.last_included.index.get() + (at >> 6)) as u8).collect()
 }
 
-fn append_record(byte: u8, len: usize) -> StoreWrite {
-    StoreWrite::Append(vec![byte; len])
+fn snapshot(index: u64, size: u64) -> SnapshotId {
+    SnapshotId::new(Position { term: Term::new(1), index: Index::new(index) }, size)
 }
 
-fn checkpoint(byte: u8, len: usize, snapshot: Option<SnapshotId>) -> StoreWrite {
-    StoreWrite::Checkpoint { snapshot, record: vec![byte; len] }
+fn perform<F: NorFlash<Error = NorError>>(store: &mut Store<'_, F>, write: &Write) -> Result<()> {
+    match *write {
+        Write::Append(ref record) => block_on(store.append(record)),
+        Write::Checkpoint(ref record, keep) => block_on(store.checkpoint(record, keep)),
+        Write::Chunk(id, at) => block_on(store.write_chunk(
+            id,
+            at,
+            &content(id)[at as usize..(at + 64).min(id.size_bytes) as usize],
+        )),
+        Write::Snapshot(id) => block_on(store.write_snapshot(id, &content(id))),
+    }
 }
 
-#[test]
-fn records_are_replayed_in_order_after_each_reboot() {
-    let mut device = device();
-    let mut expected = Vec::new();
-    for incarnation in 1..=4_u8 {
-        let mut flash = open(&mut device);
-        assert_eq!(flash.incarnation(), u32::from(incarnation));
-        assert_eq!(records(&mut flash).expect("the store is valid"), expected);
-        for len in [0, 1, 7, 120, 250] {
-            perform(&mut flash, &append_record(incarnation, len)).expect("there is room");
-            expected.push(vec![incarnation; len]);
+/// What a store holds.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Model {
+    log: Vec<Vec<u8>>,
+    kept: Option<SnapshotId>,
+    incoming: Option<(SnapshotId, u64)>,
+    local: Option<SnapshotId>,
+}
+
+impl Model {
+    fn next_write(&self, rng: &mut Rng, needs_checkpoint: bool) -> Write {
+        let (fresh, byte) = (snapshot(rng.next() >> 8, 1 + rng.below(300)), rng.next() as u8);
+        let received = self.incoming.filter(|(id, bytes)| id.size_bytes == *bytes).map(|(id, _)| id);
+        match (rng.below(12), self.incoming) {
+            (choice, _) if choice == 0 || needs_checkpoint => {
+                Write::Checkpoint(vec![byte; rng.below(401) as usize], received.or(self.local).or(self.kept))
+            }
+            (1, _) => Write::Snapshot(fresh),
+            (2..=6, Some((id, bytes))) if bytes < id.size_bytes => Write::Chunk(id, bytes),
+            (2..=3, _) => Write::Chunk(fresh, 0),
+            _ => Write::Append(vec![byte; rng.below(if byte < 16 { 401 } else { 60 }) as usize]),
         }
-        assert_eq!(records(&mut flash).expect("the store is valid"), expected);
     }
-}
 
-#[test]
-fn checkpoint_replaces_earlier_records() {
-    let mut device = device();
-    let mut flash = open(&mut device);
-    for round in 0..50_u8 {
-        for _ in 0..3 {
-            perform(&mut flash, &append_record(round, 100)).expect("there is room");
+    /// The states that a write leads through. A snapshot gives up its predecessor before it has a byte.
+    fn steps(&self, write: &Write) -> [Self; 3] {
+        let (mut begun, mut done) = (self.clone(), self.clone());
+        match *write {
+            Write::Append(ref record) => done.log.push(record.clone()),
+            Write::Checkpoint(ref record, kept) => {
+                done = Self { log: vec![record.clone()], kept, ..Self::default() }
+            }
+            Write::Chunk(id, at) => {
+                (begun.incoming, done.incoming) =
+                    (self.incoming.filter(|_| at > 0), Some((id, (at + 64).min(id.size_bytes))));
+            }
+            Write::Snapshot(id) => (begun.local, done.local) = (None, Some(id)),
         }
-        perform(&mut flash, &checkpoint(round, 390, None)).expect("there is room");
-        assert_eq!(records(&mut flash).expect("the store is valid"), [vec![round; 390]]);
+        [self.clone(), begun, done]
     }
-    assert_eq!(records(&mut open(&mut device)).expect("the store is valid"), [vec![49; 390]]);
-}
 
-#[test]
-fn incoming_snapshot_resumes_after_reboot() {
-    let (mut device, of) = (device(), snapshot_id(9, 200));
-    for offset in [0, 64, 128] {
-        let mut flash = open(&mut device);
-        let have = if offset == 0 { vec![] } else { vec![(of, offset)] };
-        assert_eq!(flash.snapshots()[..], have[..]);
-        // A gap is refused. Repeated bytes are accepted.
-        let hole = StoreWrite::SnapshotChunk { of, offset: offset + 1, len: 10 };
-        assert_eq!(perform(&mut flash, &hole), Err(FlashError::OutOfOrder { next_offset: offset as u32 }));
-        perform(
-            &mut flash,
-            &StoreWrite::SnapshotChunk { of, offset: offset / 2, len: (offset - offset / 2) as usize + 64 },
-        )
-        .expect("there is room");
-    }
-    let mut flash = open(&mut device);
-    perform(&mut flash, &StoreWrite::SnapshotChunk { of, offset: 192, len: 8 }).expect("there is room");
-    perform(&mut flash, &checkpoint(1, 10, Some(of))).expect("it is whole");
-    let mut bytes = [0; 200];
-    let mut flash = open(&mut device);
-    assert_eq!(flash.snapshots(), [(of, 200)]);
-    assert_eq!(flash.read_snapshot(of, 0, &mut bytes), Ok(true));
-    assert_eq!(bytes[..], SnapshotContent(of).bytes(0, 200));
-    assert_eq!(flash.read_snapshot(of, 70, &mut bytes[..100]), Ok(true));
-    assert_eq!(bytes[..100], SnapshotContent(of).bytes(70, 100));
-    assert_eq!(flash.read_snapshot(of, 101, &mut bytes[..100]), Ok(false), "beyond its end");
-    assert_eq!(flash.read_snapshot(snapshot_id(8, 200), 0, &mut bytes), Ok(false));
-}
-
-/// Receives a snapshot of maximum length in chunks of 64 bytes, with a restart in between.
-fn receive_longest_snapshot<const WORD: usize, const PAGE: usize>() {
-    let options = FlashOptions { snapshot_bytes: 20_000, ..OPTIONS };
-    let pages = options.min_pages::<Nor<WORD, PAGE>>();
-    let options = FlashOptions { pages, ..options };
-    let (mut device, of) = (Nor::<WORD, PAGE>::new(pages as usize, 1), snapshot_id(9, 20_000));
-    for part in [0..10_000, 10_000..20_000] {
-        let mut flash = Flash::open(&mut device, options).expect("it opens");
-        for offset in part.clone().step_by(64) {
-            let len = (part.end - offset).min(64) as usize;
-            let taken = perform(&mut flash, &StoreWrite::SnapshotChunk { of, offset, len });
-            assert_eq!(taken, Ok(()), "words of {WORD}, pages of {PAGE}: at {offset}");
+    fn is_in<F: NorFlash<Error = NorError>>(&self, store: &mut Store<'_, F>) -> Result<bool> {
+        let whole = self.kept.into_iter().chain(self.local).map(|id| (id, id.size_bytes));
+        let (expected, found): (Vec<_>, _) = (whole.chain(self.incoming).collect(), store.snapshots());
+        for &(id, len) in &found {
+            let (mut bytes, from) = (vec![0; len as usize], len as usize / 3);
+            assert!(block_on(store.read_snapshot(id, from as u64, &mut bytes[from..]))?);
+            assert!(block_on(store.read_snapshot(id, 0, &mut bytes[..from]))?);
+            assert_eq!(bytes, content(id)[..len as usize]);
         }
-        assert_eq!(flash.snapshots(), [(of, part.end)]);
+        let has_log = block_on(store.read_log(&mut [0; 872]))?.eq(self.log.iter().map(Vec::as_slice));
+        Ok(has_log && found.len() == expected.len() && expected.iter().all(|stored| found.contains(stored)))
+    }
+}
+
+/// A board, with the states that its store may be in.
+struct Board {
+    possible: Vec<Model>,
+    incarnation: u32,
+    rng: Rng,
+}
+
+impl Board {
+    fn new(seed: u64) -> Self {
+        Self { possible: vec![Model::default()], incarnation: 0, rng: Rng::new(seed) }
+    }
+
+    /// Opens the store, checks it, and writes to it.
+    fn boot<F: NorFlash<Error = NorError>>(
+        &mut self,
+        device: &mut F,
+        options: FlashOptions,
+        writes: usize,
+    ) -> Result<()> {
+        let mut store = Flash::open(device, options)?;
+        assert!(std::mem::replace(&mut self.incarnation, store.incarnation()) < store.incarnation());
+        let before = self.possible.clone();
+        self.possible.retain(|model| model.is_in(&mut store).expect("nothing is damaged"));
+        assert!(!self.possible.is_empty(), "{:?} is none of {before:?}", store.snapshots());
+        for _ in 0..writes {
+            let write = self.possible[0].next_write(&mut self.rng, store.needs_checkpoint());
+            self.possible = self.possible[0].steps(&write).to_vec();
+            perform(&mut store, &write)?;
+            self.possible.drain(..2);
+        }
+        Ok(())
+    }
+}
+
+/// Cuts the power again and again: during a boot, during a move to a new segment, or anywhere. `POWER_CUTS`
+/// sets how often.
+fn cut_power<const WORD: usize, const PAGE: usize, const READ: usize>(pages: Option<u32>, has_ecc: bool) {
+    let cuts = std::env::var("POWER_CUTS").map_or(300, |cuts| cuts.parse().expect("a number"));
+    let pages = pages.unwrap_or(OPTIONS.min_pages::<Blocking<Nor<WORD, PAGE, READ>>>());
+    let options = FlashOptions { start_bytes: PAGE as u32, pages, ..OPTIONS };
+    // Each board starts with blank flash.
+    for seed in 0..cuts / 50 {
+        let (mut device, mut board) =
+            (Nor::<WORD, PAGE, READ>::new(pages as usize + 1, seed), Board::new(seed));
+        device.has_ecc = has_ecc;
+        for cut in 0..50 {
+            let words =
+                [60, 600, 2_400, 4 * PAGE.min(2_048)][if cut < 5 { 0 } else { board.rng.below(4) as usize }];
+            device.power_cut_after = Some(board.rng.below(2 + (words / WORD) as u64));
+            if cut >= 5 && board.rng.below((PAGE / 1_024).max(4) as u64) == 0 {
+                // Far enough for a segment to fill up.
+                device.power_cut_after =
+                    Some((PAGE / WORD) as u64 * 3 / 4 + board.rng.below((PAGE / WORD) as u64 * 8));
+            }
+            let ended = board.boot(&mut device, options, usize::MAX);
+            assert_eq!(ended, Err(FlashError::Device(NorError::PowerOff)), "seed {seed}, cut {cut}");
+            device.power_on();
+        }
+        assert_eq!(board.boot(&mut device, options, 0), Ok(()));
+        assert_eq!(device.erases[0], 0, "the page before the region is not touched");
     }
 }
 
 #[test]
-fn longest_snapshot_fits_for_any_word_size() {
-    receive_longest_snapshot::<4, 256>();
-    receive_longest_snapshot::<8, 512>();
-    receive_longest_snapshot::<16, 1024>();
-    receive_longest_snapshot::<32, 1024>();
+fn power_cuts_lose_nothing_on_eight_pages_of_4_kb() {
+    cut_power::<4, 4096, 1>(Some(8), false);
 }
 
 #[test]
-fn incoming_snapshot_restarts_when_reboots_used_up_its_pages() {
-    let (mut device, of) = (device(), snapshot_id(9, 300));
-    let mut refused = 0;
-    // First one chunk per incarnation, each of which takes a page, and then all remaining chunks.
-    for incarnation in 0..12 {
-        let mut flash = open(&mut device);
-        for _ in 0..if incarnation < 6 { 1 } else { 300 } {
-            let have = flash.snapshots().first().map_or(0, |(_, have)| *have);
-            // Later chunks are longer than a page.
-            let len = if have < 60 { 15 } else { 192 }.min(300 - have) as usize;
-            match perform(&mut flash, &StoreWrite::SnapshotChunk { of, offset: have, len }) {
-                Ok(()) if have + len as u64 == 300 => {
-                    return assert!(refused > 0, "the pages were never used up");
+fn power_cuts_lose_nothing_on_four_sectors_of_128_kb_with_error_correction() {
+    cut_power::<32, 131_072, 1>(Some(4), true);
+}
+
+#[test]
+fn power_cuts_lose_nothing_on_pages_of_2_kb_with_error_correction() {
+    cut_power::<8, 2048, 8>(None, true);
+}
+
+#[test]
+fn power_cuts_lose_nothing_on_two_pages_of_single_bytes() {
+    cut_power::<1, 4096, 1>(Some(2), false);
+}
+
+#[test]
+fn power_cuts_lose_nothing_on_pages_shorter_than_a_record() {
+    cut_power::<4, 256, 4>(None, false);
+}
+
+/// Damages a store with a history in each of several ways. Returns how often that was detected, and how often
+/// it did no harm.
+fn damage(ways: usize, change: impl Fn(&mut Small, usize)) -> (usize, usize) {
+    let (mut detected, mut harmless) = (0, 0);
+    for seed in 0..4 {
+        let (mut device, mut board) = (Small::new(32, seed), Board::new(seed));
+        [40, 1, 30]
+            .into_iter()
+            .for_each(|writes| board.boot(&mut device, OPTIONS, writes).expect("the power stays"));
+        for way in 0..ways {
+            let mut device = device.clone();
+            change(&mut device, way);
+            match Flash::open(&mut device, OPTIONS).and_then(|mut store| board.possible[0].is_in(&mut store))
+            {
+                Ok(is_whole) => {
+                    assert!(is_whole, "seed {seed}: damage {way} has gone unnoticed");
+                    harmless += 1;
                 }
-                Ok(()) => {}
-                Err(error) => {
-                    assert_eq!(error, FlashError::Full);
-                    refused += 1;
-                    break;
-                }
+                Err(FlashError::Corrupt { .. } | FlashError::NotEmpty { .. }) => detected += 1,
+                Err(error) => panic!("seed {seed}, damage {way}: {error}"),
             }
         }
     }
-    panic!("refused {refused} times");
+    (detected, harmless)
 }
 
 #[test]
-fn checkpoint_keeps_only_its_snapshot() {
-    let mut device = device();
-    let mut flash = open(&mut device);
-    let (first, second, coming) = (snapshot_id(5, 300), snapshot_id(9, 280), snapshot_id(12, 300));
-    assert_eq!(perform(&mut flash, &checkpoint(1, 10, Some(first))), Err(FlashError::MissingSnapshot));
-    perform(&mut flash, &StoreWrite::LocalSnapshot(first)).expect("there is room");
-    perform(&mut flash, &checkpoint(1, 10, Some(first))).expect("it is whole");
-    perform(&mut flash, &StoreWrite::SnapshotChunk { of: coming, offset: 0, len: 64 })
-        .expect("there is room");
-    perform(&mut flash, &StoreWrite::LocalSnapshot(second)).expect("there is room");
-    assert_eq!(flash.snapshots(), [(first, 300), (coming, 64), (second, 280)]);
-    perform(&mut flash, &checkpoint(2, 10, Some(second))).expect("it is whole");
-    assert_eq!(flash.snapshots(), [(second, 280)]);
-    assert_eq!(perform(&mut flash, &checkpoint(3, 10, Some(coming))), Err(FlashError::MissingSnapshot));
-    assert_eq!(open(&mut device).snapshots(), [(second, 280)]);
+fn erased_page_is_detected_or_harmless() {
+    let (detected, harmless) = damage(32, |device, page| device.cells[page * 256..][..256].fill(0xFF));
+    assert!(detected > 10 && harmless > 10, "{detected}, {harmless}");
 }
 
 #[test]
-fn full_flash_loses_nothing_and_checkpoint_frees_space() {
-    let mut device = device();
-    let mut flash = open(&mut device);
-    let mut expected = Vec::new();
-    let mut tight_at = None;
-    let refused = loop {
-        match perform(&mut flash, &append_record(expected.len() as u8, 90)) {
-            Ok(()) => expected.push(vec![expected.len() as u8; 90]),
-            Err(error) => break error,
-        }
-        assert!(expected.len() < 1000, "it never fills up");
-        tight_at = tight_at.or_else(|| flash.needs_checkpoint().then_some(expected.len()));
-    };
-    assert_eq!(refused, FlashError::Full);
-    assert!(tight_at.is_some_and(|at| at + 4 <= expected.len()), "it is tight well before it is full");
-    assert_eq!(records(&mut flash).expect("the store is valid"), expected);
-    assert_eq!(records(&mut open(&mut device)).expect("the store is valid"), expected);
-    let mut flash = open(&mut device);
-    perform(&mut flash, &checkpoint(1, 400, None)).expect("a restart has room of its own");
-    assert!(!flash.needs_checkpoint());
-    for _ in 0..4 {
-        perform(&mut flash, &append_record(1, 90)).expect("there is room again");
-    }
-    let long = append_record(1, 401);
-    assert_eq!(perform(&mut flash, &long), Err(FlashError::TooLong { limit_bytes: 400 }));
+fn flipped_bit_is_detected_or_harmless() {
+    let (detected, harmless) = damage(32 * 256 / 29, |device, at| device.cells[at * 29] ^= 1 << (at % 8));
+    assert!(detected > 100 && harmless > 100, "{detected}, {harmless}");
+}
+
+fn with_records(records: &[&[u8]]) -> Small {
+    let mut device = Small::new(32, 1);
+    let mut store = Flash::open(&mut device, OPTIONS).expect("it is blank");
+    records.iter().for_each(|record| block_on(store.append(record)).expect("there is room"));
+    device
+}
+
+fn open(device: &mut Small, options: FlashOptions) -> Result<u32> {
+    Flash::open(device, options).map(|store| store.incarnation())
 }
 
 #[test]
-fn reboots_neither_fill_the_flash_nor_wear_it_unevenly() {
-    let mut device = device();
-    perform(&mut open(&mut device), &append_record(1, 90)).expect("there is room");
-    for epoch in 2..600 {
-        assert_eq!(open(&mut device).incarnation(), epoch);
-    }
-    assert_eq!(records(&mut open(&mut device)).expect("the store is valid"), [vec![1; 90]]);
-    let worn = device.erases.iter().filter(|erases| **erases > 20).count();
-    assert!(worn >= 36, "boots wear {worn} pages only: {:?}", device.erases);
+fn lost_mark_or_lost_page_behind_a_full_one_is_detected() {
+    let mut device = with_records(&[b"first", b"second"]);
+    device.cells[256 + 52..][..4].fill(0xFF);
+    assert_eq!(open(&mut device, OPTIONS), Err(FlashError::Corrupt { page: 1 }));
+    let mut device = with_records(&[&[1; 256 - 52 - 12], b"second"]);
+    device.cells[512..768].fill(0xFF);
+    assert_eq!(open(&mut device, OPTIONS), Err(FlashError::Corrupt { page: 1 }));
 }
 
 #[test]
-fn foreign_newer_or_used_flash_is_refused() {
-    let mut device = device();
-    perform(&mut open(&mut device), &append_record(1, 90)).expect("there is room");
-    let other = FlashOptions { node: NodeId::new(4), ..OPTIONS };
-    let foreign = FlashError::WrongNode;
-    assert_eq!(Flash::open(&mut device, other).map(|_| ()), Err(foreign));
-    let other = FlashOptions { cluster: ClusterId::new(8), ..OPTIONS };
-    assert_eq!(Flash::open(&mut device, other).map(|_| ()), Err(foreign));
-
-    // A page of a later format: its first 12 bytes are as ever.
-    let mut later = Device::new(40, 1);
-    let head = [b'q', b'r', b't', b'f', 2, 0, 0, 0, 0xD4, 0x8A, 0xE7, 0x52];
-    later.overwrite(0, &head);
-    assert_eq!(Flash::open(&mut later, OPTIONS).map(|_| ()), Err(FlashError::UnknownVersion(2)));
-
-    let mut used = Device::new(40, 1);
-    used.overwrite(256 * 3 + 17, b"an old program");
-    assert_eq!(Flash::open(&mut used, OPTIONS).map(|_| ()), Err(FlashError::NotEmpty { page: 3 }));
-    Flash::erase(&mut used, OPTIONS).expect("it can be erased");
-    assert_eq!(open(&mut used).incarnation(), 1);
+fn segment_has_golden_bytes() {
+    let device = with_records(&[b"hello"]);
+    let words: Vec<_> =
+        device.cells[256..][..76].as_chunks().0.iter().map(|word| u32::from_le_bytes(*word)).collect();
+    let header = [0x6674_7271, 1, 7, 0, 3, 0, 32, 1, 1, 1, 0xA99E_51FB, 0, u32::MAX];
+    let entry = [0, 0x1000_0005, 0x6C6C_6568, 0xFFFF_FF6F, 0x5F7A_02E1, u32::MAX];
+    assert_eq!(words, [&header[..], &entry].concat(), "{words:x?}");
 }
 
 #[test]
-fn invalid_options_are_refused() {
-    let mut device = device();
-    let needed = OPTIONS.min_pages::<Device>();
-    let small = FlashOptions { pages: needed - 1, ..OPTIONS };
-    assert_eq!(Flash::open(&mut device, small).map(|_| ()), Err(FlashError::TooSmall { pages: needed }));
-    let beyond = FlashOptions { pages: 41, ..OPTIONS };
-    assert!(matches!(Flash::open(&mut device, beyond), Err(FlashError::InvalidOptions(_))));
-    let within = FlashOptions { start_bytes: 100, ..OPTIONS };
-    assert!(matches!(Flash::open(&mut device, within), Err(FlashError::InvalidOptions(_))));
-}
-
-#[test]
-fn failed_write_poisons_the_store_until_reopened() {
-    let mut device = device();
-    let mut flash = open(&mut device);
-    perform(&mut flash, &append_record(1, 90)).expect("there is room");
-    device.power_cut_at = Some(device.operations + 200);
-    let mut flash = open(&mut device);
-    let failed = (0..100).find_map(|_| perform(&mut flash, &append_record(2, 20)).err());
-    assert_eq!(failed, Some(FlashError::Device(NorError::PowerOff)));
-    assert_eq!(perform(&mut flash, &append_record(3, 20)), Err(FlashError::Poisoned));
+fn foreign_or_used_flash_is_refused() {
+    let mut device = with_records(&[b"mine"]);
     assert_eq!(
-        perform(&mut flash, &StoreWrite::LocalSnapshot(snapshot_id(4, 40))),
-        Err(FlashError::Poisoned)
+        open(&mut device, FlashOptions { node: NodeId::new(4), ..OPTIONS }),
+        Err(FlashError::WrongNode)
     );
+    assert_eq!(
+        open(&mut device, FlashOptions { cluster: ClusterId::new(8), ..OPTIONS }),
+        Err(FlashError::WrongNode)
+    );
+    assert_eq!(open(&mut device, FlashOptions { pages: 31, ..OPTIONS }), Err(FlashError::RegionChanged));
+    assert_eq!(
+        open(&mut device, FlashOptions { record_bytes: 500, ..OPTIONS }),
+        Ok(2),
+        "a later firmware has longer records"
+    );
+    let mut used = Small::new(32, 1);
+    used.cells[3 * 256 + 17..][..14].copy_from_slice(b"an old program");
+    assert_eq!(open(&mut used, OPTIONS), Err(FlashError::NotEmpty { page: 3 }));
 }
 
 #[test]
-fn worn_page_is_reported() {
-    let mut device = device();
+fn invalid_region_is_refused() {
+    let (mut device, pages) = (Small::new(32, 1), OPTIONS.min_pages::<Blocking<Small>>());
+    assert_eq!(
+        open(&mut device, FlashOptions { pages: pages - 1, ..OPTIONS }),
+        Err(FlashError::TooSmall { pages })
+    );
+    assert_eq!(open(&mut device, FlashOptions { pages: 33, ..OPTIONS }), Err(FlashError::InvalidRegion));
+    assert_eq!(
+        open(&mut device, FlashOptions { start_bytes: 100, ..OPTIONS }),
+        Err(FlashError::InvalidRegion)
+    );
+    assert!(matches!(
+        open(&mut device, FlashOptions { record_bytes: u32::MAX, ..OPTIONS }),
+        Err(FlashError::TooLong { .. })
+    ));
+}
+
+#[test]
+fn write_beyond_the_limits_is_refused_and_loses_nothing() {
+    let mut device = with_records(&[&[1; 400], &[2; 400]]);
+    let (mut store, id) = (Flash::open(&mut device, OPTIONS).expect("it opens"), snapshot(9, 300));
+    assert!(store.needs_checkpoint());
+    for (write, error) in [
+        (Write::Append(vec![3]), FlashError::Full),
+        (Write::Checkpoint(vec![3; 401], None), FlashError::TooLong { limit_bytes: 400 }),
+        (Write::Checkpoint(vec![3], Some(id)), FlashError::MissingSnapshot),
+        (Write::Snapshot(snapshot(9, 301)), FlashError::TooLong { limit_bytes: 300 }),
+        (Write::Chunk(id, 64), FlashError::OutOfOrder { next_offset: 0 }),
+    ] {
+        assert_eq!(perform(&mut store, &write), Err(error));
+    }
+    assert_eq!(
+        Model { log: vec![vec![1; 400], vec![2; 400]], ..Model::default() }.is_in(&mut store),
+        Ok(true)
+    );
+    assert_eq!(perform(&mut store, &Write::Checkpoint(vec![3; 400], None)), Ok(()));
+    assert!(!store.needs_checkpoint());
+}
+
+#[test]
+fn boots_and_writes_wear_the_pages_evenly() {
+    let (mut device, mut board) = (Small::new(32, 1), Board::new(1));
+    (0..200).for_each(|boot| board.boot(&mut device, OPTIONS, boot % 3 * 10).expect("the power stays"));
+    let (least, most) =
+        (device.erases.iter().min().expect("pages"), device.erases.iter().max().expect("pages"));
+    assert!(*least > 10 && most - least <= 1, "{:?}", device.erases);
+}
+
+#[test]
+fn worn_page_is_reported_and_stops_all_writes() {
+    let mut device = Small::new(32, 1);
     device.worn_byte = Some(2 * 256 + 100);
-    let mut flash = open(&mut device);
-    let worn = (0..20).find_map(|_| perform(&mut flash, &append_record(2, 50)).err());
-    assert_eq!(worn, Some(FlashError::Worn { page: 2 }));
-    assert_eq!(perform(&mut flash, &append_record(3, 20)), Err(FlashError::Poisoned));
+    let mut store = Flash::open(&mut device, OPTIONS).expect("it is blank");
+    let worn = (0..10).find_map(|_| block_on(store.append(&[2; 50])).err());
+    assert_eq!(
+        (worn, block_on(store.append(&[3]))),
+        (Some(FlashError::Worn { page: 2 }), Err(FlashError::Poisoned))
+    );
 }

@@ -251,8 +251,63 @@ fn duplicate_message_is_queued_once() {
     for _ in 0..3 {
         assert!(enqueue(&mut one, 2, b"vote for me"));
     }
-    assert!(enqueue(&mut one, 3, b"vote for me"));
-    assert_eq!(transmit_all(&mut one, 127).0.len(), 2);
+    assert_eq!(transmit_all(&mut one, 127).0.len(), 1);
+}
+
+#[test]
+fn equal_messages_share_their_frames() {
+    for len in [20, 300] {
+        let mut one = link(1, 1);
+        [2, 4, 64].into_iter().for_each(|to| assert!(enqueue(&mut one, to, &message(len))));
+        let (frames, _) = transmit_all(&mut one, 127);
+        assert_eq!(frames.len(), len.div_ceil(100));
+        for id in [2, 3, 4, 64, 65] {
+            let mut other = link(id, 1);
+            let received = frames.iter().find_map(|frame| receive(&mut other, frame));
+            assert_eq!(received, (id % 2 == 0).then(|| (1, MessageKind::Peer, message(len))), "node {id}");
+        }
+    }
+}
+
+#[test]
+fn shared_frame_keeps_the_order_of_each_receiver() {
+    let (mut one, mut three) = (link(1, 1), link(3, 1));
+    for (to, message) in [(2, b"second"), (3, b"first!"), (3, b"second"), (65, b"second")] {
+        assert!(enqueue(&mut one, to, message));
+    }
+    let (frames, _) = transmit_all(&mut one, 127);
+    let received: Vec<_> = frames.iter().filter_map(|frame| Some(receive(&mut three, frame)?.2)).collect();
+    assert_eq!((frames.len(), received), (4, vec![b"first!".to_vec(), b"second".to_vec()]));
+}
+
+#[test]
+fn replies_to_a_shared_frame_have_slots_of_their_own() {
+    let mut one = link(1, 1);
+    (2..=7).for_each(|to| assert!(enqueue(&mut one, to, b"append")));
+    let (frames, sent_at) = transmit_all(&mut one, 127);
+    let mut end = instant(sent_at).after(Phy::IEEE_802_15_4.airtime(frames[0].len()));
+    let arrival = end.as_micros();
+    for id in 2..=7 {
+        let mut follower = link(id, 1);
+        assert!(receive_at(&mut follower, arrival, &frames[0]).is_some());
+        assert!(enqueue_at(&mut follower, arrival + 500, 1, MessageKind::Peer, &heartbeat_reply()));
+        let (reply, start) = transmit_all(&mut follower, 127);
+        assert!((end..end.after(Duration::from_millis(2))).contains(&instant(start)), "node {id}");
+        end = instant(start).after(Phy::IEEE_802_15_4.airtime(reply[0].len()));
+    }
+    assert!(enqueue_at(&mut one, arrival, 2, MessageKind::Peer, b"next"));
+    assert!(one.deadline() >= Some(end), "the sender leaves the slots free");
+}
+
+#[test]
+fn only_a_claim_passes_from_an_erased_board() {
+    let (mut two, mut erased) = (link(2, 1), link(1, 1));
+    assert!(receive(&mut two, &frames_of(&mut link(1, 9), 2, b"before", 127)[0]).is_some());
+    for kind in [MessageKind::Claim, MessageKind::Peer] {
+        assert!(enqueue_at(&mut erased, 0, 2, kind, b"after"));
+        let received = receive(&mut two, &transmit_all(&mut erased, 127).0[0]);
+        assert_eq!(received.is_some(), kind == MessageKind::Claim);
+    }
 }
 
 #[test]
@@ -262,7 +317,7 @@ fn queued_message_expires() {
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Request, b"old"));
     assert!(enqueue_at(&mut one, 500_000, 2, MessageKind::Request, b"new"));
     let mut radio = RecordingRadio::new(127);
-    one.transmit(instant(1_000_001), &mut radio).expect("never fails");
+    radio.serve(&mut one, instant(1_000_001));
     assert_eq!(radio.sent.len(), 1);
     assert_eq!(one.counters().expired, 1);
     assert_eq!(one.deadline(), None);
@@ -274,7 +329,7 @@ fn expired_message_stops_between_its_fragments() {
     let mut one = TestLink::new(config, 1).expect("sound");
     let mut radio = RecordingRadio::new(127);
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Peer, &[1; 300]));
-    one.transmit(instant(100_000), &mut radio).expect("never fails");
+    radio.serve(&mut one, instant(100_000));
     assert!(enqueue_at(&mut one, 1_000_001, 2, MessageKind::Peer, &[2; 300]));
     radio.sent.extend(transmit_all(&mut one, 127).0);
     let received: Vec<_> = radio.sent.iter().filter_map(|frame| receive(&mut two, frame)).collect();
@@ -289,7 +344,7 @@ fn busy_channel_delays_frames_without_loss() {
     assert!(enqueue(&mut one, 2, &message(300)));
     for _ in 0..5 {
         let before = one.deadline().expect("it waits");
-        one.transmit(before, &mut radio).expect("never fails");
+        radio.serve(&mut one, before);
         assert!(one.deadline().expect("it still waits") > before);
     }
     assert_eq!((one.counters().channel_busy, one.counters().frames_sent), (5, 0));
@@ -304,8 +359,8 @@ fn frames_are_spaced_by_airtime_and_turnaround() {
     let mut radio = RecordingRadio::new(127);
     assert!(enqueue(&mut one, 2, &message(300)));
     let first = one.deadline().expect("it waits");
-    one.transmit(first, &mut radio).expect("never fails");
-    one.transmit(first, &mut radio).expect("never fails");
+    radio.serve(&mut one, first);
+    radio.serve(&mut one, first);
     assert_eq!(radio.sent.len(), 1);
     let airtime = Phy::IEEE_802_15_4.airtime(127) + Duration::from_micros(192);
     assert!(one.deadline().expect("there is more").since(first) >= airtime);
@@ -330,7 +385,7 @@ fn exhausted_duty_cycle_sets_the_deadline() {
         assert!(enqueue_at(&mut one, now.as_micros(), 2, MessageKind::Peer, &[number; 100]));
         while let Some(next) = one.deadline() {
             now = next;
-            one.transmit(now, &mut radio).expect("never fails");
+            radio.serve(&mut one, now);
         }
     }
     assert!(one.counters().duty_cycle_exceeded > 0);
@@ -404,7 +459,8 @@ fn partly_sent_message_is_not_evicted() {
     let (mut one, mut two) = (link(1, 1), link(2, 1));
     let mut radio = RecordingRadio::new(127);
     assert!(enqueue(&mut one, 2, &[1; 300]));
-    one.transmit(one.deadline().expect("it waits"), &mut radio).expect("never fails");
+    let now = one.deadline().expect("it waits");
+    radio.serve(&mut one, now);
     for number in 2..=4 {
         assert!(enqueue(&mut one, 2, &[number; 400]));
     }
@@ -432,7 +488,8 @@ fn messages_survive_a_shrinking_mtu() {
     }
     assert!(enqueue(&mut one, 2, &[9; 300]));
     for _ in 0..5 {
-        one.transmit(one.deadline().expect("more waits"), &mut radio).expect("never fails");
+        let now = one.deadline().expect("more waits");
+        radio.serve(&mut one, now);
     }
     // A fragment has been sent, so the rest of the queue is no longer one frame.
     radio.sent.extend(transmit_all(&mut one, 64).0);

@@ -1,4 +1,4 @@
-//! Fuzzes a radio link and a node with frames of any kind and order. The link delivers only messages that
+//! Fuzzes a radio link and a member with frames of any kind and order. The link delivers only messages that
 //! were sent, complete, from their sender, and once.
 
 mod node;
@@ -6,7 +6,7 @@ mod node;
 use crate::Tape;
 use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
-use quorate_radio::{Key, Link, LinkConfig, MessageKind, Phy, Radio, SendError};
+use quorate_radio::{Key, Link, LinkConfig, MessageKind, Phy};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -18,32 +18,14 @@ const MAX_FRAMES: usize = 64;
 
 type TestLink = Link<4, 1024, 400>;
 
-/// A radio that transmits through two queues.
-#[derive(Debug, Default)]
-pub struct QueueRadio {
-    pub received: VecDeque<Vec<u8>>,
-    pub sent: Vec<Vec<u8>>,
-}
-
-impl Radio for QueueRadio {
-    type Error = ();
-
-    fn mtu(&self) -> usize {
-        127
-    }
-
-    fn send(&mut self, frame: &[u8]) -> Result<(), SendError<()>> {
-        assert!(frame.len() <= self.mtu(), "a frame does not exceed the radio's limit");
-        self.sent.push(frame.to_vec());
-        Ok(())
-    }
-
-    fn receive(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, ()> {
-        let Some(frame) = self.received.pop_front() else { return Ok(None) };
-        let Some(into) = buffer.get_mut(..frame.len()) else { return Ok(None) };
-        into.copy_from_slice(&frame);
-        Ok(Some(frame.len()))
-    }
+/// Advances the time to the next frame of a link, and returns that.
+fn next_frame(link: &mut TestLink, now: &mut u64) -> Option<Vec<u8>> {
+    *now = link.deadline()?.as_micros().max(*now);
+    let transmission = link.transmit(Instant::from_micros(*now), 127)?;
+    let frame = transmission.frame().to_vec();
+    assert!(frame.len() <= 127, "a frame does not exceed the radio's limit");
+    transmission.sent(Instant::from_micros(*now));
+    Some(frame)
 }
 
 /// The first byte selects the receiver and the authentication. The rest selects the frames.
@@ -73,10 +55,10 @@ pub fn put_forged(tape: &mut Tape<'_>, frame: &mut Vec<u8>) {
         quorate::codec::encode(&number, frame).expect("a vector is never full")
     };
     let what = tape.byte();
-    frame.push(what & 0xF0 | 1);
+    frame.push(what & 0xFC | 1);
     put(tape.number_near(&[7]), frame);
     put(tape.number_near(&[1, 3]), frame);
-    put(tape.number_near(&[2]), frame);
+    put(tape.number_near(&[2, 0]), frame);
     put(tape.number_near(&[1, 2, u32::MAX.into()]), frame);
     put(tape.number_near(&[0, 5, 64, 128]), frame);
     if what & 0x40 != 0 {
@@ -118,17 +100,19 @@ fn links(mut tape: Tape<'_>, sealed: bool) {
                 if sender.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |room| {
                     room.put(&message)
                 }) {
+                    // A second receiver shares the frames.
+                    if what & 16 != 0 {
+                        sender.enqueue(
+                            Instant::from_micros(now),
+                            NodeId::new(5),
+                            MessageKind::Peer,
+                            |room| room.put(&message),
+                        );
+                    }
                     sent.insert(message, *id);
                 }
             }
-            3 | 4 => {
-                let mut air = QueueRadio::default();
-                for _ in 0..1 + tape.below(8) {
-                    now = sender.deadline().map_or(now, Instant::as_micros).max(now);
-                    sender.transmit(Instant::from_micros(now), &mut air).expect("this radio does not fail");
-                }
-                pool.extend(air.sent);
-            }
+            3 | 4 => pool.extend((0..1 + tape.below(8)).filter_map(|_| next_frame(sender, &mut now))),
             5..=7 => received_frame = pool.pop_front(),
             8 | 9 => received_frame = pool.get(usize::from(tape.byte()) % pool.len().max(1)).cloned(),
             10 => {
@@ -158,13 +142,10 @@ fn links(mut tape: Tape<'_>, sealed: bool) {
                 *sender = link(*id, *epoch, sealed);
             }
             _ => {
-                let mut air = QueueRadio::default();
                 stranger.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |room| {
                     room.put(b"strange")
                 });
-                now = stranger.deadline().map_or(now, Instant::as_micros).max(now);
-                stranger.transmit(Instant::from_micros(now), &mut air).expect("this radio does not fail");
-                pool.extend(air.sent);
+                pool.extend(next_frame(&mut stranger, &mut now));
             }
         }
         pool.truncate(MAX_FRAMES);

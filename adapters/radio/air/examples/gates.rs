@@ -8,24 +8,26 @@
 //! cargo run -p quorate-air --example gates
 //! ```
 
+use embassy_futures::select::{Either3, select3};
+use embassy_sync::{blocking_mutex::raw::NoopRawMutex, channel::Channel};
+use embassy_time::Timer;
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, Replica, Versions};
 use quorate::space::Fixed;
-use quorate::{ClusterConfig, ClusterId, Instant, NodeId, Rng, Unrestored};
-use quorate_air::{Antenna, Conditions, Medium, MemoryFlash, SharedMedium, Station};
-use quorate_radio::{Flash, FlashOptions, Link, LinkConfig, Node, NodeEvent, Phy};
+use quorate::{ClusterConfig, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Rng, Unrestored};
+use quorate_air::{Antenna, Conditions, Nor, World};
+use quorate_embassy::Radio;
+use quorate_radio::{Flash, FlashOptions, Link, LinkConfig, MessageKind, Node, NodeOutput};
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 const GATES: usize = 5;
 const PLACES: u32 = 500;
 const CLUSTER: ClusterId = ClusterId::new(7);
-/// Pages of each board's flash.
-const PAGES: u32 = 32;
 
 type Space = Fixed<GATES, 1, 1, 8>;
 type Board = Replica<Hall, Space>;
-type BoardLink = Link<GATES, 1_024, 512>;
-type BoardNode<'n> = Node<'n, Board, Antenna, Flash<MemoryFlash>, GATES, 1_024, 512>;
 
 /// The shared state of the gates.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -90,122 +92,122 @@ impl Document for Hall {
     }
 }
 
-/// The boards, and the time.
-struct Simulation<'n> {
-    air: SharedMedium,
-    now: Instant,
-    boards: Vec<(BoardNode<'n>, Instant)>,
-    admitted: [u32; GATES],
-    turned_away: [u32; GATES],
+/// The buttons and the display of a gate.
+struct Gate {
+    commands: Channel<NoopRawMutex, Command, 8>,
+    free_places: Cell<u64>,
+    admitted: Cell<u32>,
+    turned_away: Cell<u32>,
 }
 
-impl Simulation<'_> {
-    fn request(&mut self, at: usize, command: Command) {
-        let (board, next_poll) = &mut self.boards[at];
-        // A gate whose flash is busy lets the visitor wait for the next turn.
-        let _ = board.request(self.now, command).expect("the board is running");
-        *next_poll = self.now;
-    }
+fn now() -> Instant {
+    Instant::from_micros(embassy_time::Instant::now().as_micros())
+}
 
-    fn run_for(&mut self, duration: Duration) {
-        let end = self.now.after(duration);
-        while self.now < end {
-            let polls = self.boards.iter().map(|(_, next_poll)| *next_poll);
-            let next = polls.chain(self.air.deadline()).min().expect("boards have a deadline");
-            self.now = self.now.max(next.min(end));
-            self.air.advance(self.now, |_| {});
-            for at in 0..GATES {
-                let station = Station::new(at).expect("a small number");
-                if self.boards[at].1 <= self.now || self.air.has_received(station) {
-                    self.poll(at);
-                }
+/// The firmware: a machine that is no replicated application, between a link and a store.
+async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
+    let options = FlashOptions {
+        cluster: CLUSTER,
+        node: id,
+        start_bytes: 0,
+        pages: 8,
+        record_bytes: 1_024,
+        snapshot_bytes: 0,
+    };
+    let flash = Flash::open(Nor::<4, 4096>::new(8, 1), options).expect("the flash is blank");
+    let config = LinkConfig::new(CLUSTER, id, flash.incarnation(), radio.phy());
+    let mut link = Link::<GATES, 1_024, 512>::new(config, id.get()).expect("the settings are valid");
+    let ids: Vec<NodeId> = (1..=GATES as u64).map(NodeId::new).collect();
+    let mut memory =
+        Unrestored::<Board>::new(&ClusterConfig::new(id, &ids, Duration::from_millis(100)), now());
+    let (mut buffer, mut frame) = ([0; 2_200], [0; 127]);
+    let mut node =
+        Node::restore(&mut memory, flash, &mut buffer, id.get()).await.expect("the store is empty");
+    loop {
+        let mut on_output = |output: NodeOutput<'_, Board>| match output {
+            NodeOutput::Send { to, message } => {
+                link.enqueue(now(), to, MessageKind::Peer, |buffer| Board::encode_message(&message, buffer));
+            }
+            NodeOutput::Event(event) => match Board::outcome(event) {
+                Ok((_, Reply::Admitted)) => gate.admitted.set(gate.admitted.get() + 1),
+                Ok((_, Reply::TurnedAway)) => gate.turned_away.set(gate.turned_away.get() + 1),
+                Ok((_, Reply::Done)) | Err(_) => {}
+            },
+        };
+        while node.poll(now(), &mut on_output).await.expect("this flash does not fail") {}
+        gate.free_places.set(node.machine.document().free_places.value());
+        if let Some(transmission) = link.transmit(now(), Antenna::MTU) {
+            match radio.send(transmission.frame()).await {
+                Ok(()) => transmission.sent(now()),
+                Err(_) => transmission.not_sent(now()),
             }
         }
-    }
-
-    fn poll(&mut self, at: usize) {
-        let (admitted, turned_away) = (&mut self.admitted[at], &mut self.turned_away[at]);
-        let (board, next_poll) = &mut self.boards[at];
-        let on_event = |event: NodeEvent<'_, Board>| {
-            if let NodeEvent::Ended { outcome, .. } = event {
-                *admitted += u32::from(outcome == Reply::Admitted);
-                *turned_away += u32::from(outcome == Reply::TurnedAway);
+        let deadline = node
+            .machine
+            .deadline()
+            .into_iter()
+            .chain(link.deadline())
+            .min()
+            .expect("a replica has a deadline");
+        let timer = Timer::at(embassy_time::Instant::from_micros(deadline.as_micros()));
+        match select3(gate.commands.receive(), radio.receive(&mut frame), timer).await {
+            // A gate whose flash is busy lets the visitor wait for the next turn.
+            Either3::First(command) => _ = node.machine.request(now(), command),
+            Either3::Second(len) => {
+                if let Some(received) = link.receive(now(), &mut frame[..len.unwrap_or(0)])
+                    && let Ok(message) = Board::decode_message(received.message)
+                {
+                    node.machine.handle(now(), Input::Message { from: received.from, message });
+                }
             }
-        };
-        let next = board.poll(self.now, on_event).expect("flash and radio do not fail here");
-        *next_poll = next.expect("a replica has a deadline").max(self.now.after(Duration::from_micros(1)));
-    }
-
-    /// The free places that each gate knows of.
-    fn free_places(&self) -> Vec<u64> {
-        let machines = self.boards.iter().filter_map(|(board, _)| board.machine());
-        machines.map(|machine| machine.document().free_places.value()).collect()
+            Either3::Third(()) => {}
+        }
     }
 }
 
 fn main() {
-    let conditions = Conditions { loss: 0.2, ..Conditions::default() };
-    let air = SharedMedium::new(Medium::new(conditions, GATES, 1), GATES);
-    let now = Instant::from_micros(1_000);
-    let ids: Vec<NodeId> = (1..=GATES as u64).map(NodeId::new).collect();
-
-    let settings = |&id: &NodeId| ClusterConfig::new(id, &ids, Duration::from_millis(100));
-    let mut machines: Vec<_> = ids.iter().map(|id| Unrestored::<Board>::new(&settings(id), now)).collect();
-    let link =
-        |&id| BoardLink::new(LinkConfig::new(CLUSTER, id, 1, Phy::IEEE_802_15_4), id.get()).expect("valid");
-    let mut links: Vec<_> = ids.iter().map(link).collect();
-    let mut scratch = vec![vec![0; 1_024]; GATES];
-    let mut boards = Vec::new();
-    for (at, ((machine, link), scratch)) in machines.iter_mut().zip(&mut links).zip(&mut scratch).enumerate()
-    {
-        let (record_bytes, snapshot_bytes) = (1_024, 64);
-        let options = FlashOptions {
-            cluster: CLUSTER,
-            node: ids[at],
-            start_bytes: 0,
-            pages: PAGES,
-            record_bytes,
-            snapshot_bytes,
-        };
-        let flash = Flash::open(MemoryFlash::blank(PAGES as usize), options).expect("the flash is blank");
-        let antenna = air.antenna(Station::new(at).expect("a small number"));
-        let mut board = BoardNode::new(link, antenna, flash, scratch);
-        board.start(machine, at as u64).expect("the flash is empty");
-        boards.push((board, now));
-    }
+    let mut world = World::new(Conditions { loss: 0.2, ..Conditions::default() }, 1);
+    let gates: [_; GATES] = std::array::from_fn(|at| {
+        let gate = Rc::new(Gate {
+            commands: Channel::new(),
+            free_places: 0.into(),
+            admitted: 0.into(),
+            turned_away: 0.into(),
+        });
+        world.spawn(at, run(NodeId::new(at as u64 + 1), world.antenna(at), gate.clone()));
+        gate
+    });
+    let request = |at: usize, command| gates[at].commands.try_send(command).expect("a gate keeps up");
+    let free_places = || gates.each_ref().map(|gate| gate.free_places.get());
     println!("a board takes {} bytes of memory, without link and flash", size_of::<Board>());
 
-    let mut hall = Simulation { air, now, boards, admitted: [0; GATES], turned_away: [0; GATES] };
-    (0..GATES).for_each(|gate| hall.request(gate, Command::Join));
-    hall.request(0, Command::Open(PLACES));
-    hall.run_for(Duration::from_secs(3));
+    (0..GATES).for_each(|gate| request(gate, Command::Join));
+    request(0, Command::Open(PLACES));
+    world.run_for(Duration::from_secs(3));
 
     let mut rng = Rng::new(1);
     for second in 0..40 {
         // The last gate has no contact for a while.
-        let is_isolated = (10..25).contains(&second);
-        let last = Station::new(GATES - 1).expect("a small number");
-        hall.air.with_medium(|medium| medium.set_partition(last, u8::from(is_isolated)));
+        world.set_partition(GATES - 1, (10..25).contains(&second).into());
         for _ in 0..12 {
-            hall.request(rng.below(GATES as u64) as usize, Command::Admit);
-            hall.run_for(Duration::from_millis(80));
+            request(rng.below(GATES as u64) as usize, Command::Admit);
+            world.run_for(Duration::from_millis(80));
         }
-        (0..GATES).for_each(|gate| hall.request(gate, Command::Share));
+        (0..GATES).for_each(|gate| request(gate, Command::Share));
         if second % 10 == 9 {
-            println!("after {} s: the gates know of {:?} free places", second + 1, hall.free_places());
+            println!("after {} s: the gates know of {:?} free places", second + 1, free_places());
         }
     }
 
-    let last_visitor = hall.now;
-    while hall.free_places().windows(2).any(|pair| pair[0] != pair[1]) {
-        hall.run_for(Duration::from_millis(10));
-        assert!(hall.now.since(last_visitor) < Duration::from_secs(10), "the gates agree");
-    }
-    let (admitted, free) = (hall.admitted.iter().sum::<u32>(), hall.free_places()[0]);
+    let took =
+        world.run_until(Duration::from_secs(10), || free_places().windows(2).all(|pair| pair[0] == pair[1]));
+    let (admitted, free) = (gates.each_ref().map(|gate| gate.admitted.get()), free_places()[0]);
     println!(
-        "all gates agree {:?} after the last visitor: {free} places are free",
-        hall.now.since(last_visitor)
+        "all gates agree {:.0?} after the last visitor: {free} places are free",
+        took.expect("the gates agree")
     );
-    println!("admitted {:?}, together {admitted}; turned away {:?}", hall.admitted, hall.turned_away);
-    assert_eq!(u64::from(admitted) + free, u64::from(PLACES), "each place was taken once");
+    let (together, turned_away) =
+        (admitted.iter().sum::<u32>(), gates.each_ref().map(|gate| gate.turned_away.get()));
+    println!("admitted {admitted:?}, together {together}; turned away {turned_away:?}");
+    assert_eq!(u64::from(together) + free, u64::from(PLACES), "each place was taken once");
 }

@@ -1,116 +1,130 @@
-//! Radios of nodes in one process that share a simulated channel.
+//! Radios on a simulated channel. Like that of an nRF52840, each hears a frame only if it listens to all of
+//! it.
 
-use crate::medium::{Arrival, Medium, Station};
+use crate::{Medium, Station};
+use embassy_time::Timer;
 use quorate::Instant;
-use quorate_radio::{Radio, SendError};
+use quorate_embassy::radio::RadioError;
+use quorate_embassy::{Phy, Radio};
 use std::cell::RefCell;
-use std::collections::VecDeque;
-use std::convert::Infallible;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
-/// Length of a receive queue in frames. Further frames are dropped, as on a chip.
-const RECEIVE_QUEUE_FRAMES: usize = 8;
+/// The time for which a receiver is powered before it hears anything, or before a frame is sent.
+const RAMP_UP: Duration = Duration::from_micros(170);
 
-/// A channel that several nodes of one thread share, and its clock.
-#[derive(Clone, Debug)]
-pub struct SharedMedium(Rc<RefCell<SharedState>>);
-
+/// The channel, and the receivers on it.
 #[derive(Debug)]
-struct SharedState {
-    medium: Medium,
-    now: Instant,
-    received: Vec<VecDeque<Vec<u8>>>,
-    overrun: u64,
+pub struct Air {
+    /// The channel.
+    pub medium: Medium,
+    /// The last frame that was sent, for somebody who replays it.
+    pub last_frame: Vec<u8>,
+    pub(crate) now: Instant,
+    receivers: Vec<Receiver>,
 }
 
-impl SharedMedium {
-    /// Shares a medium between this number of stations.
+#[derive(Debug, Default)]
+struct Receiver {
+    powered_since: Option<Instant>,
+    powered_before: Duration,
+    listener: Option<(Instant, Waker)>,
+    frame: Option<Vec<u8>>,
+}
+
+impl Air {
+    pub(crate) fn new(medium: Medium, stations: usize) -> Self {
+        let receivers = (0..stations).map(|_| Receiver::default()).collect();
+        Self { medium, last_frame: Vec::new(), now: Instant::default(), receivers }
+    }
+
+    /// The time for which the receiver of a board has been powered.
     #[must_use]
-    pub fn new(medium: Medium, stations: usize) -> Self {
-        let received = vec![VecDeque::new(); stations];
-        Self(Rc::new(RefCell::new(SharedState { medium, now: Instant::default(), received, overrun: 0 })))
+    pub fn powered(&self, board: usize) -> Duration {
+        let receiver = &self.receivers[board];
+        receiver.powered_before + receiver.powered_since.map_or(Duration::ZERO, |since| self.now.since(since))
     }
 
-    /// The radio of a station. Create only one for each station.
-    #[must_use]
-    pub fn antenna(&self, station: Station) -> Antenna {
-        Antenna { medium: self.clone(), station }
-    }
-
-    /// Gives access to the medium.
-    pub fn with_medium<T>(&self, access: impl FnOnce(&mut Medium) -> T) -> T {
-        access(&mut self.0.borrow_mut().medium)
-    }
-
-    /// Advances the clock, delivers the frames that have arrived, and passes each to `on_arrival`.
-    pub fn advance(&self, now: Instant, mut on_arrival: impl FnMut(&Arrival)) {
-        let shared = &mut *self.0.borrow_mut();
-        shared.now = shared.now.max(now);
-        // Bounded by the frames in flight.
-        while let Some(arrival) = shared.medium.next_arrival(shared.now) {
-            on_arrival(&arrival);
-            match shared.received.get_mut(arrival.to.number()) {
-                Some(waiting) if waiting.len() < RECEIVE_QUEUE_FRAMES => waiting.push_back(arrival.frame),
-                _ => shared.overrun += 1,
+    pub(crate) fn advance(&mut self, now: Instant) {
+        self.now = now;
+        while let Some(arrival) = self.medium.next_arrival(now) {
+            let airtime = self.medium.conditions().airtime(arrival.frame.len());
+            let receiver = &mut self.receivers[arrival.to.number()];
+            if let Some((_, waker)) =
+                receiver.listener.take_if(|(since, _)| since.after(airtime) <= arrival.at)
+            {
+                receiver.frame = Some(arrival.frame);
+                waker.wake();
             }
         }
     }
 
-    /// Time of the next arrival.
-    #[must_use]
-    pub fn deadline(&self) -> Option<Instant> {
-        self.0.borrow().medium.deadline()
-    }
-
-    /// Returns true if a station has frames in its receive queue.
-    #[must_use]
-    pub fn has_received(&self, station: Station) -> bool {
-        self.0.borrow().received.get(station.number()).is_some_and(|waiting| !waiting.is_empty())
-    }
-
-    /// Empties the receive queue of a station whose board was switched off.
-    pub fn clear(&self, station: Station) {
-        if let Some(waiting) = self.0.borrow_mut().received.get_mut(station.number()) {
-            waiting.clear();
-        }
-    }
-
-    /// Frames dropped because of a full receive queue.
-    #[must_use]
-    pub fn overrun(&self) -> u64 {
-        self.0.borrow().overrun
+    fn power_off(&mut self, board: usize) {
+        self.receivers[board] = Receiver { powered_before: self.powered(board), ..Receiver::default() };
     }
 }
 
-/// A station's radio.
-#[derive(Clone, Debug)]
+/// The radio of a board.
+#[derive(Debug)]
 pub struct Antenna {
-    medium: SharedMedium,
-    station: Station,
+    pub(crate) air: Rc<RefCell<Air>>,
+    pub(crate) station: Station,
 }
 
 impl Radio for Antenna {
-    type Error = Infallible;
+    const MTU: usize = 125;
 
-    fn mtu(&self) -> usize {
-        self.medium.0.borrow().medium.conditions().mtu
+    fn phy(&self) -> Phy {
+        Phy::IEEE_802_15_4
     }
 
-    fn send(&mut self, frame: &[u8]) -> Result<(), SendError<Infallible>> {
-        let shared = &mut *self.medium.0.borrow_mut();
-        let sent = shared.medium.send(shared.now, self.station, frame);
-        sent.map(drop).map_err(|_| SendError::Busy)
+    async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        let airtime = {
+            let air = &mut *self.air.borrow_mut();
+            air.power_off(self.station.number());
+            air.receivers[self.station.number()].powered_before += RAMP_UP;
+            air.last_frame = frame.to_vec();
+            air.medium.send(air.now, self.station, frame).map_err(|_| RadioError)?.since(air.now)
+        };
+        Timer::after_micros(airtime.as_micros() as u64).await;
+        Ok(())
     }
 
-    fn receive(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, Infallible> {
-        let shared = &mut *self.medium.0.borrow_mut();
-        let Some(waiting) = shared.received.get_mut(self.station.number()) else { return Ok(None) };
-        while let Some(frame) = waiting.pop_front() {
-            if let Some(target) = buffer.get_mut(..frame.len()) {
-                target.copy_from_slice(&frame);
-                return Ok(Some(frame.len()));
+    async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
+        let listening = Listening(self);
+        poll_fn(|context| {
+            let air = &mut *listening.0.air.borrow_mut();
+            let receiver = &mut air.receivers[listening.0.station.number()];
+            if let Some(frame) = receiver.frame.take().filter(|frame| frame.len() <= buffer.len()) {
+                buffer[..frame.len()].copy_from_slice(&frame);
+                return Poll::Ready(Ok(frame.len()));
             }
-        }
-        Ok(None)
+            let ready = receiver.powered_since.get_or_insert(air.now).after(RAMP_UP).max(air.now);
+            receiver.listener.get_or_insert_with(|| (ready, context.waker().clone()));
+            Poll::Pending
+        })
+        .await
+    }
+
+    async fn sleep(&mut self, _: embassy_time::Instant) {
+        self.air.borrow_mut().power_off(self.station.number());
+    }
+}
+
+impl Drop for Antenna {
+    fn drop(&mut self) {
+        self.air.borrow_mut().power_off(self.station.number());
+    }
+}
+
+/// A call of `receive`. The frame on the air is lost if it is dropped.
+struct Listening<'a>(&'a Antenna);
+
+impl Drop for Listening<'_> {
+    fn drop(&mut self) {
+        let receiver = &mut self.0.air.borrow_mut().receivers[self.0.station.number()];
+        (receiver.listener, receiver.frame) = (None, None);
     }
 }

@@ -1,63 +1,205 @@
-//! NOR flash in memory.
+//! NOR flash in memory, whose power can fail at any word or page.
 
-use embedded_storage::nor_flash::{
-    ErrorType, NorFlash, NorFlashErrorKind, ReadNorFlash, check_erase, check_read, check_write,
-};
+use embassy_time::Timer;
+use embedded_storage::nor_flash::{self as nor, ErrorType, NorFlash, NorFlashErrorKind, ReadNorFlash};
+use embedded_storage_async::nor_flash as nor_async;
+use quorate::Rng;
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
 
-/// Flash that behaves like a chip: a write clears bits, an erase sets all bits of a page.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemoryFlash {
-    bytes: Vec<u8>,
+/// Flash with words of `WORD` bytes and pages of `PAGE` bytes, of which reads are multiples of `READ` bytes.
+///
+/// After an interrupted write or erase, each bit is changed, unchanged, or random at each read. With
+/// [error correction](Self::has_ecc), such a word cannot be read instead, unless it happens to look old or
+/// new.
+///
+/// # Panics
+/// A call is not aligned, or writes a word that was written or torn since its page was last erased.
+#[derive(Clone, Debug)]
+pub struct Nor<const WORD: usize, const PAGE: usize, const READ: usize = 1> {
+    /// The content. A test may damage it.
+    pub cells: Vec<u8>,
+    unstable_bits: Vec<u8>,
+    is_used: Vec<bool>,
+    /// True if a torn word is a read error.
+    pub has_ecc: bool,
+    /// Number of erases of each page.
+    pub erases: Vec<u32>,
+    /// A byte that no write changes.
+    pub worn_byte: Option<usize>,
+    /// Number of words and pages that are still written or erased before the power fails.
+    pub power_cut_after: Option<u64>,
+    is_off: bool,
+    rng: Rng,
 }
 
-impl MemoryFlash {
-    /// Length of a page in bytes.
-    pub const PAGE: usize = 1024;
+/// An error of simulated flash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NorError {
+    /// The power has failed.
+    PowerOff,
+    /// Error correction has failed.
+    Uncorrectable,
+}
 
-    /// Blank flash with this number of pages.
+impl nor::NorFlashError for NorError {
+    fn kind(&self) -> NorFlashErrorKind {
+        NorFlashErrorKind::Other
+    }
+}
+
+impl<const WORD: usize, const PAGE: usize, const READ: usize> Nor<WORD, PAGE, READ> {
+    /// Blank flash.
     #[must_use]
-    pub fn blank(pages: usize) -> Self {
-        Self { bytes: vec![0xFF; pages * Self::PAGE] }
+    pub fn new(pages: usize, seed: u64) -> Self {
+        Self {
+            cells: vec![0xFF; pages * PAGE],
+            unstable_bits: vec![0; pages * PAGE],
+            is_used: vec![false; pages * PAGE / WORD],
+            has_ecc: false,
+            erases: vec![0; pages],
+            worn_byte: None,
+            power_cut_after: None,
+
+            is_off: false,
+            rng: Rng::new(seed),
+        }
     }
 
-    fn range(&mut self, offset: u32, length: usize) -> Result<&mut [u8], NorFlashErrorKind> {
-        let at = offset as usize;
-        self.bytes.get_mut(at..at + length).ok_or(NorFlashErrorKind::OutOfBounds)
+    /// Restores the power.
+    pub fn power_on(&mut self) {
+        (self.power_cut_after, self.is_off) = (None, false);
+    }
+
+    /// Counts a word or a page. Returns whether the power fails during it.
+    fn is_cut(&mut self) -> Result<bool, NorError> {
+        if self.is_off {
+            return Err(NorError::PowerOff);
+        }
+        if let Some(left) = self.power_cut_after.as_mut() {
+            (self.is_off, *left) = (*left == 0, left.saturating_sub(1));
+        }
+        Ok(self.is_off)
+    }
+
+    /// Interrupts the change of some bytes to `wanted`: at its very start, early, half way, late, or at its
+    /// very end.
+    fn tear(&mut self, range: Range<usize>, wanted: impl Fn(usize) -> u8) -> NorError {
+        let progress = self.rng.below(5) as usize;
+        for at in range {
+            let [a, b, c, d, e, f, ..] = self.rng.next().to_le_bytes();
+            let (differing, few) = (self.cells[at] ^ wanted(at), a & b & c & d & e);
+            self.cells[at] ^= differing & [0, few, f, !few, 0xFF][progress];
+            self.unstable_bits[at] |= differing & [0, few, a & b, few, 0][progress];
+            if self.has_ecc && !progress.is_multiple_of(4) {
+                self.unstable_bits[at] = 1;
+            }
+            self.is_used[at / WORD] = true;
+        }
+        NorError::PowerOff
     }
 }
 
-impl ErrorType for MemoryFlash {
-    type Error = NorFlashErrorKind;
+impl<const WORD: usize, const PAGE: usize, const READ: usize> ErrorType for Nor<WORD, PAGE, READ> {
+    type Error = NorError;
 }
 
-impl ReadNorFlash for MemoryFlash {
-    const READ_SIZE: usize = 1;
+impl<const WORD: usize, const PAGE: usize, const READ: usize> ReadNorFlash for Nor<WORD, PAGE, READ> {
+    const READ_SIZE: usize = READ;
 
-    fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), NorFlashErrorKind> {
-        check_read(self, offset, bytes.len())?;
-        bytes.copy_from_slice(self.range(offset, bytes.len())?);
+    fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), NorError> {
+        nor::check_read(self, offset, bytes.len()).expect("a valid read");
+        if self.is_off {
+            return Err(NorError::PowerOff);
+        }
+        let range = offset as usize..offset as usize + bytes.len();
+        bytes.copy_from_slice(&self.cells[range.clone()]);
+        for (byte, unstable) in
+            bytes.iter_mut().zip(&self.unstable_bits[range]).filter(|(_, bits)| **bits != 0)
+        {
+            if self.has_ecc {
+                return Err(NorError::Uncorrectable);
+            }
+            *byte ^= unstable & self.rng.next() as u8;
+        }
         Ok(())
     }
 
     fn capacity(&self) -> usize {
-        self.bytes.len()
+        self.cells.len()
     }
 }
 
-impl NorFlash for MemoryFlash {
-    const WRITE_SIZE: usize = 4;
-    const ERASE_SIZE: usize = Self::PAGE;
+impl<const WORD: usize, const PAGE: usize, const READ: usize> NorFlash for Nor<WORD, PAGE, READ> {
+    const WRITE_SIZE: usize = WORD;
+    const ERASE_SIZE: usize = PAGE;
 
-    fn erase(&mut self, from: u32, to: u32) -> Result<(), NorFlashErrorKind> {
-        check_erase(self, from, to)?;
-        self.range(from, (to - from) as usize)?.fill(0xFF);
+    fn erase(&mut self, from: u32, to: u32) -> Result<(), NorError> {
+        nor::check_erase(self, from, to).expect("a valid erase");
+
+        for start in (from as usize..to as usize).step_by(PAGE) {
+            if self.is_cut()? {
+                return Err(self.tear(start..start + PAGE, |_| 0xFF));
+            }
+            self.erases[start / PAGE] += 1;
+            self.cells[start..start + PAGE].copy_from_slice(&[0xFF; PAGE]);
+            self.unstable_bits[start..start + PAGE].copy_from_slice(&[0; PAGE]);
+            self.is_used[start / WORD..(start + PAGE) / WORD].fill(false);
+        }
         Ok(())
     }
 
-    fn write(&mut self, offset: u32, bytes: &[u8]) -> Result<(), NorFlashErrorKind> {
-        check_write(self, offset, bytes.len())?;
-        let cells = self.range(offset, bytes.len())?;
-        cells.iter_mut().zip(bytes).for_each(|(cell, byte)| *cell &= byte);
+    fn write(&mut self, offset: u32, bytes: &[u8]) -> Result<(), NorError> {
+        nor::check_write(self, offset, bytes.len()).expect("a valid write");
+        for (start, word) in (offset as usize..).step_by(WORD).zip(bytes.chunks(WORD)) {
+            let is_cut = self.is_cut()?;
+            assert!(
+                !std::mem::replace(&mut self.is_used[start / WORD], true),
+                "the word at {start} is written twice"
+            );
+            if is_cut {
+                return Err(self.tear(start..start + WORD, |at| word[at - start]));
+            }
+            for (at, byte) in (start..).zip(word).filter(|(at, _)| self.worn_byte != Some(*at)) {
+                self.cells[at] &= byte;
+            }
+        }
         Ok(())
+    }
+}
+
+/// The flash of a board, with the geometry and the times of an nRF52840: 41 µs for a word, 85 ms for a page.
+#[derive(Clone, Debug)]
+pub struct Chip(pub Rc<RefCell<Nor<4, 4096>>>);
+
+impl ErrorType for Chip {
+    type Error = NorError;
+}
+
+impl nor_async::ReadNorFlash for Chip {
+    const READ_SIZE: usize = 1;
+
+    async fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), NorError> {
+        self.0.borrow_mut().read(offset, bytes)
+    }
+
+    fn capacity(&self) -> usize {
+        self.0.borrow().capacity()
+    }
+}
+
+impl nor_async::NorFlash for Chip {
+    const WRITE_SIZE: usize = 4;
+    const ERASE_SIZE: usize = 4096;
+
+    async fn erase(&mut self, from: u32, to: u32) -> Result<(), NorError> {
+        Timer::after_millis(85).await;
+        self.0.borrow_mut().erase(from, to)
+    }
+
+    async fn write(&mut self, offset: u32, bytes: &[u8]) -> Result<(), NorError> {
+        Timer::after_micros(41 * bytes.len() as u64 / 4).await;
+        self.0.borrow_mut().write(offset, bytes)
     }
 }

@@ -1,17 +1,19 @@
-//! A simulated radio channel: airtime, loss, delay, collisions, corruption, jamming and partitions.
+//! Simulated boards that run the unchanged tasks of `quorate-embassy`, in virtual time.
 //!
-//! [`Medium`] is a shared channel in virtual time. A frame arrives at the receivers when its airtime is over.
-//! The same seed and the same calls give the same losses. [`Antenna`] is a [`Radio`](quorate_radio::Radio) on
-//! that channel for nodes in the same process. [`Modem`] queues frames for a node that cannot sense the
-//! channel itself, such as an emulated board behind a serial line.
-#![forbid(unsafe_code)]
+//! A [`World`] has a radio channel ([`Medium`]), a chip of flash for each board ([`Nor`]), and embassy's
+//! clock. A [`Cluster`] runs voters and clients in it. [`faults`] checks their invariants, and [`figures`]
+//! measures them. The same seed gives the same run.
 
 mod antenna;
+mod cluster;
+pub mod faults;
+pub mod figures;
 mod flash;
 mod medium;
-mod modem;
+mod world;
 
-pub use antenna::{Antenna, SharedMedium};
-pub use flash::MemoryFlash;
+pub use antenna::{Air, Antenna};
+pub use cluster::{Cluster, Ledger};
+pub use flash::{Chip, Nor, NorError};
 pub use medium::{Arrival, ChannelBusy, Conditions, Counters, Medium, Station};
-pub use modem::Modem;
+pub use world::World;

@@ -1,4 +1,4 @@
-//! Medium access: random backoff and the duty cycle.
+//! Medium access: random backoff, slots for replies, and the duty cycle.
 
 use super::config::{Backoff, DutyCycle, LinkConfig, to_micros, to_micros_u32};
 use quorate::Rng;
@@ -8,7 +8,7 @@ pub(crate) const MAX_EXPONENT: u8 = 16;
 
 /// Decides when the next frame may be sent. Times are microseconds.
 pub(crate) struct ChannelAccess {
-    rng: Rng,
+    pub rng: Rng,
     slot_micros: u32,
     min_exponent: u8,
     max_exponent: u8,
@@ -16,6 +16,11 @@ pub(crate) struct ChannelAccess {
     exponent: u8,
     /// The earliest time of the next frame.
     next_attempt: u64,
+    /// The end of the last frame of this node, and of the slots for its replies.
+    reserved_until: u64,
+    /// The last time at which a reply can still use the slot of this node.
+    own_slot_until: u64,
+    reply_micros: u32,
     budget: Budget,
 }
 
@@ -30,6 +35,9 @@ impl ChannelAccess {
             max_exponent,
             exponent: min_exponent,
             next_attempt: 0,
+            reserved_until: 0,
+            own_slot_until: 0,
+            reply_micros: config.reply_slot_micros(),
             budget,
         }
     }
@@ -40,12 +48,29 @@ impl ChannelAccess {
 
     /// A message was queued, and the queue was empty before.
     pub fn on_queued(&mut self, now: u64) {
-        // Rule radio.air.random: A node waits for a random time before it sends, so that two nodes rarely collide.
+        if now < self.own_slot_until {
+            return;
+        }
+        // Rule radio.air.random: A node waits for a random time before it sends, so that two nodes rarely
+        // collide.
         self.next_attempt = self.next_attempt.max(now.saturating_add(self.random_backoff()));
     }
 
-    /// Returns true if a frame with up to this airtime may be sent now. If not, `next_attempt` has the time of the
-    /// next try.
+    /// A heartbeat was queued. It does not wait at random, because sleeping followers wake up for it.
+    pub fn on_heartbeat(&mut self, now: u64) {
+        self.next_attempt = self.reserved_until.max(now);
+    }
+
+    /// A message for several nodes was received, of which `rank` reply before this one.
+    pub fn on_shared_message(&mut self, now: u64, rank: u32) {
+        // Rule radio.air.slots: Each receiver of a frame replies in a slot of its own. The first one is left
+        // empty for their writes to flash.
+        self.next_attempt = now.saturating_add(u64::from(self.reply_micros) * u64::from(rank + 1));
+        self.own_slot_until = self.next_attempt.saturating_add(u64::from(self.reply_micros / 4));
+    }
+
+    /// Returns true if a frame with up to this airtime may be sent now. If not, `next_attempt` has the time
+    /// of the next try.
     pub fn may_send(&mut self, now: u64, max_airtime: u32) -> bool {
         let earliest = self.budget.earliest_send(max_airtime);
         if earliest > now {
@@ -55,14 +80,15 @@ impl ChannelAccess {
         earliest <= now
     }
 
-    /// A frame was sent. `turnaround` is the time that the radio needs after it.
-    pub fn on_sent(&mut self, now: u64, airtime: u32, turnaround: u32) {
-        self.budget.spend(now, airtime);
+    /// A frame was sent, which has ended at `end`. `replies` nodes have a slot after it.
+    pub fn on_sent(&mut self, end: u64, airtime: u32, turnaround: u32, replies: u32) {
+        self.budget.spend(end, airtime);
         self.exponent = self.min_exponent;
-        // At least a microsecond, so that time passes even with a radio that takes no time.
-        let busy = u64::from(airtime.max(1)) + u64::from(turnaround);
-        // Rule radio.air.gap: The next frame waits for the end of this one.
-        self.next_attempt = now.saturating_add(busy + self.random_backoff());
+        let slots = if replies == 0 { 0 } else { u64::from(self.reply_micros) * u64::from(replies + 1) };
+        // Rule radio.air.gap: The next frame waits for the end of this one, and for its replies. That is at
+        // least a microsecond, so that time passes even with a radio that takes none.
+        self.reserved_until = end.saturating_add(slots + u64::from(turnaround.max(1)));
+        self.next_attempt = self.reserved_until.saturating_add(self.random_backoff());
     }
 
     /// Another node is sending, or the radio failed.
@@ -164,7 +190,7 @@ mod tests {
                 now = (now + u64::from(pause) * 1_000).max(air.next_attempt());
                 let airtime = rng.below(5_000) as u32 + 1;
                 if air.may_send(now, 5_000) {
-                    air.on_sent(now, airtime, 0);
+                    air.on_sent(now + u64::from(airtime), airtime, 0, 0);
                     sent.push((now, u64::from(airtime)));
                 }
             }
@@ -183,7 +209,7 @@ mod tests {
         let mut air = channel(DutyCycle { permille: 10, period: Duration::from_secs(3600) });
         let (mut now, mut airtime) = (0, 0);
         while air.may_send(now, 10_000) {
-            air.on_sent(now, 10_000, 0);
+            air.on_sent(now + 10_000, 10_000, 0, 0);
             airtime += 10_000;
             now = air.next_attempt();
         }
@@ -208,7 +234,7 @@ mod tests {
             assert!(air.next_attempt() <= slot * 129 && air.next_attempt() >= slot);
         }
         assert!(longest > slot * 64, "{longest}");
-        air.on_sent(0, 1_000, 500);
+        air.on_sent(1_000, 1_000, 500, 0);
         assert!((1_500..1_500 + slot * 8).contains(&air.next_attempt()));
     }
 

@@ -3,13 +3,16 @@
 use super::MessageKind;
 use super::channel_access::{MAX_EXPONENT, fits_budget};
 use crate::Phy;
-use crate::frame::{Fragment, FrameHeader};
+use crate::frame::{Fragment, FrameHeader, Receivers};
 use core::fmt;
 use core::time::Duration;
 use quorate::{ClusterId, NodeId};
 
 /// The smallest useful payload of a fragment.
 const MIN_PAYLOAD_BYTES: usize = 8;
+
+/// A reply of Raft with its header, after years.
+const REPLY_BYTES: usize = 22;
 
 /// The configuration of a link.
 #[derive(Clone, Debug)]
@@ -89,6 +92,12 @@ impl LinkConfig {
         crate::frame::CHECKSUM_BYTES
     }
 
+    /// The time for one reply, and for two radios to turn around.
+    pub(crate) const fn reply_slot_micros(&self) -> u32 {
+        let airtime = self.phy.airtime_micros(REPLY_BYTES + self.trailer_bytes());
+        airtime.saturating_add(self.phy.turnaround_micros.saturating_mul(2))
+    }
+
     pub(crate) fn validate<const FRAME: usize>(&self) -> Result<(), ConfigError> {
         let Backoff { min_exponent, max_exponent, .. } = self.backoff;
         if min_exponent > max_exponent || max_exponent > MAX_EXPONENT {
@@ -106,7 +115,7 @@ impl LinkConfig {
             kind: MessageKind::Peer,
             cluster: self.cluster,
             from: self.id,
-            to: self.id,
+            to: Receivers::One(self.id),
             incarnation: self.incarnation,
             counter: 1 << 25,
             fragment,
@@ -165,6 +174,7 @@ impl fmt::Display for ConfigError {
 impl core::error::Error for ConfigError {}
 
 /// Converts a duration to whole microseconds without the division that the standard library needs.
+#[inline(never)]
 pub(crate) const fn to_micros(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1_000_000).saturating_add(duration.subsec_micros() as u64)
 }

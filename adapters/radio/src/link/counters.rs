@@ -2,6 +2,7 @@
 
 /// Frames and messages sent, received and dropped since the link was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
 pub struct Counters {
     /// Frames sent.
@@ -12,7 +13,7 @@ pub struct Counters {
     pub airtime_micros: u64,
     /// Complete messages sent.
     pub messages_sent: u32,
-    /// Times that the channel was busy when a frame was due.
+    /// Times that the channel was busy, or the radio failed, when a frame was due.
     pub channel_busy: u32,
     /// Times that a frame had to wait because of the duty cycle.
     pub duty_cycle_exceeded: u32,
@@ -38,6 +39,7 @@ pub struct Counters {
 
 /// Received frames that were dropped, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
 pub struct DroppedFrames {
     /// The checksum does not match, or the bytes are no frame.

@@ -24,6 +24,8 @@ pub(crate) struct PeerTable<const PEERS: usize> {
 pub(crate) enum SenderState {
     /// The sender is known in this incarnation.
     Known,
+    /// The frame is delivered, and the table stays as it is.
+    Unrecorded,
     /// The sender is unknown, or has a new incarnation.
     New {
         /// The sender that has to be removed to make room.
@@ -85,6 +87,7 @@ impl<const PEERS: usize> PeerTable<PEERS> {
                     let _ = self.peers.push(new);
                 }
             }
+            SenderState::Unrecorded => {}
             SenderState::Known => {
                 if let Some(heard) = self.peers.iter_mut().find(|heard| heard.id == from) {
                     heard.window.insert(counter);

@@ -153,7 +153,7 @@ mod tests {
     use quorate::ClusterId;
 
     fn header(kind: MessageKind, counter: u64) -> FrameHeader {
-        let (cluster, from, to) = (ClusterId::new(7), NodeId::new(1), NodeId::new(2));
+        let (cluster, from, to) = (ClusterId::new(7), NodeId::new(1), crate::frame::Receivers::ALL);
         FrameHeader { sealed: false, kind, cluster, from, to, incarnation: 1, counter, fragment: None }
     }
 

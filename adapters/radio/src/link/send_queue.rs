@@ -1,13 +1,24 @@
 //! The queue of outgoing messages.
 
 use super::MessageKind;
-use quorate::NodeId;
+use crate::frame::Receivers;
+use core::cell::Cell;
 use quorate::codec::{BufferFull, Sink};
 
 /// The buffer that a message is encoded into.
 pub struct MessageBuffer<'r> {
     bytes: &'r mut [u8],
     used: usize,
+}
+
+impl<'r> MessageBuffer<'r> {
+    pub(crate) const fn new(bytes: &'r mut [u8]) -> Self {
+        Self { bytes, used: 0 }
+    }
+
+    pub(crate) fn filled(&self) -> &[u8] {
+        self.bytes.get(..self.used).unwrap_or_default()
+    }
 }
 
 impl Sink for MessageBuffer<'_> {
@@ -23,12 +34,12 @@ impl Sink for MessageBuffer<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QueuedMessage {
     /// The offset of its header in the queue.
-    offset: usize,
-    len: u16,
+    pub offset: usize,
+    pub len: u16,
     pub kind: MessageKind,
     /// True if a fragment of it was sent.
     pub is_started: bool,
-    pub to: NodeId,
+    pub to: Receivers,
     /// The time when it was queued, in microseconds.
     pub queued_at: u64,
 }
@@ -74,7 +85,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Appends a message of up to `max_bytes` bytes that `put` encodes.
     pub fn push(
         &mut self,
-        (to, kind, queued_at): (NodeId, MessageKind, u64),
+        (to, kind, queued_at): (Receivers, MessageKind, u64),
         max_bytes: usize,
         put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
     ) -> Result<QueuedMessage, EnqueueError> {
@@ -83,7 +94,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         let (head, room) = rest.split_first_chunk_mut::<HEADER_BYTES>().ok_or(EnqueueError::QueueFull)?;
         let enough = room.len() >= max_bytes;
         let most = room.len().min(max_bytes);
-        let mut room = MessageBuffer { bytes: room.get_mut(..most).unwrap_or_default(), used: 0 };
+        let mut room = MessageBuffer::new(room.get_mut(..most).unwrap_or_default());
         put(&mut room)
             .map_err(|BufferFull| if enough { EnqueueError::TooLong } else { EnqueueError::QueueFull })?;
         let len = u16::try_from(room.used).map_err(|_| EnqueueError::TooLong)?;
@@ -105,7 +116,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
 
     /// Bytes of requests and replies of clients.
     pub fn client_bytes(&self) -> usize {
-        let theirs = self.iter().filter(|waiting| waiting.kind != MessageKind::Peer);
+        let theirs = self.iter().filter(|waiting| waiting.kind.is_of_client());
         theirs.fold(0, |sum: usize, waiting| sum.saturating_add(HEADER_BYTES).saturating_add(waiting.len()))
     }
 
@@ -115,26 +126,50 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         self.bytes.get(start..start.saturating_add(of.len())).unwrap_or_default()
     }
 
-    /// Returns true if the same message for the same receiver is queued, and no fragment of it was sent.
-    pub fn has_duplicate(&self, of: &QueuedMessage) -> bool {
-        self.iter().take_while(|waiting| waiting.offset < of.offset).any(|waiting| {
-            (waiting.to, waiting.kind, waiting.is_started) == (of.to, of.kind, false)
-                && self.message(&waiting) == self.message(of)
-        })
+    /// Leaves the newest message to an earlier one with the same bytes, if that one can reach its receiver as
+    /// well.
+    pub fn merge(&mut self, new: &QueuedMessage) {
+        let mut carrier = None;
+        for earlier in self.iter().take_while(|earlier| earlier.offset < new.offset) {
+            let is_same = (earlier.kind, earlier.is_started) == (new.kind, false)
+                && self.message(&earlier) == self.message(new);
+            let is_receiver = match new.to {
+                Receivers::One(node) => earlier.to.contains(node),
+                Receivers::Several(_) => earlier.to == new.to,
+            };
+            if is_same && is_receiver {
+                carrier = Some(earlier);
+                break;
+            } else if is_receiver {
+                // Rule radio.queue.order: A message does not overtake an earlier one for its receiver.
+                carrier = None;
+            } else if is_same {
+                carrier = earlier.to.union(new.to).map(|to| QueuedMessage { to, ..earlier });
+            }
+        }
+        if let Some(carrier) = carrier {
+            self.update(&carrier);
+            self.remove(new);
+        }
     }
 
-    /// Marks that a fragment of the message was sent.
-    pub fn mark_started(&mut self, of: &QueuedMessage) {
-        let rest = self.bytes.get_mut(of.offset..).unwrap_or_default();
-        if let Some(head) = rest.first_chunk_mut::<HEADER_BYTES>() {
-            QueuedMessage { is_started: true, ..*of }.write(head);
+    /// Stores the changed header of a message.
+    pub fn update(&mut self, of: &QueuedMessage) {
+        if let Some(head) = self.bytes.get_mut(of.offset..).and_then(<[u8]>::first_chunk_mut) {
+            of.write(head);
         }
     }
 
     pub fn remove(&mut self, of: &QueuedMessage) {
         let end = of.offset.saturating_add(HEADER_BYTES).saturating_add(of.len());
         if of.offset <= end && end <= self.used && self.used <= BYTES {
-            self.bytes.copy_within(end..self.used, of.offset);
+            // The routine behind `copy_within` takes 1.5 kB.
+            let bytes = Cell::from_mut(self.bytes.as_mut_slice()).as_slice_of_cells();
+            bytes
+                .iter()
+                .skip(of.offset)
+                .zip(bytes.iter().take(self.used).skip(end))
+                .for_each(|(to, from)| to.set(from.get()));
             self.used = self.used.saturating_sub(end.saturating_sub(of.offset));
         }
     }
@@ -144,8 +179,9 @@ impl QueuedMessage {
     fn write(&self, head: &mut [u8; HEADER_BYTES]) {
         let begun = if self.is_started { STARTED_FLAG } else { 0 };
         let [low, high] = self.len.to_le_bytes();
-        let start = [low, high, self.kind.bits() | begun];
-        let numbers = [self.to.get().to_le_bytes(), self.queued_at.to_le_bytes()];
+        let (several, to) = self.to.encode();
+        let start = [low, high, self.kind.bits() | several | begun];
+        let numbers = [to.to_le_bytes(), self.queued_at.to_le_bytes()];
         let bytes = start.iter().chain(numbers.as_flattened());
         for (slot, &byte) in head.iter_mut().zip(bytes) {
             *slot = byte;
@@ -159,9 +195,9 @@ impl QueuedMessage {
         Some(Self {
             offset,
             len: u16::from_le_bytes([low, high]),
-            kind: MessageKind::from_bits(what & !STARTED_FLAG)?,
+            kind: MessageKind::from_bits(what)?,
             is_started: what & STARTED_FLAG != 0,
-            to: NodeId::new(u64::from_le_bytes(to)),
+            to: Receivers::decode(what, u64::from_le_bytes(to)),
             queued_at: u64::from_le_bytes(since),
         })
     }
@@ -174,7 +210,7 @@ mod tests {
     use std::vec::Vec;
 
     fn add(queue: &mut SendQueue<128>, to: u64, message: &[u8]) -> Result<QueuedMessage, EnqueueError> {
-        queue.push((NodeId::new(to), MessageKind::Request, to), 60, |room| room.put(message))
+        queue.push((Receivers::Several(to), MessageKind::Request, to), 60, |room| room.put(message))
     }
 
     #[test]
@@ -205,13 +241,13 @@ mod tests {
                         queue.remove(&waiting);
                         model.remove(which);
                     } else {
-                        queue.mark_started(&waiting);
+                        queue.update(&QueuedMessage { is_started: true, ..waiting });
                         model[which].2 = true;
                     }
                 }
             }
             let seen: Vec<_> =
-                queue.iter().map(|w| (w.to.get(), queue.message(&w).to_vec(), w.is_started)).collect();
+                queue.iter().map(|w| (w.to.encode().1, queue.message(&w).to_vec(), w.is_started)).collect();
             seen == model && queue.is_empty() == model.is_empty()
         }
         quickcheck(property as fn(Vec<(u8, u8, bool)>) -> bool);

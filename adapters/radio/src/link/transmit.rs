@@ -4,8 +4,8 @@ use super::Link;
 use super::config::to_micros;
 use super::counters::increment;
 use super::send_queue::{QueuedMessage, SendQueue};
-use crate::frame::{self, Fragment, FrameHeader};
-use crate::{Radio, SendError};
+use crate::MessageKind;
+use crate::frame::{self, Fragment, FrameHeader, Receivers};
 use quorate::Instant;
 use quorate::codec::{BufferFull, Sink};
 
@@ -35,45 +35,66 @@ struct OutgoingFrame {
     header: FrameHeader,
 }
 
-impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize, const PARTIAL: usize>
-    Link<PEERS, QUEUE, MESSAGE, FRAME, PARTIAL>
+/// A frame that is due. Send it, and say how that went. If it is dropped instead, its message stays queued.
+#[must_use]
+pub struct Transmission<'l, const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
 {
-    /// Sends a frame if one may be sent now.
-    ///
-    /// # Errors
-    /// The radio failed. The message stays queued.
-    pub fn transmit<R: Radio + ?Sized>(&mut self, now: Instant, radio: &mut R) -> Result<(), R::Error> {
-        let now = now.as_micros();
+    link: &'l mut Link<PEERS, QUEUE, MESSAGE, FRAME>,
+    outgoing: OutgoingFrame,
+    frame: heapless::Vec<u8, FRAME>,
+    started_at: u64,
+}
+
+impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
+    Transmission<'_, PEERS, QUEUE, MESSAGE, FRAME>
+{
+    /// The bytes to send.
+    #[must_use]
+    pub fn frame(&self) -> &[u8] {
+        &self.frame
+    }
+
+    /// The radio has taken the frame. It may still be on the air.
+    pub fn sent(self, now: Instant) {
+        self.link.on_sent(self.started_at, now.as_micros(), &self.outgoing, self.frame.len());
+    }
+
+    /// The channel was busy, or the radio has failed. The link tries again after a backoff.
+    pub fn not_sent(self, now: Instant) {
+        increment(&mut self.link.counters.channel_busy);
+        self.link.channel.on_busy(now.as_micros());
+    }
+}
+
+impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
+    Link<PEERS, QUEUE, MESSAGE, FRAME>
+{
+    /// Returns a frame of at most `mtu` bytes, if one may be sent now.
+    #[inline(never)]
+    pub fn transmit(
+        &mut self,
+        now: Instant,
+        mtu: usize,
+    ) -> Option<Transmission<'_, PEERS, QUEUE, MESSAGE, FRAME>> {
+        let (now, mtu) = (now.as_micros(), mtu.min(FRAME));
         if now < self.channel.next_attempt() {
-            return Ok(());
+            return None;
         }
         self.drop_expired(now);
-        let mtu = radio.mtu().min(FRAME);
-        let Some(outgoing) = self.next_frame(mtu) else { return Ok(()) };
+        let outgoing = self.next_frame(mtu)?;
         if !self.channel.may_send(now, self.config.phy.airtime_micros(mtu)) {
             increment(&mut self.counters.duty_cycle_exceeded);
-            return Ok(());
+            return None;
         }
         // Rule radio.auth.counter: A frame counter is used once.
         self.next_counter = self.next_counter.saturating_add(1);
-        let mut frame = heapless::Vec::<u8, FRAME>::new();
+        let mut frame = heapless::Vec::new();
         if self.encode_frame(&outgoing, &mut frame).is_err() {
             // `next_frame` has checked that it fits. A message that never fits must not block the queue.
             self.reject(&outgoing.message);
-            return Ok(());
+            return None;
         }
-        match radio.send(&frame) {
-            Ok(()) => self.on_sent(now, &outgoing, frame.len()),
-            Err(SendError::Busy) => {
-                increment(&mut self.counters.channel_busy);
-                self.channel.on_busy(now);
-            }
-            Err(SendError::Failed(error)) => {
-                self.channel.on_busy(now);
-                return Err(error);
-            }
-        }
-        Ok(())
+        Some(Transmission { link: self, outgoing, frame, started_at: now })
     }
 
     pub(super) fn drop_expired(&mut self, now: u64) {
@@ -98,8 +119,16 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                 !waiting.is_started
                     && self.payload_capacity(waiting, None, mtu).is_some_and(|room| waiting.len() <= room)
             };
-            let small = self.queue.iter().find(fits_one_frame);
-            // Rule radio.fragment.finish: A message that is partly sent is finished before another large one begins.
+            let urgency = |waiting: &QueuedMessage| match waiting.kind {
+                MessageKind::Beacon => 0,
+                MessageKind::Heartbeat => 1,
+                // It would wait for the slots behind the next entries.
+                MessageKind::Reply => 2,
+                MessageKind::Peer | MessageKind::Claim | MessageKind::Request => 3_u8,
+            };
+            let small = self.queue.iter().filter(fits_one_frame).min_by_key(urgency);
+            // Rule radio.fragment.finish: A message that is partly sent is finished before another large one
+            // begins.
             let large = self.queue.iter().find(|waiting| waiting.is_started);
             let large = large.or_else(|| self.queue.iter().find(|waiting| !fits_one_frame(waiting)));
             let Some(large) = large else { return small.map(|of| self.whole_message_frame(of)) };
@@ -173,9 +202,12 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         frame::append_checksum(frame)
     }
 
-    fn on_sent(&mut self, now: u64, part: &OutgoingFrame, bytes: usize) {
+    #[inline(never)]
+    fn on_sent(&mut self, started_at: u64, now: u64, part: &OutgoingFrame, bytes: usize) {
         let airtime = self.config.phy.airtime_micros(bytes);
-        self.channel.on_sent(now, airtime, self.config.phy.turnaround_micros);
+        let replies = if let Receivers::Several(bits) = part.header.to { bits.count_ones() } else { 0 };
+        let end = now.max(started_at.saturating_add(airtime.into()));
+        self.channel.on_sent(end, airtime, self.config.phy.turnaround_micros, replies);
         increment(&mut self.counters.frames_sent);
         self.counters.bytes_sent = self.counters.bytes_sent.saturating_add(bytes as u64);
         self.counters.airtime_micros = self.counters.airtime_micros.saturating_add(airtime.into());
@@ -190,7 +222,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                     bytes_sent: part.end,
                     messages_between: 0,
                 };
-                self.queue.mark_started(&part.message);
+                self.queue.update(&QueuedMessage { is_started: true, ..part.message });
                 return;
             }
             Some(_) => self.fragment_progress.messages_between = 0,

@@ -5,7 +5,7 @@
 use core::time::Duration;
 use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
-use quorate_radio::{Link, LinkConfig, MessageKind, Phy, Radio, SendError};
+use quorate_radio::{Link, LinkConfig, MessageKind, Phy};
 
 pub const CLUSTER: ClusterId = ClusterId::new(7);
 
@@ -23,26 +23,16 @@ impl RecordingRadio {
     pub const fn new(mtu: usize) -> Self {
         Self { mtu, busy: false, sent: Vec::new() }
     }
-}
 
-impl Radio for RecordingRadio {
-    type Error = ();
-
-    fn mtu(&self) -> usize {
-        self.mtu
-    }
-
-    fn send(&mut self, frame: &[u8]) -> Result<(), SendError<()>> {
-        assert!(frame.len() <= self.mtu, "{} bytes in a frame of {}", frame.len(), self.mtu);
+    /// Sends the frame that is due, if there is one.
+    pub fn serve(&mut self, link: &mut TestLink, now: Instant) {
+        let Some(transmission) = link.transmit(now, self.mtu) else { return };
+        assert!(transmission.frame().len() <= self.mtu);
         if self.busy {
-            return Err(SendError::Busy);
+            return transmission.not_sent(now);
         }
-        self.sent.push(frame.to_vec());
-        Ok(())
-    }
-
-    fn receive(&mut self, _: &mut [u8]) -> Result<Option<usize>, ()> {
-        Ok(None)
+        self.sent.push(transmission.frame().to_vec());
+        transmission.sent(now);
     }
 }
 
@@ -78,7 +68,7 @@ pub fn transmit_all(link: &mut TestLink, mtu: usize) -> (Vec<Vec<u8>>, u64) {
     for _ in 0..10_000 {
         let Some(now) = link.deadline() else { return (radio.sent, last) };
         last = now.as_micros();
-        link.transmit(now, &mut radio).expect("this radio never fails");
+        radio.serve(link, now);
     }
     panic!("more than 10,000 frames");
 }

@@ -34,8 +34,8 @@ pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Set
     vary_snapshots(settings, rng)
 }
 
-/// Random limits for the log and its messages. In half of the runs a few entries fill a message, a record and the
-/// window of a follower, and some more may fill the log.
+/// Random limits for the log and its messages. In half of the runs a few entries fill a message, a record and
+/// the window of a follower, and some more may fill the log.
 pub(crate) fn random_limits<S: Space>(mut config: Config<S>, rng: &mut Rng) -> Config<S> {
     if rng.below(2) == 0 {
         config.append_bytes = 400 + rng.below(400) as usize;
@@ -51,8 +51,8 @@ pub(crate) fn random_limits<S: Space>(mut config: Config<S>, rng: &mut Rng) -> C
     config
 }
 
-/// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never goes on
-/// leading its followers beside the new one.
+/// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never goes
+/// on leading its followers beside the new one.
 pub(crate) fn random_elections<S: Space>(config: Config<S>, rng: &mut Rng) -> Config<S> {
     let is_slow = rng.below(4) == 0 && (rng.next() >> (config.id.get() % 64)).is_multiple_of(2);
     Config {

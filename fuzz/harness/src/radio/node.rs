@@ -1,132 +1,119 @@
-//! Fuzzes a node on a radio link. Its peers send valid and invalid frames.
+//! Fuzzes a member with its flash. Its peers exchange claims with it, and send valid and invalid messages.
 
-use super::{QueueRadio, put_forged};
+use super::{CLUSTER, link, next_frame, put_forged};
 use crate::Tape;
 use crate::frame::LockNode;
 use crate::harness::FuzzMachine;
-use crate::store::NodeStore;
-use quorate::Unrestored;
-use quorate::codec::Sink;
-use quorate::{
-    ClusterId, DurableMachine, GroupId, Instant, NodeId, Position, RestoreError, Snapshot, SnapshotId,
-};
-use quorate_radio::{Link, LinkConfig, MessageKind, NodeError, Phy, Snapshots, StartError};
-use std::convert::Infallible;
+use quorate::cluster::{Claim, Lineage};
+use quorate::codec::{self, Sink};
+use quorate::lock_service::LockTable;
+use quorate::{DurableMachine, Instant, NodeId, StoredState};
+use quorate_air::Nor;
+use quorate_radio::{Blocking, Config, Error, FlashError, Member, Membership, Memory, MessageKind, Phy};
 
 const MAX_STEPS: usize = 200;
+const MEMBER: NodeId = NodeId::new(2);
+const FOUNDERS: Membership<'static> = Membership::Founder(&[1, 2, 3]);
 
-/// Flash storage in memory.
-#[derive(Default)]
-struct InMemoryFlash {
-    store: NodeStore,
-    epoch: u32,
-}
+type Locks = LockTable<quorate::space::Fixed, 4, 4, 4>;
+type TestMember<'m> = Member<'m, Locks, Blocking<Nor<4, 1024>>, 4, true>;
 
-impl quorate_radio::Store for InMemoryFlash {
-    type Error = Infallible;
-
-    fn incarnation(&self) -> u32 {
-        self.epoch
-    }
-
-    fn replay(
-        &mut self,
-        _: &mut [u8],
-        show: &mut dyn FnMut(&[u8]) -> Result<(), RestoreError>,
-    ) -> Result<(), StartError<Infallible>> {
-        self.store.records.iter().try_for_each(|record| show(record)).map_err(StartError::InvalidRecords)
-    }
-
-    fn snapshots(&self) -> Snapshots {
-        // The newest three snapshots. The node drops an abandoned transfer.
-        self.store.snapshots.iter().rev().take(3).map(|(of, bytes)| (*of, bytes.len() as u64)).collect()
-    }
-
-    fn save<M: DurableMachine>(&mut self, record: &M::Record<'_>) -> Result<(), Infallible> {
-        self.store.save_record::<M>(record);
-        Ok(())
-    }
-
-    fn needs_checkpoint(&self) -> bool {
-        self.store.records.len() > 40
-    }
-
-    fn write_snapshot(&mut self, at: Position, image: &dyn Snapshot) -> Result<SnapshotId, Infallible> {
-        let mut bytes = Vec::new();
-        image.write(&mut bytes).expect("a vector is never full");
-        Ok(self.store.write_snapshot(GroupId::default(), at, bytes))
-    }
-
-    fn read_snapshot(&mut self, of: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, Infallible> {
-        let from = usize::try_from(offset).unwrap_or(usize::MAX);
-        let part = self.store.snapshot_bytes(of).and_then(|all| all.get(from..from.checked_add(into.len())?));
-        if let Some(part) = part {
-            into.copy_from_slice(part);
-        }
-        Ok(part.is_some())
-    }
-}
-
-type TestLink = Link<4, 1024, 400>;
-
-fn config(id: u64) -> LinkConfig {
-    LinkConfig::new(ClusterId::new(7), NodeId::new(id), 1, Phy::IEEE_802_15_4)
+struct Peer {
+    link: super::TestLink,
+    lineage: Lineage<1>,
+    theirs: Option<Claim>,
 }
 
 pub fn run(mut tape: Tape<'_>) {
-    let mut now = 0;
-    let (mut link, mut scratch) = (TestLink::new(config(1), 1).expect("sound settings"), [0; 4096]);
-    let mut memory = Unrestored::<LockNode>::new(&LockNode::settings(), Instant::default());
-    let mut node =
-        quorate_radio::Node::new(&mut link, QueueRadio::default(), InMemoryFlash::default(), &mut scratch);
-    node.start(&mut memory, 1).expect("sound settings");
-    let mut peers = [2, 3].map(|id| TestLink::new(config(id), id).expect("sound settings"));
-    for _ in 0..MAX_STEPS {
-        if tape.is_empty() {
+    let (config, mut now) = (Config::new(CLUSTER.get(), MEMBER.get(), 1), 0);
+    let mut memory =
+        Memory::<Locks, 4, true, 4096>::new(&config, Phy::IEEE_802_15_4, FOUNDERS, Instant::default());
+    let started =
+        pollster::block_on(memory.start(&config, FOUNDERS, Blocking(Nor::new(32, 1)), 0..32 * 1024));
+    let mut member = started.expect("sound settings");
+    let mut peers = [1, 3].map(|id| {
+        let mut lineage = Lineage::default();
+        lineage.begin(id as u32);
+        lineage.confirm([]);
+        Peer { link: link(id, 1, false), lineage, theirs: None }
+    });
+    let nothing = StoredState { records: std::iter::empty(), snapshots: &[] };
+    let model =
+        LockNode::restore(&LockNode::settings(), 1, Instant::default(), nothing).expect("sound settings");
+    for step in 0..MAX_STEPS {
+        // The first steps admit the peers.
+        let what = if step < 8 {
+            (step as u8) << 7 | 7
+        } else if tape.is_empty() {
             return;
-        }
-        let what = tape.byte();
-        match what % 8 {
+        } else {
+            tape.byte()
+        };
+        let (peer, mut message) = (&mut peers[usize::from(what >> 7)], Vec::new());
+        let kind = match what % 8 {
             0..=3 => {
-                let mut message = Vec::new();
-                node.machine().expect("it runs").put_peer_message(&mut tape, &mut message);
-                let peer = &mut peers[usize::from(what >> 7)];
-                let mut air = QueueRadio::default();
-                peer.enqueue(Instant::from_micros(now), NodeId::new(1), MessageKind::Peer, |room| {
-                    room.put(&message)
-                });
-                for _ in 0..8 {
-                    now = peer.deadline().map_or(now, Instant::as_micros).max(now);
-                    peer.transmit(Instant::from_micros(now), &mut air).expect("this radio does not fail");
-                }
-                node.radio().received.extend(air.sent);
+                model.put_peer_message(&mut tape, &mut message);
+                Some(if what % 8 == 0 { MessageKind::Beacon } else { MessageKind::Peer })
             }
             4 => {
-                let mut frame = Vec::new();
-                put_forged(&mut tape, &mut frame);
-                node.radio().received.push_back(frame);
+                put_forged(&mut tape, &mut message);
+                member.receive(Instant::from_micros(now), &mut message);
+                None
             }
             5 => {
-                let request = LockNode::generate_request(&mut tape);
-                let _ = node.request(Instant::from_micros(now), request).expect("it runs");
+                message.extend(tape.length_prefixed_bytes());
+                Some([MessageKind::Request, MessageKind::Reply, MessageKind::Claim][tape.below(3)])
             }
-            6 => now += 10_000 * u64::from(tape.byte()),
+            6 => {
+                now += 10_000 * u64::from(tape.byte());
+                None
+            }
             _ => {
-                // No peer receives the frames, so the node can repeat them.
-                node.radio().sent.clear();
+                let claim = peer.lineage.claim(MEMBER, peer.theirs.as_ref());
+                codec::encode(&(claim, true), &mut message).expect("a vector is never full");
+                Some(MessageKind::Claim)
             }
+        };
+        if let Some(kind) = kind {
+            peer.link.enqueue(Instant::from_micros(now), MEMBER, kind, |room| room.put(&message));
         }
-        match node.poll(Instant::from_micros(now), |_| {}) {
-            Ok(next) => {
-                if what & 64 != 0 {
-                    now = next.map_or(now, Instant::as_micros).max(now);
-                }
-            }
-            // A snapshot of a faulty peer can be unreadable, or too large for a microcontroller.
-            Err(NodeError::InvalidSnapshot(_) | NodeError::ScratchTooSmall { .. }) => return,
-            Err(NodeError::Store(never)) => match never {},
-            Err(stopped @ (NodeError::Radio(()) | NodeError::NotRunning)) => panic!("{stopped:?}"),
+        while let Some(mut frame) = next_frame(&mut peer.link, &mut now) {
+            member.receive(Instant::from_micros(now), &mut frame);
         }
-        node.machine().expect("it runs").assert_invariants();
+        match poll(&mut member, &mut peers, &mut now) {
+            Ok(()) => {}
+            // A faulty peer can claim a loss, or send a snapshot that is unreadable, too large or in tiny
+            // chunks.
+            Err(Error::DataLost | Error::InvalidRecords | Error::InvalidConfig(_)) => return,
+            Err(Error::Flash(FlashError::TooLong { .. } | FlashError::Full)) => return,
+            Err(error) => panic!("{error}"),
+        }
     }
+}
+
+/// Runs the member until it has sent everything. The peers take in its claims.
+fn poll(
+    member: &mut TestMember<'_>,
+    peers: &mut [Peer],
+    now: &mut u64,
+) -> Result<(), Error<quorate_air::NorError>> {
+    while pollster::block_on(member.poll(Instant::from_micros(*now)))? {}
+    while let Some(due) = member.link().deadline() {
+        *now = due.as_micros().max(*now);
+        let Some(transmission) = member.link().transmit(Instant::from_micros(*now), 127) else { continue };
+        for peer in &mut *peers {
+            let mut frame = transmission.frame().to_vec();
+            let received =
+                peer.link.receive(due, &mut frame).filter(|received| received.kind == MessageKind::Claim);
+            if let Some(Ok((claim, _))) =
+                received.map(|received| codec::decode_exact::<(Claim, bool)>(received.message))
+            {
+                let _ = peer.lineage.on_claim(MEMBER, &claim);
+                peer.theirs = Some(claim);
+            }
+        }
+        transmission.sent(Instant::from_micros(*now));
+    }
+    let _ = member.receiver(Instant::from_micros(*now));
+    Ok(())
 }

@@ -1,0 +1,89 @@
+//! The hardware of a board, and the one place where its task waits.
+
+use crate::{Handle, Radio, now, on_clock};
+use embassy_futures::select::{Either3, select3};
+use embassy_time::{Duration, Timer, with_timeout};
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::Application;
+use quorate_radio::{BoardLink, Config, FRAME_BYTES, MIN_FRAME_BYTES, Receiver, Request, Sizes};
+
+/// A radio that needs this much longer than its frame has hung.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a radio has failed to receive.
+const RECEIVE_PAUSE: Duration = Duration::from_millis(2);
+
+/// The bytes of flash from offset `START` to before `END`, in whole pages. Keep them out of the linker
+/// script.
+///
+/// A region that is too small for its application does not compile. A larger one lasts longer, and cannot be
+/// changed later.
+#[derive(Clone, Copy, Debug)]
+pub struct Region<const START: u32, const END: u32>;
+
+/// What a [`Voter`](crate::Voter) or a [`Client`](crate::Client) runs on.
+#[derive(Debug)]
+pub struct Board<R, F, const START: u32, const END: u32> {
+    /// The cluster, the ID and the settings.
+    pub config: Config,
+    /// The radio.
+    pub radio: R,
+    /// The flash. Wrap a driver that blocks in [`Blocking`](crate::Blocking); its erases then block the
+    /// executor.
+    pub flash: F,
+    /// The part of the flash that the store may use. It is blank at first.
+    pub region: Region<START, END>,
+}
+
+impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START, END> {
+    /// Checks the hardware, when the firmware is compiled.
+    pub(crate) const fn check(sizes: Sizes) {
+        assert!(R::MTU >= MIN_FRAME_BYTES, "the frames of a radio must hold at least 80 bytes");
+        let page = F::ERASE_SIZE as u32;
+        assert!(
+            START.is_multiple_of(page) && END.is_multiple_of(page),
+            "a region starts and ends with a page of flash"
+        );
+        let options =
+            sizes.flash_options::<F>(quorate::ClusterId::new(0), quorate::NodeId::new(0), START..END);
+        assert!(options.pages >= options.min_pages::<F>(), "the region of flash is too small: enlarge it");
+    }
+}
+
+/// What has ended a wait.
+pub(crate) enum Wake<C> {
+    Frame(usize),
+    Request(u32, Request<C>),
+    Time,
+}
+
+/// Sends a frame if one is due. If not, waits for a frame, a request or the time.
+pub(crate) async fn exchange<R: Radio, A: Application>(
+    radio: &mut R,
+    link: &mut BoardLink,
+    receiver: Receiver,
+    handle: &Handle<A>,
+    frame: &mut [u8; FRAME_BYTES],
+) -> Wake<A::Command> {
+    if let Some(transmission) = link.transmit(now(), R::MTU) {
+        let airtime = Duration::from_micros(radio.phy().airtime(FRAME_BYTES).as_micros() as u64);
+        match with_timeout(airtime + SEND_TIMEOUT, radio.send(transmission.frame())).await {
+            Ok(Ok(())) => transmission.sent(now()),
+            Ok(Err(_)) | Err(_) => transmission.not_sent(now()),
+        }
+        return Wake::Time;
+    }
+    if !receiver.is_on {
+        radio.sleep(on_clock(receiver.until)).await;
+    }
+    // A flood of frames must not keep other tasks from running.
+    embassy_futures::yield_now().await;
+    let receive =
+        async { if receiver.is_on { radio.receive(frame).await } else { core::future::pending().await } };
+    match select3(handle.next_request(), receive, Timer::at(on_clock(receiver.until))).await {
+        Either3::First((ticket, request)) => return Wake::Request(ticket, request),
+        Either3::Second(Ok(len)) => return Wake::Frame(len),
+        Either3::Second(Err(_)) => Timer::after(RECEIVE_PAUSE).await,
+        Either3::Third(()) => {}
+    }
+    Wake::Time
+}

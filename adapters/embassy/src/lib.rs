@@ -1,0 +1,80 @@
+//! Replicated state and locks for microcontrollers with embassy, without an allocator.
+//!
+//! A [`Voter`] holds a copy of a [`State`], and a [`Client`] only sends commands. Each is a `static` whose
+//! `run` takes a
+//! [`Board`]: a [`Radio`], a region of flash and an ID. Any task then sends commands, or takes a [`Lock`].
+//!
+//! ```
+//! use postcard::experimental::max_size::MaxSize;
+//! use quorate_embassy::{Board, Config, EntryMeta, Membership, NorFlash, Radio, Region, State, Voter};
+//!
+//! #[derive(Debug, Default, MaxSize, serde::Serialize, serde::Deserialize)]
+//! struct Lamp(bool);
+//!
+//! impl State for Lamp {
+//!     type Command = ();
+//!     type Reply = bool;
+//!
+//!     fn apply(&mut self, _: EntryMeta, (): &()) -> bool {
+//!         self.0 = !self.0;
+//!         self.0
+//!     }
+//! }
+//!
+//! static LAMP: Voter<Lamp, 3> = Voter::new();
+//!
+//! async fn vote(id: u64, seed: u64, radio: impl Radio, flash: impl NorFlash, mut switch: impl FnMut(bool)) {
+//!     let board = Board { config: Config::new(7, id, seed), radio, flash, region: Region::<0xC_0000, 0x10_0000> };
+//!     let _error = LAMP.run(board, Membership::Founder(&[1, 2, 3]), |lamp| switch(lamp.0)).await;
+//! }
+//!
+//! async fn on_button() {
+//!     let _is_lit = LAMP.command(()).await;
+//! }
+//! ```
+//!
+//! `docs/embedding.md` starts from the templates for the nRF52840 and the ESP32-C3, and has the sizes, the
+//! life of the flash and that of a battery.
+//!
+//! # Features
+//!
+//! None are enabled by default. `nrf`, `esp-now`, `udp`, `lora` and `serial` each add a [`radio`]. `auth`
+//! adds authenticated encryption. `defmt` logs new leaders and new voters, and lets errors be logged.
+#![no_std]
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
+
+mod board;
+mod client;
+mod handle;
+mod lock;
+pub mod radio;
+mod voter;
+
+pub use board::{Board, Region};
+pub use client::Client;
+pub use handle::Handle;
+pub use lock::{Guard, Lock, Locks};
+pub use radio::Radio;
+pub use voter::{Status, Voter};
+
+#[cfg(feature = "auth")]
+pub use quorate_radio::Key;
+#[doc(no_inline)]
+pub use {
+    embedded_storage_async::nor_flash::NorFlash,
+    quorate::{EntryMeta, State, Timestamp},
+    quorate_radio::{
+        Blocking, CommandError, Config, DutyCycle, Error, Fence, FlashError, Membership, Phy, Sizes,
+    },
+};
+
+/// The time on embassy's clock.
+fn now() -> quorate::Instant {
+    quorate::Instant::from_micros(embassy_time::Instant::now().as_micros())
+}
+
+/// A time on embassy's clock, rounded up to a tick. `None` is never.
+fn on_clock(time: Option<quorate::Instant>) -> embassy_time::Instant {
+    let since_boot = time.and_then(|time| embassy_time::Duration::try_from_micros(time.as_micros()));
+    embassy_time::Instant::from_ticks(since_boot.map_or(u64::MAX, |span| span.as_ticks()))
+}

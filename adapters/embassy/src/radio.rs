@@ -1,0 +1,66 @@
+//! The interface to a radio, and bindings to the drivers of some.
+
+#[cfg(all(feature = "esp-now", any(target_arch = "riscv32", target_arch = "xtensa")))]
+mod esp_now;
+#[cfg(feature = "lora")]
+mod lora;
+#[cfg(all(feature = "nrf", target_arch = "arm"))]
+mod nrf;
+#[cfg(feature = "serial")]
+mod serial;
+#[cfg(feature = "udp")]
+mod udp;
+
+#[cfg(feature = "lora")]
+pub use lora::Lora;
+#[cfg(all(feature = "nrf", target_arch = "arm"))]
+pub use nrf::Ieee802154;
+#[cfg(feature = "serial")]
+pub use serial::Serial;
+#[cfg(feature = "udp")]
+pub use udp::Udp;
+
+use embassy_time::Instant;
+use quorate_radio::Phy;
+
+/// Broadcasts short frames, any of which may be lost or damaged. All voters must hear each other.
+///
+/// A radio needs no addresses, queue, retry or backoff of its own. With the feature `esp-now`, `EspNow` of
+/// `esp-radio` is one.
+#[expect(async_fn_in_trait, reason = "a radio stays in its task")]
+pub trait Radio {
+    /// Length of the longest frame in bytes: at least 80. No more than 127 are used.
+    const MTU: usize;
+
+    /// The timing of frames, from which heartbeats and timeouts follow. It must be the same in a whole
+    /// cluster.
+    fn phy(&self) -> Phy;
+
+    /// Sends a frame once, if the channel is free.
+    ///
+    /// # Errors
+    /// The frame was not sent. It is tried again after a backoff.
+    async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError>;
+
+    /// Listens until a frame that fits `buffer` has arrived, and returns its length. The future is often
+    /// dropped before.
+    ///
+    /// # Errors
+    /// The hardware failed. It is tried again after a pause.
+    async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError>;
+
+    /// Switches the receiver off until the next call. That comes at `until`, or when a task has a command. It
+    /// may be off already.
+    async fn sleep(&mut self, _until: Instant) {}
+}
+
+/// The channel is busy, or the hardware failed. Both are counted, and neither stops a board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RadioError;
+
+/// Copies a frame to the front of a buffer, if it fits.
+#[allow(dead_code, reason = "some radios use it")]
+fn copy_frame(frame: &[u8], buffer: &mut [u8]) -> Option<usize> {
+    buffer.get_mut(..frame.len())?.copy_from_slice(frame);
+    Some(frame.len())
+}

@@ -1,0 +1,33 @@
+use super::{Radio, RadioError};
+use embassy_net::IpEndpoint;
+use embassy_net::udp::UdpSocket;
+use quorate_radio::Phy;
+
+/// Frames as UDP datagrams of embassy-net.
+pub struct Udp<'s> {
+    /// A socket that is bound to its port, with room for a few datagrams of 127 bytes.
+    pub socket: UdpSocket<'s>,
+    /// Where each frame goes: a broadcast or multicast address, or the addresses of all other boards. Prefer
+    /// the first, because an address that does not answer ARP holds up the whole socket.
+    pub peers: &'s [IpEndpoint],
+}
+
+impl Radio for Udp<'_> {
+    const MTU: usize = 127;
+
+    fn phy(&self) -> Phy {
+        Phy::UDP
+    }
+
+    async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        let mut result = Err(RadioError);
+        for &peer in self.peers {
+            result = self.socket.send_to(frame, peer).await.map_err(|_| RadioError).or(result);
+        }
+        result
+    }
+
+    async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
+        self.socket.recv_from(buffer).await.map(|(len, _)| len).map_err(|_| RadioError)
+    }
+}

@@ -1,0 +1,154 @@
+//! The task of a member.
+
+use crate::board::{Wake, exchange};
+use crate::{Board, Handle, Radio, now};
+use core::cell::Cell;
+use core::future::poll_fn;
+use core::pin::{Pin, pin};
+use core::task::{Context, Poll};
+use embassy_sync::blocking_mutex::CriticalSectionMutex;
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::{Bounded, Index, raft};
+use quorate_radio::{CommandError, Counters, Error, FRAME_BYTES, Member, Membership, Memory, Sizes};
+
+/// What a member knows of its cluster and its radio.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// Its role, the leader, and the progress of its log.
+    pub raft: raft::Status,
+    /// False for a learner, and for a board that has not joined yet or was replaced.
+    pub is_voter: bool,
+    /// The frames that it has sent, received and dropped since its boot.
+    pub link: Counters,
+    /// Messages that it could not decode, such as commands of a later firmware.
+    pub malformed_messages: u32,
+}
+
+/// A board with a copy of the state `A`, in a cluster of up to `NODES` members.
+///
+/// With `CHANGES`, boards can join as [learners or replacements](Membership). That takes more code, and one
+/// more of the `NODES`. `BUFFER` must hold the log or a snapshot. If it does not, the voter does not compile:
+///
+/// ```compile_fail,E0080
+/// static LOCKS: quorate_embassy::Voter<quorate_embassy::Locks, 3, false, 1024> = quorate_embassy::Voter::new();
+/// ```
+///
+/// [`Sizes`] has the exact number:
+///
+/// ```
+/// use quorate_embassy::{Locks, Sizes, Voter};
+///
+/// static LOCKS: Voter<Locks, 3, false, { Sizes::of::<Locks, 3>().buffer_bytes }> = Voter::new();
+/// ```
+pub struct Voter<A: Bounded, const NODES: usize, const CHANGES: bool = false, const BUFFER: usize = 2048> {
+    handle: Handle<A>,
+    status: CriticalSectionMutex<Cell<Option<Status>>>,
+}
+
+impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
+    Voter<A, NODES, CHANGES, BUFFER>
+{
+    const SIZES: Sizes = Memory::<A, NODES, CHANGES, BUFFER>::SIZES;
+
+    /// A voter that does not run yet. Its memory is in the future of [`run`](Self::run).
+    #[must_use]
+    #[expect(clippy::new_without_default, reason = "it is made for a `static`")]
+    pub const fn new() -> Self {
+        const { _ = Self::SIZES };
+        Self { handle: Handle::new(), status: CriticalSectionMutex::new(Cell::new(None)) }
+    }
+
+    /// Runs the voter until it has to stop, and returns why. Call it in one task.
+    ///
+    /// `on_change` gets the state after new entries were applied, for example to set pins. That state may be
+    /// behind the leader's. After a boot it is an earlier one, until the voter has caught up. It must not
+    /// block.
+    pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
+        &self,
+        mut board: Board<R, F, START, END>,
+        membership: Membership<'_>,
+        mut on_change: impl FnMut(&A),
+    ) -> Error<F::Error> {
+        const { Board::<R, F, START, END>::check(Self::SIZES) };
+        let _running = self.handle.start();
+        let mut memory =
+            Memory::<A, NODES, CHANGES, BUFFER>::new(&board.config, board.radio.phy(), membership, now());
+        let mut member =
+            match outlined(pin!(memory.start(&board.config, membership, board.flash, START..END))).await {
+                Ok(member) => member,
+                Err(error) => return error,
+            };
+        self.handle.on_started(board.config.rng(member.incarnation()));
+        let (mut ticket, mut applied, mut frame) = (0, Index::default(), [0; FRAME_BYTES]);
+        loop {
+            let polled = outlined(pin!(member.poll(now()))).await;
+            match polled {
+                Ok(true) => continue,
+                Ok(false) => self.publish(&mut member),
+                Err(error) => return error,
+            }
+            if core::mem::replace(&mut applied, member.machine().applied()) != applied {
+                on_change(member.machine().application());
+            }
+            self.handle.respond(ticket, member.take_response());
+            let receiver = member.receiver(now());
+            match exchange(&mut board.radio, member.link(), receiver, &self.handle, &mut frame).await {
+                Wake::Frame(len) => member.receive(now(), frame.get_mut(..len).unwrap_or_default()),
+                Wake::Request(next, request) => {
+                    ticket = next;
+                    member.request(now(), request);
+                }
+                Wake::Time => {}
+            }
+        }
+    }
+
+    /// See [`Handle::command`].
+    ///
+    /// # Errors
+    /// As [`Handle::command`].
+    pub fn command(&self, command: A::Command) -> impl Future<Output = Result<A::Reply, CommandError>> {
+        self.handle.command(command)
+    }
+
+    /// The handle, for a [`Lock`](crate::Lock).
+    pub const fn handle(&self) -> &Handle<A> {
+        &self.handle
+    }
+
+    /// The latest status; `None` until the voter has started.
+    pub fn status(&self) -> Option<Status> {
+        self.status.lock(Cell::get)
+    }
+
+    #[inline(never)]
+    fn publish<F: NorFlash>(&self, member: &mut Member<'_, A, F, NODES, CHANGES>) {
+        let (raft, malformed_messages) = (member.machine().status(), member.malformed_messages());
+        let is_voter =
+            member.machine().members().contains(&raft::Member { id: raft.id, role: raft::MemberRole::Voter });
+        let status = Status { raft, is_voter, link: *member.link().counters(), malformed_messages };
+        let _earlier = self.status.lock(|cell| cell.replace(Some(status)));
+        #[cfg(feature = "defmt")]
+        {
+            let (earlier_leader, was_voter) =
+                _earlier.map_or((None, true), |it| (it.raft.leader, it.is_voter));
+            if let Some(leader) = raft.leader.filter(|&leader| Some(leader) != earlier_leader) {
+                defmt::info!("board {=u64} leads in term {=u64}", leader.get(), raft.term.get());
+            }
+            if CHANGES && is_voter && !was_voter {
+                defmt::info!("this board votes");
+            }
+        }
+    }
+}
+
+/// Polls a future in a function of its own. Inlined, all parts of a task would take their stack at the same
+/// time.
+fn outlined<F: Future>(mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    #[inline(never)]
+    fn poll<F: Future>(future: Pin<&mut F>, context: &mut Context<'_>) -> Poll<F::Output> {
+        future.poll(context)
+    }
+    poll_fn(move |context| poll(future.as_mut(), context))
+}

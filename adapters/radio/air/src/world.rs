@@ -1,0 +1,161 @@
+//! Boards with tasks, in virtual time. This is the driver of embassy's clock.
+
+use crate::{Air, Antenna, Conditions, Medium, Station};
+use quorate::{Instant, Rng};
+use std::cell::{Cell, RefCell};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+/// The most boards of a world. The last station is left for interference.
+const STATIONS: usize = 16;
+/// The most that a clock runs fast, in parts per million.
+const MAX_DRIFT_PPM: u64 = 200;
+/// Polls at one instant after which a task counts as never sleeping.
+const MAX_POLLS: usize = 10_000;
+
+thread_local! {
+    /// The clock of the board whose task is polled, and the earliest timer of that task, in microseconds.
+    static CLOCK: Cell<(u64, u64)> = const { Cell::new((0, u64::MAX)) };
+}
+
+struct Clock;
+
+impl embassy_time_driver::Driver for Clock {
+    fn now(&self) -> u64 {
+        CLOCK.get().0
+    }
+
+    fn schedule_wake(&self, at: u64, _: &Waker) {
+        CLOCK.set((self.now(), CLOCK.get().1.min(at)));
+    }
+}
+
+embassy_time_driver::time_driver_impl!(static DRIVER: Clock = Clock);
+
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+struct Task {
+    board: usize,
+    future: Pin<Box<dyn Future<Output = ()>>>,
+    woken: Arc<Woken>,
+    timer: Option<Instant>,
+}
+
+/// Boards on one radio channel, numbered from 0. Each has a clock that drifts, and starts again with its
+/// power.
+pub struct World {
+    /// The channel.
+    pub air: Rc<RefCell<Air>>,
+    /// Chance, from the seed.
+    pub rng: Rng,
+    /// When the clock of each board has started, and its rate in parts per million.
+    clocks: [(Instant, u64); STATIONS],
+    tasks: Vec<Task>,
+}
+
+impl World {
+    /// The station that belongs to no board.
+    pub const INTERFERENCE: usize = STATIONS - 1;
+
+    /// A world without tasks.
+    #[must_use]
+    pub fn new(conditions: Conditions, seed: u64) -> Self {
+        let (air, mut rng) = (Air::new(Medium::new(conditions, STATIONS, seed), STATIONS), Rng::new(seed));
+        let clocks = [(); STATIONS].map(|()| (Instant::default(), 1_000_000 + rng.below(MAX_DRIFT_PPM)));
+        Self { air: Rc::new(RefCell::new(air)), rng, clocks, tasks: Vec::new() }
+    }
+
+    /// The time.
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        self.air.borrow().now
+    }
+
+    /// The radio of a board.
+    #[must_use]
+    pub fn antenna(&self, board: usize) -> Antenna {
+        Antenna { air: self.air.clone(), station: station(board) }
+    }
+
+    /// Puts a board into a partition; all begin in partition 0.
+    pub fn set_partition(&mut self, board: usize, partition: u8) {
+        self.air.borrow_mut().medium.set_partition(station(board), partition);
+    }
+
+    /// Starts or stops jamming a board.
+    pub fn set_jammed(&mut self, board: usize, is_jammed: bool) {
+        self.air.borrow_mut().medium.set_jammed(station(board), is_jammed);
+    }
+
+    /// Starts a task on a board.
+    pub fn spawn(&mut self, board: usize, future: impl Future<Output = ()> + 'static) {
+        let woken = Arc::new(Woken(AtomicBool::new(true)));
+        self.tasks.push(Task { board, future: Box::pin(future), woken, timer: None });
+    }
+
+    /// Ends all tasks of a board, and restarts its clock.
+    pub fn power_off(&mut self, board: usize) {
+        self.tasks.retain(|task| task.board != board);
+        self.clocks[board].0 = self.now();
+    }
+
+    /// Lets time pass.
+    pub fn run_for(&mut self, span: Duration) {
+        self.run_until(span, || false);
+    }
+
+    /// Lets time pass until a condition holds, and returns how long that took. Returns `None` after `limit`.
+    ///
+    /// # Panics
+    /// A task never sleeps.
+    pub fn run_until(&mut self, limit: Duration, mut condition: impl FnMut() -> bool) -> Option<Duration> {
+        let start = self.now();
+        loop {
+            assert!((0..MAX_POLLS).any(|_| !self.poll_tasks()), "a task never sleeps");
+            if condition() {
+                return Some(self.now().since(start));
+            } else if self.now() >= start.after(limit) {
+                return None;
+            }
+            let timers = self.tasks.iter().filter_map(|task| task.timer);
+            let next =
+                timers.chain(self.air.borrow().medium.deadline()).fold(start.after(limit), Instant::min);
+            self.air.borrow_mut().advance(next);
+        }
+    }
+
+    /// Polls each task that is due. Returns whether there was one.
+    fn poll_tasks(&mut self) -> bool {
+        let (now, mut has_polled) = (self.now(), false);
+        self.tasks.retain_mut(|task| {
+            if !task.woken.0.swap(false, Relaxed) && task.timer.is_none_or(|timer| timer > now) {
+                return true;
+            }
+            has_polled = true;
+            let (origin, rate) = (self.clocks[task.board].0, u128::from(self.clocks[task.board].1));
+            CLOCK.set(((now.since(origin).as_micros() * rate / 1_000_000) as u64, u64::MAX));
+            let is_pending =
+                task.future.as_mut().poll(&mut Context::from_waker(&task.woken.clone().into())).is_pending();
+            let timer = Some(CLOCK.get().1).filter(|&timer| timer < u64::MAX);
+            task.timer = timer.map(|at| {
+                origin.after(Duration::from_micros((u128::from(at) * 1_000_000).div_ceil(rate) as u64))
+            });
+            is_pending
+        });
+        has_polled
+    }
+}
+
+fn station(board: usize) -> Station {
+    Station::new(board).expect("a world has few boards")
+}

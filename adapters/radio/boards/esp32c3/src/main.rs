@@ -1,0 +1,65 @@
+//! Three ESP32-C3 share a pump. Each runs it while its BOOT button is held.
+//!
+//! ```sh
+//! espflash erase-flash && BOARD_ID=1 cargo run --release      # and 2 and 3 for the others
+//! ```
+//!
+//! Later, leave out `erase-flash`: an erased board cannot return under its ID.
+#![no_std]
+#![no_main]
+
+use core::time::Duration;
+use embassy_futures::select::{select, select3};
+use esp_backtrace as _;
+use esp_hal::gpio::{Input, InputConfig, Level, Output, OutputConfig, Pull};
+use esp_hal::{rng::Rng, timer::timg::TimerGroup};
+use esp_println::println;
+use esp_radio::wifi::WifiController;
+use esp_storage::FlashStorage;
+use quorate_embassy::{Blocking, Board, Config, Lock, Locks, Membership, Region, Voter};
+
+esp_bootloader_esp_idf::esp_app_desc!();
+
+const CLUSTER: u64 = 7;
+const ID: u64 = match u64::from_str_radix(env!("BOARD_ID", "set BOARD_ID to 1, 2 or 3"), 10) {
+    Ok(id) => id,
+    Err(_) => panic!("BOARD_ID is no number"),
+};
+const RECORDS: Region<0x1C_0000, 0x20_0000> = Region;
+
+static LOCKS: Voter<Locks, 3> = Voter::new();
+static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(60));
+
+#[esp_rtos::main]
+async fn main(_spawner: embassy_executor::Spawner) {
+    let chip = esp_hal::init(esp_hal::Config::default());
+    // Only the driver of Wi-Fi allocates.
+    esp_alloc::heap_allocator!(size: 72 * 1024);
+    esp_rtos::start(TimerGroup::new(chip.TIMG0).timer0, chip.FROM_CPU_INTR0);
+    let wifi = WifiController::new(chip.WIFI, Default::default()).expect("Wi-Fi starts");
+    let radio = wifi.esp_now();
+    radio.set_channel(11).expect("the channel exists");
+    // The generator is truly random while Wi-Fi runs.
+    let seed = u64::from(Rng::new().random()) << 32 | u64::from(Rng::new().random());
+    let flash = Blocking(FlashStorage::new(chip.FLASH));
+    let board = Board { config: Config::new(CLUSTER, ID, seed), radio, flash, region: RECORDS };
+    let mut button = Input::new(chip.GPIO9, InputConfig::default().with_pull(Pull::Up));
+    let mut relay = Output::new(chip.GPIO7, Level::Low, OutputConfig::default());
+
+    let vote = async {
+        let error = LOCKS.run(board, Membership::Founder(&[1, 2, 3]), |_| {}).await;
+        println!("stopped: {error}");
+    };
+    let pump = async {
+        loop {
+            button.wait_for_low().await;
+            let guard = PUMP.acquire().await;
+            println!("pumping with token {}", guard.token().get());
+            relay.set_high();
+            select(button.wait_for_high(), guard.lost()).await;
+            relay.set_low();
+        }
+    };
+    select3(vote, PUMP.run(), pump).await;
+    relay.set_low();
+}

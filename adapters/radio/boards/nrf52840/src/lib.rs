@@ -1,0 +1,60 @@
+//! The hardware of an nRF52840-DK, for the programs in `bin`.
+#![no_std]
+
+use defmt_rtt as _;
+use embassy_nrf::config::{Config as Clocks, HfclkSource, LfclkSource};
+use embassy_nrf::gpio::{Input, Level, Output, OutputDrive, Pull};
+use embassy_nrf::{
+    bind_interrupts,
+    nvmc::{self, Nvmc},
+    pac::UICR,
+    peripherals::RADIO,
+    radio,
+    rng::Rng,
+};
+use quorate_embassy::{Blocking, Board, Config, Error, Membership, Region, radio::Ieee802154};
+
+const CLUSTER: u64 = 7;
+const RECORDS: Region<0xC_0000, 0x10_0000> = Region;
+static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
+
+bind_interrupts!(struct Irqs { RADIO => radio::InterruptHandler<RADIO>; });
+
+/// The parts of a board.
+pub struct Parts {
+    pub board: Board<Ieee802154<'static>, Blocking<Nvmc<'static>>, 0xC_0000, 0x10_0000>,
+    pub membership: Membership<'static>,
+    pub button: Input<'static>,
+    /// It is lit while the pin is low.
+    pub led: Output<'static>,
+}
+
+/// Starts the chip. All boards run the same image, and read who they are from the first words of
+/// UICR.CUSTOMER: the ID; the number of first voters, if that is not 3; and the ID that a later board
+/// replaces.
+pub fn init() -> Parts {
+    let mut clocks = Clocks::default();
+    (clocks.hfclk_source, clocks.lfclk_source) = (HfclkSource::ExternalXtal, LfclkSource::ExternalXtal);
+    let chip = embassy_nrf::init(clocks);
+    let word = |at| Some(UICR.customer(at).read()).filter(|&word| word != u32::MAX);
+    let Some(id) = word(0) else { defmt::panic!("give this board an ID: probe-rs write b32 0x10001080 ID") };
+    let founders = FOUNDERS.get(..word(1).unwrap_or(3) as usize).unwrap_or_default();
+    let config = Config::new(CLUSTER, id.into(), Rng::new_blocking(chip.RNG).blocking_next_u64());
+    let radio = Ieee802154::new(radio::ieee802154::Radio::new(chip.RADIO, Irqs));
+    Parts {
+        board: Board { config, radio, flash: Blocking(Nvmc::new(chip.NVMC)), region: RECORDS },
+        membership: word(2).map_or(Membership::Founder(founders), |old| Membership::Replaces(old.into())),
+        button: Input::new(chip.P0_11, Pull::Up),
+        led: Output::new(chip.P0_13, Level::High, OutputDrive::Standard),
+    }
+}
+
+/// Logs why the board has stopped.
+pub fn report(error: Error<nvmc::Error>) {
+    defmt::error!("stopped: {}", error);
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    cortex_m::asm::udf()
+}

@@ -1,0 +1,258 @@
+// What Renode lacks to run embassy-nrf: the 802.15.4 side of RADIO, flash that can be torn, and pins that sense a level.
+// A person at the button and a debug probe are here too. All of them report to one trace, in virtual time.
+using System;
+using System.Collections.Generic;
+using System.IO;
+using Antmicro.Renode.Core;
+using Antmicro.Renode.Peripherals.Bus;
+using Antmicro.Renode.Peripherals.CPU;
+using Antmicro.Renode.Peripherals.Wireless;
+using Antmicro.Renode.Time;
+
+namespace Antmicro.Renode.Peripherals.Quorate
+{
+    // Registers that keep what is written, and timers that a reset cancels.
+    public abstract class Model : IDoubleWordPeripheral, IKnownSize
+    {
+        protected Model(IMachine machine) { this.machine = machine; }
+        public virtual long Size => 0x1000;
+        public virtual void Reset() { registers.Clear(); boots++; }
+        public virtual uint ReadDoubleWord(long at) => registers.GetValueOrDefault(at);
+        public virtual void WriteDoubleWord(long at, uint value) { registers[at] = value; }
+
+        public void Trace(string text)
+        {
+            var emulation = EmulationManager.Instance.CurrentEmulation;
+            emulation.TryGetMachineName(machine, out var name);
+            var micros = emulation.MasterTimeSource.ElapsedVirtualTime.TotalMicroseconds;
+            File.AppendAllText(Environment.GetEnvironmentVariable("TRACE"), $"{micros:F0} {name} {text}\n");
+        }
+
+        protected void After(long micros, Action action)
+        {
+            var boot = boots;
+            machine.ScheduleAction(TimeInterval.FromMicroseconds((ulong)micros), _ => { if(boot == boots) action(); });
+        }
+
+        protected int Random(int bound) => EmulationManager.Instance.CurrentEmulation.RandomGenerator.Next(bound);
+
+        protected readonly IMachine machine;
+        protected readonly Dictionary<long, uint> registers = new Dictionary<long, uint>();
+        int boots;
+    }
+
+    // A frame arrives if the receiver listens to all of it, no other overlaps it, and chance does not lose it.
+    public class Radio : Model, IRadio
+    {
+        const long RxEnable = 0x004, Start = 0x008, Stop = 0x00C, Disable = 0x010, CcaStart = 0x02C;
+        const long CcaBusy = 0x148, PhyEnd = 0x16C, Shorts = 0x200, Enable = 0x304, Clear = 0x308;
+        const long CrcStatus = 0x400, Packet = 0x504, State = 0x550;
+        const uint Off = 0, RxIdle = 2, Rx = 3, Tx = 11;
+        const uint ReadyToCca = 1 << 11, ReadyToStart = 1 << 19, OnCcaBusy = 1 << 18, OnPhyEnd = 1 << 27;
+
+        public Radio(IMachine machine) : base(machine) { }
+        public GPIO IRQ { get; } = new GPIO();
+        public int Channel { get; set; }
+        public int LossPercent { get; set; }
+        public event Action<IRadio, byte[]> FrameSent;
+
+        public override void Reset() { base.Reset(); onAir = 0; IRQ.Unset(); }
+
+        public override void WriteDoubleWord(long at, uint value)
+        {
+            switch(at)
+            {
+            case RxEnable when (ReadDoubleWord(Shorts) & ReadyToCca) != 0:
+            case CcaStart: Assess(); break;
+            case RxEnable: Enter((ReadDoubleWord(Shorts) & ReadyToStart) != 0 ? Rx : RxIdle); break;
+            case Start: Enter(Rx); break;
+            case Stop: Enter(ReadDoubleWord(State) == Off ? Off : RxIdle); break;
+            case Disable: Enter(Off); break;
+            case Enable: registers[Enable] = ReadDoubleWord(Enable) | value; break;
+            case Clear: registers[Enable] = ReadDoubleWord(Enable) & ~value; break;
+            default: registers[at] = value; break;
+            }
+            Update();
+        }
+
+        public void ReceiveFrame(byte[] frame, IRadio sender)
+        {
+            var isClear = onAir++ == 0 && ReadDoubleWord(State) == Rx;
+            var (change, arrival) = (changes, ++arrivals);
+            After(Airtime(frame), () =>
+            {
+                onAir--;
+                if(!isClear || change != changes || arrival != arrivals || Random(100) < LossPercent) return;
+                machine.SystemBus.WriteBytes(frame, ReadDoubleWord(Packet));
+                registers[CrcStatus] = 1;
+                Finish(RxIdle, PhyEnd);
+            });
+        }
+
+        void Assess()
+        {
+            Enter(RxIdle);
+            After(128, () =>
+            {
+                if(onAir > 0) { Finish(Off, CcaBusy); return; }
+                Enter(Tx);
+                // The length counts the two bytes of the checksum, and not itself.
+                var frame = machine.SystemBus.ReadBytes(ReadDoubleWord(Packet), machine.SystemBus.ReadByte(ReadDoubleWord(Packet)) - 1);
+                After(130, () => FrameSent?.Invoke(this, frame));
+                After(130 + Airtime(frame), () => Finish(Off, PhyEnd));
+            });
+        }
+
+        static long Airtime(byte[] frame) => 32 * (frame.Length + 7);
+        void Enter(uint state) { registers[State] = state; changes++; }
+        void Finish(uint state, long happened) { Enter(state); registers[happened] = 1; Update(); }
+        void Update() => IRQ.Set(IsPending(PhyEnd, OnPhyEnd) || IsPending(CcaBusy, OnCcaBusy));
+        bool IsPending(long happened, uint bit) => ReadDoubleWord(happened) != 0 && (ReadDoubleWord(Enable) & bit) != 0;
+
+        int onAir, arrivals, changes;
+    }
+
+    // The pages of the store.
+    public class Records : Model, IBytePeripheral
+    {
+        public Records(IMachine machine) : base(machine) { Erase(0, cells.Length); }
+        public override long Size => cells.Length;
+        // The power fails during this write, counted from 1.
+        public int CutAtWord { get; set; }
+
+        public override void Reset() { isOff = false; }
+        public byte ReadByte(long at) => cells[at];
+        public override uint ReadDoubleWord(long at) => BitConverter.ToUInt32(cells, (int)at);
+        public void WriteByte(long at, byte value) => Trace("error a single byte is written");
+
+        public override void WriteDoubleWord(long at, uint value)
+        {
+            if(isOff) return;
+            if(!written.Add(at)) Trace($"error the word at {at} is written twice");
+            if(--CutAtWord == 0)
+            {
+                (value, isOff) = (value | (uint)Random(int.MaxValue), true);
+                Trace("cut");
+                machine.RequestReset();
+            }
+            BitConverter.GetBytes(ReadDoubleWord(at) & value).CopyTo(cells, at);
+        }
+
+        public void Erase(int from, int bytes)
+        {
+            if(isOff) return;
+            Array.Fill(cells, (byte)0xFF, from, bytes);
+            written.RemoveWhere(at => at >= from && at < from + bytes);
+        }
+
+        readonly byte[] cells = new byte[0x40000];
+        readonly HashSet<long> written = new HashSet<long>();
+        bool isOff;
+    }
+
+    // The flash controller. The processor stands still while a page is erased.
+    public class Nvmc : Model
+    {
+        const long Ready = 0x400, ErasePage = 0x508;
+
+        public Nvmc(IMachine machine, Records records) : base(machine) { this.records = records; }
+        public override uint ReadDoubleWord(long at) => at == Ready ? 1 : base.ReadDoubleWord(at);
+
+        public override void WriteDoubleWord(long at, uint value)
+        {
+            if(at != ErasePage) return;
+            records.Erase((int)value - 0xC0000, 4096);
+            var cpu = machine.SystemBus.GetCurrentCPU();
+            cpu.IsHalted = true;
+            After(85_000, () => cpu.IsHalted = false);
+        }
+
+        readonly Records records;
+    }
+
+    // The event of GPIOTE for a pin that has the level that it senses.
+    public class PortEvent : Model
+    {
+        public const long Event = 0x17C;
+
+        public PortEvent(IMachine machine) : base(machine) { }
+        public GPIO IRQ { get; } = new GPIO();
+        public override void Reset() { base.Reset(); IRQ.Unset(); }
+        public override void WriteDoubleWord(long at, uint value) { registers[at] = value; IRQ.Set(ReadDoubleWord(Event) != 0); }
+    }
+
+    // A button and an LED. Somebody holds the button until the LED has been lit for a while, and then takes a break.
+    public class Pins : Model
+    {
+        const long Set = 0x508, Clear = 0x50C, In = 0x510, Latch = 0x520, ButtonConfig = 0x700 + 4 * 11;
+        const uint Button = 1 << 11, Led = 1 << 13, SenseHigh = 2, SenseLow = 3;
+
+        public Pins(IMachine machine, PortEvent port) : base(machine) { this.port = port; }
+        public int LongestBreakMillis { get; set; }
+
+        public override void Reset() { base.Reset(); Light(false); Release(); }
+        public override uint ReadDoubleWord(long at) => at == In ? (isPressed ? 0 : Button) : base.ReadDoubleWord(at);
+
+        public override void WriteDoubleWord(long at, uint value)
+        {
+            if(at == Latch) registers[at] = ReadDoubleWord(Latch) & ~value;
+            if(at == ButtonConfig) registers[at] = value;
+            if((at == Set || at == Clear) && (value & Led) != 0) Light(at == Clear);
+            Sense();
+        }
+
+        void Light(bool on)
+        {
+            if(on != isLit) Trace(on ? "lit" : "dark");
+            if(on && !isLit) After(100_000, Release);
+            isLit = on;
+        }
+
+        void Release()
+        {
+            isPressed = false;
+            Sense();
+            After(200_000 + Random(1000 * LongestBreakMillis), () => { isPressed = true; Sense(); });
+        }
+
+        void Sense()
+        {
+            if((ReadDoubleWord(ButtonConfig) >> 16 & 3) != (isPressed ? SenseLow : SenseHigh)) return;
+            registers[Latch] = Button;
+            port.WriteDoubleWord(PortEvent.Event, 1);
+        }
+
+        readonly PortEvent port;
+        bool isPressed, isLit;
+    }
+
+    // Reads the log from the buffer of RTT, and measures the stack.
+    public class Probe : Model
+    {
+        const ulong RamEnd = 0x20040000;
+        const int Painted = 0x8000;
+
+        public Probe(IMachine machine) : base(machine) { }
+        public ulong ControlBlock { get; set; }
+
+        public override void Reset() { base.Reset(); After(20_000, Poll); }
+        public void Paint() => machine.SystemBus.WriteBytes(Array.ConvertAll(new byte[Painted], _ => (byte)0xA5), RamEnd - Painted);
+
+        public void ReportStack()
+        {
+            var stack = machine.SystemBus.ReadBytes(RamEnd - Painted, Painted);
+            Trace($"stack {Painted - Array.FindIndex(stack, value => value != 0xA5)}");
+        }
+
+        void Poll()
+        {
+            var bus = machine.SystemBus;
+            uint Field(ulong at) => bus.ReadDoubleWord(ControlBlock + 28 + 4 * at);
+            var (buffer, size, written, read, bytes) = (Field(0), Field(1), Field(2), Field(3), "");
+            for(; size > 0 && read != written; read = (read + 1) % size) bytes += $"{bus.ReadByte(buffer + read):x2}";
+            bus.WriteDoubleWord(ControlBlock + 40, read);
+            if(bytes != "") Trace($"log {bytes}");
+            After(20_000, Poll);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""Runs the nRF52840 template on emulated boards in Renode, with a fifth of all frames lost, and checks what they do.
+
+The firmware and the drivers of embassy-nrf are unchanged. The radio, the flash controller and the pins are models of
+ours (Models.cs). Needs `renode-cli` from conda-forge, and `nm` and `size` from binutils.
+"""
+
+import argparse
+import collections
+import itertools
+import json
+import os
+import pathlib
+import re
+import subprocess
+import sys
+import tempfile
+
+HERE = pathlib.Path(__file__).resolve().parent
+TEMPLATE = HERE.parent / "nrf52840"
+LEASE_SECONDS = 5
+CUSTOMER = 0x10001080
+# Against growth. docs/embedding.md has the figures.
+FLASH_LIMIT, RAM_LIMIT = 96 * 1024, 19 * 1024
+
+Event = collections.namedtuple("Event", "seconds board what")
+
+
+class Script:
+    """Commands for Renode, and the virtual time that they have taken."""
+
+    def __init__(self, image, boards):
+        self.image, self.now = image, 0.0
+        self.symbols = symbols(image)
+        self.lines = [f"include @{HERE}/Models.cs", "logLevel 3", "emulation SetSeed 1"]
+        self.lines += ['emulation CreateIEEE802_15_4Medium "air"', 'emulation SetGlobalQuantum "0.0002"']
+        for board in range(1, boards + 1):
+            self.lines += [f'mach create "{board}"', f"machine LoadPlatformDescription @{HERE}/chip.repl"]
+            self.on(board, "connector Connect sysbus.radio air", "radio LossPercent 20", "probe Paint")
+            self.on(board, f"pins LongestBreakMillis {30 * boards**3}")
+            self.on(board, f"probe ControlBlock {self.symbols['_SEGGER_RTT']}", f'macro reset "sysbus LoadELF @{image}"')
+            # The pins for reset and NFC in UICR, which embassy-nrf would set.
+            self.on(board, *(f"sysbus WriteDoubleWord {at} 18" for at in (0x10001200, 0x10001204)), "sysbus WriteDoubleWord 0x1000120C 1")
+            self.identify(board, board, boards)
+            self.on(board, "machine Reset")
+        self.lines += ["emulation SetGlobalSerialExecution true", "emulation SetGlobalAdvanceImmediately true"]
+
+    def on(self, board, *commands):
+        self.lines += [f'mach set "{board}"', *commands]
+
+    def identify(self, board, id, founders, replaces=0xFFFFFFFF):
+        self.on(board, *(f"sysbus WriteDoubleWord {CUSTOMER + 4 * at} {word}" for at, word in enumerate((id, founders, replaces))))
+
+    def wait(self, seconds):
+        """Returns the span that passes."""
+        self.lines.append(f'emulation RunFor "{seconds}"')
+        self.now += seconds
+        return self.now - seconds, self.now
+
+    def run(self, renode):
+        with tempfile.TemporaryDirectory() as folder:
+            script, trace = pathlib.Path(folder, "run.resc"), pathlib.Path(folder, "trace")
+            script.write_text("\n".join(self.lines) + "\n")
+            env = dict(os.environ, TRACE=str(trace), CONDA_PREFIX=renode, XDG_CONFIG_HOME=folder)
+            env.update(DOTNET_ROOT=f"{renode}/lib/dotnet", LD_LIBRARY_PATH=f"{renode}/lib", DOTNET_CLI_TELEMETRY_OPTOUT="1")
+            command = [f"{renode}/bin/renode", "--disable-gui", "--console", "--plain", "-e", f"include @{script}", "-e", "quit"]
+            done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3600)
+            if done.returncode or "error" in done.stdout.lower() or not trace.exists():
+                sys.exit(f"Renode failed:\n{done.stdout[-3000:]}{done.stderr[-1000:]}")
+            return list(self.decode(trace.read_text()))
+
+    def decode(self, trace):
+        formats = {at: json.loads(name)["data"] for name, at in self.symbols.items() if name.startswith('{"package"')}
+        pending = collections.defaultdict(bytes)
+        for micros, board, what in (line.split(" ", 2) for line in trace.splitlines()):
+            texts = [what]
+            if what.startswith("log "):
+                *frames, pending[board] = (pending[board] + bytes.fromhex(what[4:])).split(b"\0")
+                texts = [message(unstuff(frame), formats) for frame in frames if frame]
+            yield from (Event(int(micros) / 1e6, int(board), text) for text in texts)
+
+
+def symbols(image):
+    lines = subprocess.run(["nm", image], capture_output=True, text=True, check=True).stdout.splitlines()
+    return {line[11:]: int(line[:8], 16) for line in lines if line[0] != " "}
+
+
+def unstuff(frame):
+    """Decodes the rzCOBS of defmt, which is read from its end."""
+    frame, decoded = list(frame), []
+    while frame:
+        code = frame.pop()
+        if code < 0x80:
+            decoded += [0 if code >> bit & 1 or not frame else frame.pop() for bit in range(6, -1, -1)]
+        else:
+            decoded += [0] * (code < 0xFF) + [frame.pop() for _ in range(min(len(frame), (code & 0x7F) + 7))]
+    return bytes(reversed(decoded))
+
+
+def message(frame, formats):
+    """Formats as much of defmt as the template uses: numbers, booleans and enums."""
+    rest = bytearray(frame + bytes(16))
+
+    def take(count):
+        value = int.from_bytes(rest[:count], "little")
+        del rest[:count]
+        return value
+
+    def argument(kind):
+        return str(take({"=u64": 8, "=bool": 1}[kind[1]])) if kind[1] in ("=u64", "=bool") else value()
+
+    def value():
+        variants = formats.get(take(2), "?").split("|")
+        return re.sub(r"{(=u64|=bool|=\?|)}", argument, variants[take(1) % len(variants) if len(variants) > 1 else 0])
+
+    return value()
+
+
+def pump(image, boards, renode, claim):
+    # The lease of a failed holder has to end first.
+    script, last, recovery = Script(image, boards), boards, LEASE_SECONDS + 2 + boards
+    spans = {"the boards start": script.wait(3 + boards / 2)}
+    script.on(1, "records CutAtWord 20")
+    script.on(2, "records CutAtWord 45")
+    spans["power cuts during writes"] = script.wait(recovery)
+    for board in range(1, boards + 1):
+        script.on(board, "machine Reset")
+    spans["a reset of all boards"] = script.wait(recovery)
+    script.on(last, "records Erase 0 0x40000", "machine Reset")
+    erased = script.wait(1)
+    script.identify(last, last + 1, boards, replaces=last)
+    script.on(last, "records Erase 0 0x40000", "machine Reset")
+    joining = script.wait(2 * boards)
+    # The others are a majority only with the replacement.
+    for board in range(1, boards // 2 + 1):
+        script.on(board, "machine Reset", "cpu IsHalted true")
+    script.wait(0.5)
+    spans["a minority fails"] = script.wait(recovery)
+
+    events = script.run(renode)
+    grants = [(event, int(event.what.split()[-1])) for event in events if event.what.startswith("pumping")]
+    for name, (start, end) in spans.items():
+        count = sum(start < event.seconds <= end for event, _ in grants)
+        claim(count > 0, f"{boards} boards: {count} grants after {name}")
+    votes = [event.seconds - joining[0] for event in events if event.what == "this board votes"]
+    claim(votes and votes[0] < 2 * boards, f"the replacement votes after {min(votes, default=float('inf')):.1f} s")
+    lit, overlaps = set(), 0
+    for event in events:
+        overlaps += event.what == "lit" and bool(lit)
+        lit = lit | {event.board} if event.what == "lit" else lit - {event.board} if event.what == "dark" else lit
+    claim(overlaps == 0, "no two pumps run at once")
+    claim(all(one[1] < next[1] for one, next in zip(grants, grants[1:])), "tokens rise")
+    leaders = {tuple(event.what.split()[1::4]) for event in events if " leads in term " in event.what}
+    claim(len(leaders) == len({term for _, term in leaders}) > 1, f"each of {len(leaders)} terms has one leader")
+    claim(sum(event.what == "cut" for event in events) == 2, "two writes were torn")
+    problems = [event for event in events if event.what.startswith(("stopped", "error"))]
+    is_erased = [(event.board, event.what) for event in problems if erased[0] < event.seconds <= erased[1]]
+    claim(len(problems) == 1 and is_erased == [(last, "stopped: DataLost")], "the erased board stops, and no other does")
+    if boards == 3:
+        differences = [pair for pair in itertools.zip_longest(events, script.run(renode)) if pair[0] != pair[1]]
+        claim(not differences, f"a second run repeats all {len(events)} events" + "".join(f": {pair}" for pair in differences[:1]))
+    return events
+
+
+def valves(image, renode, claim):
+    script = Script(image, 3)
+    script.wait(6)
+    for board in (1, 2, 3):
+        script.on(board, "probe ReportStack")
+    events = script.run(renode)
+    claim(any(event.what == "lit" for event in events), "a valve opens")
+    stack = max(int(event.what.split()[1]) for event in events if event.what.startswith("stack"))
+    sizes = subprocess.run(["size", image], capture_output=True, text=True, check=True).stdout.splitlines()[1]
+    text, data, bss = map(int, sizes.split()[:3])
+    claim(text + data <= FLASH_LIMIT, f"valves take {text + data} bytes of flash")
+    claim(data + bss + stack <= RAM_LIMIT, f"valves take {data + bss} bytes of RAM, and {stack} of stack")
+    claim(not any("alloc" in name and name.startswith("__rust") for name in script.symbols), "no allocator is linked")
+    return events
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("renode", help="the conda environment with renode-cli")
+    parser.add_argument("--only", choices=["valves", "3", "7"], help="one run: the valves, or the pump on so many boards")
+    parser.add_argument("-v", "--verbose", action="store_true", help="prints each event")
+    options = parser.parse_args()
+    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", TEMPLATE / "target")).resolve()
+    env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS))
+    subprocess.run(["cargo", "build", "--release", "--locked", "--quiet"], cwd=TEMPLATE, env=env, check=True)
+    images, renode, results = target / "thumbv7em-none-eabihf" / "release", os.path.abspath(options.renode), []
+
+    def claim(holds, text):
+        results.append(bool(holds))
+        print(f"{'ok' if holds else 'FAILED':8}{text}", flush=True)
+
+    for name in [options.only] if options.only else ["valves", "3", "7"]:
+        print(f"running {name} ...", file=sys.stderr, flush=True)
+        events = valves(images / "valves", renode, claim) if name == "valves" else pump(images / "pump", int(name), renode, claim)
+        for event in events if options.verbose else []:
+            print(f"{event.seconds:8.3f} s  board {event.board}: {event.what}")
+    print(f"{sum(results)} passed, {len(results) - sum(results)} failed")
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()

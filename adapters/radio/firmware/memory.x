@@ -1,6 +1,0 @@
-/* LM3S6965: what the emulated board has. */
-MEMORY
-{
-  FLASH : ORIGIN = 0x00000000, LENGTH = 256K
-  RAM   : ORIGIN = 0x20000000, LENGTH = 64K
-}

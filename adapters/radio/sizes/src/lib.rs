@@ -1,0 +1,11 @@
+//! Measures the flash, RAM and stack of machines on a chip.
+//!
+//! The images in `src/bin` contain a machine, its codec and an empty driver. Their size minus that of `bare`
+//! is the size of the machine. `world` runs three nodes on the board and measures the stack.
+//! `adapters/radio/sizes/sizes.py` builds all images and prints the tables of `docs/embedding.md`.
+#![no_std]
+#![deny(unsafe_code)]
+
+pub mod drive;
+pub mod machines;
+pub mod stack;

@@ -1,0 +1,197 @@
+//! The settings of a board, and the sizes and times that follow from its application and its radio.
+
+use crate::link::to_micros;
+use crate::{DutyCycle, FlashOptions, Link, LinkConfig, Machine, Phy};
+use core::ops::Range;
+use core::time::Duration;
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::{Bounded, ClusterId, NodeId, Rng};
+
+/// Boards that a cluster serves at a time: members and clients together.
+pub const MAX_BOARDS: usize = 12;
+/// Length of the longest command, and of the longest reply.
+pub const MAX_COMMAND_BYTES: usize = 128;
+/// Length of the longest frame that a board sends or receives.
+pub const FRAME_BYTES: usize = 127;
+/// The least that the frames of a radio must hold: a claim with its header and its authentication.
+pub const MIN_FRAME_BYTES: usize = 80;
+
+/// Entries of the log in memory.
+pub(crate) const WINDOW: usize = 16;
+/// The encoding of an entry without its command, after centuries.
+const ENTRY_BYTES: usize = 40;
+/// The same for a message or a record without its entries.
+const HEADER_BYTES: usize = 64;
+const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
+
+/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client).
+pub type BoardLink = Link<MAX_BOARDS, 512, MESSAGE_BYTES, FRAME_BYTES>;
+
+/// The identity and the settings of a board. All but `id` and `seed` are the same in a whole cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The cluster. Frames of others are dropped.
+    pub cluster: ClusterId,
+    /// The board. IDs from 1 to 64 share frames, and so save airtime. An erased board needs a new one.
+    pub id: NodeId,
+    /// Random bits that differ at each boot, from the chip's generator. They tell an erased board from its
+    /// former self.
+    pub seed: u64,
+    /// If set, heartbeats come at this interval, and an idle follower switches its receiver off between them.
+    /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14. The
+    /// default is `None`.
+    pub sleep_interval: Option<Duration>,
+    /// The longest time without a write while the application has a deadline. If all voters lose power,
+    /// deadlines are late by up to this. The default is two minutes.
+    pub tick_interval: Duration,
+    /// The share of the time in which a board may send. Heartbeats take at most half of it. The default is no
+    /// limit.
+    pub duty_cycle: DutyCycle,
+    /// The key of the cluster, if frames are authenticated and encrypted.
+    #[cfg(feature = "auth")]
+    pub key: Option<crate::Key>,
+}
+
+impl Config {
+    /// The default settings of board `id` in a cluster.
+    #[must_use]
+    pub const fn new(cluster: u64, id: u64, seed: u64) -> Self {
+        Self {
+            cluster: ClusterId::new(cluster),
+            id: NodeId::new(id),
+            seed,
+            sleep_interval: None,
+            tick_interval: Duration::from_secs(120),
+            duty_cycle: DutyCycle::UNLIMITED,
+            #[cfg(feature = "auth")]
+            key: None,
+        }
+    }
+
+    /// Random numbers that differ between boards and boots even if `seed` does not.
+    #[must_use]
+    pub const fn rng(&self, incarnation: u32) -> Rng {
+        Rng::new(Rng::new(self.seed ^ self.id.get()).next() ^ (incarnation as u64) << 32)
+    }
+
+    /// The link and the timing for a cluster of up to `nodes` members.
+    pub(crate) fn link(&self, incarnation: u32, phy: Phy, nodes: usize) -> (LinkConfig, Timing) {
+        let mut link = LinkConfig::new(self.cluster, self.id, incarnation, phy);
+        link.duty_cycle = self.duty_cycle;
+        #[cfg(feature = "auth")]
+        link.key.clone_from(&self.key);
+        let timing = Timing::new(&link, nodes, self.sleep_interval);
+        let lifetime = micros(timing.election_timeout).max(link.lifetime);
+        (link.lifetime, link.reassembly_timeout) = (lifetime, lifetime);
+        (link, timing)
+    }
+}
+
+/// The memory and the flash that an application needs, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sizes {
+    /// The longest record: a checkpoint with a full log.
+    pub record_bytes: usize,
+    /// The longest snapshot.
+    pub snapshot_bytes: usize,
+    /// The buffer of a [`Member`](crate::Member), which holds the stored log or a snapshot.
+    pub buffer_bytes: usize,
+}
+
+impl Sizes {
+    /// The sizes of a [`Client`](crate::Client), which stores only the number of its boots.
+    pub const CLIENT: Self = Self { record_bytes: 0, snapshot_bytes: 0, buffer_bytes: 0 };
+
+    /// The sizes of a [`Member`](crate::Member). It does not compile for a command or a reply that is too
+    /// long.
+    #[must_use]
+    pub const fn of<A: Bounded, const NODES: usize>() -> Self {
+        const {
+            assert!(A::COMMAND_BYTES <= MAX_COMMAND_BYTES, "a command has at most 128 bytes: split it");
+            assert!(A::REPLY_BYTES <= MAX_COMMAND_BYTES, "a reply has at most 128 bytes: shorten it");
+            assert!(NODES >= 1 && NODES <= 10, "a cluster of boards has 1 to 10 members");
+        }
+        let record_bytes = HEADER_BYTES + WINDOW * (ENTRY_BYTES + A::COMMAND_BYTES);
+        let snapshot_bytes = Machine::<A, NODES, false>::SNAPSHOT_BYTES;
+        // One more record follows the longest before a checkpoint replaces both. Each has up to 72 bytes
+        // around it.
+        let log_bytes = record_bytes + 72 + HEADER_BYTES + Self::batch_bytes(A::COMMAND_BYTES);
+        Self {
+            record_bytes,
+            snapshot_bytes,
+            buffer_bytes: if log_bytes > snapshot_bytes { log_bytes } else { snapshot_bytes },
+        }
+    }
+
+    /// The options of a store in `region`, which is a range of offsets in bytes.
+    #[must_use]
+    pub const fn flash_options<F: NorFlash>(
+        &self,
+        cluster: ClusterId,
+        node: NodeId,
+        region: Range<u32>,
+    ) -> FlashOptions {
+        FlashOptions {
+            cluster,
+            node,
+            start_bytes: region.start,
+            pages: region.end.saturating_sub(region.start) / F::ERASE_SIZE as u32,
+            record_bytes: self.record_bytes as u32,
+            snapshot_bytes: self.snapshot_bytes as u32,
+        }
+    }
+
+    /// The limit for the entries in a message or a record, as Raft counts them: with room for the longest
+    /// command.
+    pub(crate) const fn append_bytes(command_bytes: usize) -> usize {
+        64 + if command_bytes > 48 { command_bytes } else { 48 }
+    }
+
+    /// Their encoding. Raft counts at least 4/5 of it.
+    const fn batch_bytes(command_bytes: usize) -> usize {
+        Self::append_bytes(command_bytes) * 5 / 4
+    }
+}
+
+/// The times of a cluster, in microseconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    /// The slot for one reply.
+    pub(crate) slot: u64,
+    /// A backoff, a command, and the replies of all members.
+    pub(crate) round_trip: u64,
+    pub(crate) heartbeat: u64,
+    pub(crate) election_timeout: u64,
+    pub(crate) request_timeout: u64,
+}
+
+impl Timing {
+    /// No round trip is shorter: boards write to flash, and have other work.
+    const MIN_ROUND_TRIP: u64 = 10_000;
+    /// Missed heartbeats before an election. At 40 % loss, one in 600 silences is that long by chance.
+    const MISSED_HEARTBEATS: u64 = 7;
+
+    fn new(link: &LinkConfig, nodes: usize, sleep_interval: Option<Duration>) -> Self {
+        let (slot, command) = (u64::from(link.reply_slot_micros()), u64::from(link.phy.airtime_micros(64)));
+        let round_trip = (2 * command + slot * (nodes as u64 + 1)).max(Self::MIN_ROUND_TRIP);
+        let legal = command * u64::from(2_000 / link.duty_cycle.permille.max(1));
+        // An hour is beyond any use, and keeps the products below from overflowing.
+        let heartbeat =
+            (4 * round_trip).max(legal).max(sleep_interval.map_or(0, to_micros)).min(3_600_000_000);
+        let election_timeout = Self::MISSED_HEARTBEATS * heartbeat;
+        Self {
+            slot,
+            round_trip,
+            heartbeat,
+            election_timeout,
+            request_timeout: (4 * election_timeout).max(5_000_000),
+        }
+    }
+}
+
+/// One division for all conversions, since it is a long routine on a small chip.
+#[inline(never)]
+pub(crate) const fn micros(micros: u64) -> Duration {
+    Duration::from_micros(micros)
+}

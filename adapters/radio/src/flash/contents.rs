@@ -1,0 +1,168 @@
+//! What the entries of a segment add up to: the log, the snapshots and the note.
+
+use super::ring::Ring;
+use embedded_storage_async::nor_flash::NorFlash;
+use quorate::{Index, Position, SnapshotId, Term};
+
+/// Length of the name of a snapshot.
+pub(super) const NAME_BYTES: u32 = 32;
+
+/// One of three places for a snapshot: the one that the log starts from, one that is received, and one of
+/// this node. The last two follow the first, in this order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Slot(u8);
+
+impl Slot {
+    const fn next(self) -> Self {
+        Self(if self.0 == 2 { 0 } else { self.0 + 1 })
+    }
+}
+
+/// The kind of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Record,
+    /// A record that replaces the log, and the snapshot that it keeps.
+    Checkpoint(Option<Slot>),
+    /// Begins a snapshot.
+    Name(Slot),
+    /// The next bytes of a snapshot.
+    Chunk(Slot),
+    Note,
+}
+
+impl Kind {
+    pub(super) const fn encode(self) -> u8 {
+        match self {
+            Self::Record => 0x10,
+            Self::Checkpoint(Some(Slot(slot))) => 0x20 | slot,
+            Self::Checkpoint(None) => 0x23,
+            Self::Name(Slot(slot)) => 0x30 | slot,
+            Self::Chunk(Slot(slot)) => 0x40 | slot,
+            Self::Note => 0x50,
+        }
+    }
+
+    pub(super) const fn decode(byte: u8) -> Option<Self> {
+        let slot = Slot(byte & 0x0F);
+        Some(match byte {
+            0x10 => Self::Record,
+            0x20..=0x22 => Self::Checkpoint(Some(slot)),
+            0x23 => Self::Checkpoint(None),
+            0x30..=0x32 => Self::Name(slot),
+            0x40..=0x42 => Self::Chunk(slot),
+            0x50 => Self::Note,
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredSnapshot {
+    pub(super) id: SnapshotId,
+    /// The position of its name.
+    start: u32,
+    pub(super) stored_bytes: u32,
+    /// The room that its entries take.
+    pub(super) flash_bytes: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contents {
+    /// The position of the last checkpoint, or of the first entry.
+    pub(super) log_start: u32,
+    /// The room that the records from there on take.
+    pub(super) log_bytes: u32,
+    /// The position of the last note.
+    pub(super) note: Option<u32>,
+    kept: Slot,
+    slots: [Option<StoredSnapshot>; 3],
+}
+
+impl Contents {
+    pub(super) fn starting_at(log_start: u32) -> Self {
+        Self { log_start, ..Self::default() }
+    }
+
+    /// Takes in the entry of `len` bytes at `at`. Only a name needs its `body`.
+    pub(super) fn track<F: NorFlash>(&mut self, kind: Kind, at: u32, len: u32, body: &[u8]) {
+        let bytes = Ring::<F>::entry_bytes(len);
+        match kind {
+            Kind::Record => self.log_bytes += bytes,
+            Kind::Checkpoint(keep) => {
+                (self.log_start, self.log_bytes, self.kept) = (at, bytes, keep.unwrap_or_default());
+                let others = (0..).zip(&mut self.slots).filter(|(slot, _)| Some(Slot(*slot)) != keep);
+                others.for_each(|(_, stored)| *stored = None);
+            }
+            Kind::Name(slot) => {
+                let begun =
+                    StoredSnapshot { id: decode_name(body), start: at, stored_bytes: 0, flash_bytes: bytes };
+                if let Some(stored) = self.slots.get_mut(usize::from(slot.0)) {
+                    *stored = Some(begun);
+                }
+            }
+            Kind::Chunk(slot) => {
+                if let Some(Some(stored)) = self.slots.get_mut(usize::from(slot.0)) {
+                    stored.stored_bytes += len;
+                    stored.flash_bytes += bytes;
+                }
+            }
+            Kind::Note => self.note = Some(at),
+        }
+    }
+
+    /// Returns true unless a later entry has replaced the one at `at`.
+    pub(super) fn needs(&self, kind: Kind, at: u32) -> bool {
+        match kind {
+            Kind::Record | Kind::Checkpoint(_) => at >= self.log_start,
+            Kind::Name(slot) | Kind::Chunk(slot) => self.slot(slot).is_some_and(|stored| at >= stored.start),
+            Kind::Note => self.note == Some(at),
+        }
+    }
+
+    pub(super) const fn incoming_slot(&self) -> Slot {
+        self.kept.next()
+    }
+
+    pub(super) const fn local_slot(&self) -> Slot {
+        self.kept.next().next()
+    }
+
+    pub(super) fn slot(&self, slot: Slot) -> Option<&StoredSnapshot> {
+        self.slots.get(usize::from(slot.0))?.as_ref()
+    }
+
+    /// The slot and the position of a snapshot of which at least `bytes` are stored.
+    pub(super) fn find(&self, id: SnapshotId, bytes: u64) -> Option<(Slot, u32)> {
+        (0..3).map(Slot).find_map(|slot| {
+            let stored = self.slot(slot)?;
+            (stored.id == id && u64::from(stored.stored_bytes) >= bytes).then_some((slot, stored.start))
+        })
+    }
+
+    pub(super) fn complete(&self, id: SnapshotId) -> Option<Slot> {
+        self.find(id, id.size_bytes).map(|(slot, _)| slot)
+    }
+
+    pub(super) fn snapshots(&self) -> heapless::Vec<(SnapshotId, u64), 3> {
+        let mut snapshots = heapless::Vec::new();
+        // A name alone is what a power cut has left.
+        for stored in self.slots.iter().flatten().filter(|it| it.stored_bytes > 0 || it.id.size_bytes == 0) {
+            let _ = snapshots.push((stored.id, stored.stored_bytes.into()));
+        }
+        snapshots
+    }
+}
+
+pub(super) fn encode_name(id: SnapshotId) -> [u8; NAME_BYTES as usize] {
+    let numbers = [id.last_included.term.get(), id.last_included.index.get(), id.size_bytes, id.digest];
+    let mut name = [0; NAME_BYTES as usize];
+    name.as_chunks_mut().0.iter_mut().zip(numbers).for_each(|(to, number)| *to = number.to_le_bytes());
+    name
+}
+
+fn decode_name(name: &[u8]) -> SnapshotId {
+    let number = |at: usize| name.as_chunks().0.get(at).map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let last_included = Position { term: Term::new(number(0)), index: Index::new(number(1)) };
+    SnapshotId { digest: number(3), ..SnapshotId::new(last_included, number(2)) }
+}

@@ -1,0 +1,283 @@
+//! A board that holds a copy of a replicated application.
+
+mod admission;
+mod joining;
+mod serve;
+mod sleep;
+mod start;
+
+pub use sleep::Receiver;
+pub use start::{Membership, Memory};
+
+use crate::client::Caller;
+use crate::config::{Timing, WINDOW, micros};
+use crate::{
+    BoardLink, CommandError, Error, MAX_BOARDS, MessageBuffer, MessageKind, Node, NodeOutput, Received,
+    Request, Response,
+};
+use admission::{Admission, Greeting};
+use embedded_storage_async::nor_flash::NorFlash;
+use heapless::Vec;
+use joining::Joining;
+use quorate::raft::{self, Role};
+use quorate::replicated::{Event, Message};
+use quorate::space::Fixed;
+use quorate::{Bounded, DurableMachine, Index, Input, Instant, Machine as _, NodeId, Replicated, codec};
+use serve::Served;
+use sleep::Sleep;
+
+/// Commands that a member works on at a time.
+const MAX_SERVED: usize = 3;
+
+/// The machine of a [`Member`]. Each board has one session, with one command in flight.
+pub type Machine<A, const NODES: usize, const CHANGES: bool> =
+    Replicated<A, Fixed<NODES, WINDOW, 64, { MAX_SERVED + 1 }, CHANGES>, MAX_BOARDS, 1>;
+
+/// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
+///
+/// The cluster has at most `NODES` members. If `CHANGES` is true, boards can join it, and one place stays
+/// free.
+///
+/// A driver repeats four steps. It calls [`poll`](Self::poll) until that returns false, and takes the
+/// [response](Self::take_response). It sends a frame of the [link](Self::link) if one is due. It waits as
+/// [`receiver`](Self::receiver) says. It passes on the frame or the request that has ended the wait.
+pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
+    id: NodeId,
+    admission: &'m mut Admission<NODES>,
+    link: &'m mut BoardLink,
+    timing: &'m Timing,
+    sleep: Sleep,
+    /// The last entry that may have caused a notification.
+    notified: Index,
+    joining: Joining,
+    /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
+    wakeful_until: Instant,
+    malformed: u32,
+    /// The other first voters, if this is one.
+    founders: Vec<NodeId, NODES>,
+    caller: Caller<A>,
+    served: Vec<Served<A::Command>, MAX_SERVED>,
+    node: Node<'m, Machine<A, NODES, CHANGES>, F>,
+}
+
+impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
+    /// Starts a request of this board, and gives up the pending one.
+    pub fn request(&mut self, now: Instant, request: Request<A::Command>) {
+        self.caller.request(now, request);
+    }
+
+    /// Takes in a frame.
+    #[inline(never)]
+    pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
+        self.sleep.on_frame(now);
+        let Some(Received { from, incarnation, is_broadcast, kind, mut message }) =
+            self.link.receive(now, frame)
+        else {
+            return;
+        };
+        let machine = &mut *self.node.machine;
+        let is_peer = CHANGES || self.founders.contains(&from);
+        let is_decoded = match kind {
+            MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon if is_peer => {
+                let is_admitted = self.admission.admits(from, incarnation);
+                self.sleep.on_message(now, kind == MessageKind::Beacon && is_admitted);
+                let handle = |message| machine.handle(now, Input::Message { from, message });
+                !is_admitted || Machine::<A, NODES, CHANGES>::decode_message(message).map(handle).is_ok()
+            }
+            MessageKind::Claim if is_peer => codec::decode_exact(message)
+                .map(|greeting| self.on_greeting(now, from, incarnation, greeting))
+                .is_ok(),
+            MessageKind::Request if !is_broadcast || machine.status().role == Role::Leader => {
+                match (codec::decode(&mut message), codec::decode_exact(message)) {
+                    (Ok(number), Ok(request)) => self.on_request(now, from, number, request),
+                    (Ok(number), Err(_)) => {
+                        self.respond(now, from, number, Response::Failed(CommandError::Invalid))
+                    }
+                    (Err(_), _) => {}
+                }
+                true
+            }
+            MessageKind::Reply => codec::decode_exact(message)
+                .map(|(number, response)| self.on_response(number, response))
+                .is_ok(),
+            MessageKind::Peer
+            | MessageKind::Heartbeat
+            | MessageKind::Beacon
+            | MessageKind::Claim
+            | MessageKind::Request => true,
+        };
+        self.malformed = self.malformed.saturating_add((!is_decoded).into());
+    }
+
+    /// Does the next thing that is due. Returns whether there was one.
+    ///
+    /// # Errors
+    /// The member has stopped. Drop it.
+    pub async fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
+        if self.admission.is_unsaved {
+            let mut note = MessageBuffer::new(self.node.buffer);
+            codec::encode(&self.admission.lineage, &mut note)?;
+            // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
+            self.node.flash.write_note(note.filled()).await?;
+            self.admission.is_unsaved = false;
+        }
+        if self.admission.lineage.has_lost_data() || matches!(self.joining, Joining::Refused) {
+            return Err(Error::DataLost);
+        }
+        if CHANGES && matches!(self.joining, Joining::NoRoom) {
+            return Err(Error::InvalidConfig(
+                "the cluster has no place for a learner: raise `NODES` on all boards",
+            ));
+        }
+        self.poll_request(now);
+        if CHANGES {
+            self.poll_joining(now);
+        }
+        let (last, mut event) = (self.node.machine.last_entry().index, None);
+        let on_output = |output: NodeOutput<'_, Machine<A, NODES, CHANGES>>| match output {
+            NodeOutput::Send { to, message } if self.admission.may_send(to) => {
+                let put = |buffer: &mut MessageBuffer<'_>| {
+                    Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
+                };
+                self.link.enqueue(
+                    now,
+                    to,
+                    kind_of(&message, Some(last).filter(|_| now >= self.wakeful_until)),
+                    put,
+                );
+            }
+            NodeOutput::Send { .. } => self.sleep.stay_awake(),
+            NodeOutput::Event(Event::RequestCompleted { ticket, outcome }) => {
+                event = Some(Happened::Outcome(ticket, outcome))
+            }
+            NodeOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
+                event = Some(Happened::Notification)
+            }
+            NodeOutput::Event(Event::SnapshotRefused(_)) => event = Some(Happened::Refusal),
+            NodeOutput::Event(_) => {}
+        };
+        let is_busy = self.node.poll(now, on_output).await?;
+        match event {
+            Some(Happened::Outcome(ticket, outcome)) => self.on_outcome(now, ticket, outcome),
+            Some(Happened::Notification) => self.notified = self.node.machine.applied(),
+            Some(Happened::Refusal) => return Err(Error::InvalidEncoding),
+            None => {}
+        }
+        Ok(is_busy || self.poll_claims(now))
+    }
+
+    /// The response to the last request of this board, once.
+    pub fn take_response(&mut self) -> Option<Response<A::Reply>> {
+        self.caller.take_response()
+    }
+
+    /// The time of the next call, and whether to listen until then.
+    #[inline(never)]
+    pub fn receiver(&self, now: Instant) -> Receiver {
+        let is_idle = self.served.is_empty()
+            && self.caller.deadline().is_none()
+            && self.node.machine.status().role == Role::Follower;
+        let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
+        let joining =
+            if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
+        let deadlines =
+            [until, self.node.machine.deadline(), self.link.deadline(), self.caller.deadline(), joining];
+        Receiver { is_on: is_on || !is_idle, until: deadlines.into_iter().flatten().min() }
+    }
+
+    /// The link, whose frames the caller sends.
+    pub const fn link(&mut self) -> &mut BoardLink {
+        self.link
+    }
+
+    /// The machine, with its status and this board's copy of the state.
+    pub const fn machine(&self) -> &Machine<A, NODES, CHANGES> {
+        self.node.machine
+    }
+
+    /// The number of this boot, from 1.
+    pub const fn incarnation(&self) -> u32 {
+        self.node.flash.incarnation()
+    }
+
+    /// The number of messages that were dropped because they do not decode, as those of another firmware.
+    pub const fn malformed_messages(&self) -> u32 {
+        self.malformed
+    }
+
+    fn on_greeting(&mut self, now: Instant, from: NodeId, incarnation: u32, greeting: Greeting) {
+        self.wakeful_until = now.after(micros(2 * self.timing.heartbeat));
+        self.sleep.stay_awake();
+        if CHANGES {
+            self.make_room_for(from);
+        }
+        self.admission.on_greeting(from, incarnation, greeting);
+        if !self.founders.is_empty() {
+            self.admission.confirm(&self.founders);
+        }
+    }
+
+    fn on_response(&mut self, number: u64, response: Response<A::Reply>) {
+        match response {
+            Response::IsNew(is_new) if CHANGES && number == self.joining_number() => self.on_is_new(is_new),
+            Response::Failed(_) if CHANGES && number == self.joining_number() => {
+                self.joining = Joining::NoRoom
+            }
+            _ => self.caller.on_response(number, response),
+        }
+    }
+
+    /// Repeats the request of this board.
+    #[inline(never)]
+    fn poll_request(&mut self, now: Instant) {
+        if let Some((number, request, _)) = self.caller.poll(now) {
+            // Asking the leader takes two frames, where forwarding takes three and waits for this board's
+            // log.
+            match (request, self.node.machine.status().leader) {
+                (Request::Command(_), Some(leader)) if leader != self.id => {
+                    self.link.enqueue(now, leader, MessageKind::Request, |buffer| {
+                        codec::encode(&(number, request), buffer)
+                    });
+                }
+                (Request::Command(_), None) => {}
+                _ => {
+                    let request = request.clone();
+                    self.on_request(now, self.id, number, request);
+                }
+            }
+        }
+    }
+
+    /// Queues the claims that are due. Returns true if the lineage has to be stored first.
+    #[inline(never)]
+    fn poll_claims(&mut self, now: Instant) -> bool {
+        for outdated in self.node.machine.outdated_followers() {
+            self.admission.is_unsaved |= self.admission.lineage.reject(outdated);
+        }
+        while !self.admission.is_unsaved
+            && let Some((to, greeting)) = self.admission.next_greeting()
+        {
+            self.link.enqueue(now, to, MessageKind::Claim, |buffer| codec::encode(&greeting, buffer));
+        }
+        self.admission.is_unsaved
+    }
+}
+
+/// An event of the machine, without what it borrows.
+enum Happened<A: Bounded> {
+    Outcome(quorate::replicated::Ticket, quorate::replicated::Outcome<A>),
+    Notification,
+    Refusal,
+}
+
+/// A heartbeat is a beacon if its follower has the leader's `last` entry, and learns that it is committed.
+fn kind_of<C>(message: &Message<'_, C>, last: Option<Index>) -> MessageKind {
+    let &Message::Raft(raft::Message::Heartbeat { matched, leader_commit, .. }) = message else {
+        return MessageKind::Peer;
+    };
+    if Some(matched.index) == last && Some(leader_commit) == last {
+        MessageKind::Beacon
+    } else {
+        MessageKind::Heartbeat
+    }
+}

@@ -1,0 +1,71 @@
+//! When an idle follower switches its receiver off.
+//!
+//! A *beacon* is a heartbeat after which the leader has nothing to send. The follower then listens only
+//! around the times of the next heartbeats. Any other message keeps it awake until the next beacon. So do
+//! several missed heartbeats, so all voters listen before the first one starts an election.
+//!
+//! This only loses frames, so safety does not depend on it.
+
+use crate::config::Timing;
+use quorate::Instant;
+
+/// Heartbeats that a follower may miss before it stays awake.
+const MAX_MISSED: u64 = 5;
+/// Two clocks differ by less than one part in this many.
+const DRIFT_DIVISOR: u64 = 2_048;
+
+/// What to do with the receiver until the next call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receiver {
+    /// False if it may be switched off.
+    pub is_on: bool,
+    /// The time of the next call, unless a frame or a request comes before. `None` if nothing is due.
+    pub until: Option<Instant>,
+}
+
+/// Times are microseconds.
+#[derive(Debug)]
+pub(super) struct Sleep {
+    is_enabled: bool,
+    /// The arrival of the last beacon, unless another message has come since.
+    beacon_at: Option<u64>,
+    /// The arrival of the last frame for any board. A heartbeat for this follower may be right behind it.
+    overheard_at: u64,
+}
+
+impl Sleep {
+    pub(super) const fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, beacon_at: None, overheard_at: 0 }
+    }
+
+    pub(super) const fn on_frame(&mut self, now: Instant) {
+        self.overheard_at = now.as_micros();
+    }
+
+    pub(super) fn on_message(&mut self, now: Instant, is_beacon: bool) {
+        self.beacon_at = (self.is_enabled && is_beacon).then_some(now.as_micros());
+    }
+
+    pub(super) const fn stay_awake(&mut self) {
+        self.beacon_at = None;
+    }
+
+    pub(super) fn receiver(&self, now: Instant, timing: &Timing) -> Receiver {
+        let until = |is_on, micros| Receiver { is_on, until: Some(Instant::from_micros(micros)) };
+        let (now, mut expected, mut margin) = (now.as_micros(), self.beacon_at, timing.slot);
+        for _ in 0..MAX_MISSED {
+            let Some(expected) = &mut expected else { break };
+            *expected += timing.heartbeat;
+            margin += timing.heartbeat / DRIFT_DIVISOR;
+            // A frame arrives at its end, and a heartbeat is about as long as a slot.
+            let (from, mut to) = (*expected - margin - timing.slot, *expected + margin);
+            if (from..to).contains(&self.overheard_at) {
+                to += timing.round_trip;
+            }
+            if now < to {
+                return if now < from { until(false, from) } else { until(true, to) };
+            }
+        }
+        Receiver { is_on: true, until: None }
+    }
+}

@@ -1,0 +1,156 @@
+//! The memory of a member, and its start.
+
+use super::admission::Admission;
+use super::joining::Joining;
+use super::sleep::Sleep;
+use super::{Machine, Member};
+use crate::client::Caller;
+use crate::config::{Timing, WINDOW, micros};
+use crate::{BoardLink, Config, Error, Flash, Node, Phy, Sizes};
+use core::ops::Range;
+use embedded_storage_async::nor_flash::NorFlash;
+use heapless::Vec;
+use quorate::replicated::Settings;
+use quorate::{Bounded, Index, Instant, NodeId, Unrestored, codec, raft};
+
+/// How a board becomes a member. It stays the same for the life of the board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership<'m> {
+    /// It is one of these first voters. The cluster begins once they have all met.
+    Founder(&'m [u64]),
+    /// It joins a running cluster in the place of this voter. Its own ID is greater than that of any earlier
+    /// member.
+    Replaces(u64),
+    /// It joins a running cluster with such an ID, and gets the state without voting.
+    Learner,
+}
+
+/// The large parts of a [`Member`], with a buffer of `BUFFER` bytes. Keep it in a variable that is never
+/// moved, since a chip has no stack for a copy.
+pub struct Memory<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize> {
+    timing: Timing,
+    admission: Admission<NODES>,
+    link: BoardLink,
+    machine: Unrestored<Machine<A, NODES, CHANGES>>,
+    buffer: [u8; BUFFER],
+}
+
+impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
+    Memory<A, NODES, CHANGES, BUFFER>
+{
+    /// The sizes of the application. It does not compile if `BUFFER` is too small for them.
+    pub const SIZES: Sizes = {
+        let sizes = Sizes::of::<A, NODES>();
+        assert!(BUFFER >= sizes.buffer_bytes, "`BUFFER` is less than `Sizes::of::<A, NODES>().buffer_bytes`");
+        sizes
+    };
+
+    /// The memory of a member that has not started.
+    #[must_use]
+    #[inline(never)] // So that it is built in its place.
+    pub fn new(config: &Config, phy: Phy, membership: Membership<'_>, now: Instant) -> Self {
+        let (link, timing) = config.link(0, phy, NODES);
+        let mut raft = match membership {
+            Membership::Founder(_) => raft::Config::new(config.id, &membership.founders::<NODES>(None)),
+            Membership::Replaces(_) | Membership::Learner => raft::Config::joining(config.id),
+        };
+        (raft.heartbeat_interval, raft.election_timeout) =
+            (micros(timing.heartbeat), micros(timing.election_timeout));
+        let bytes = Sizes::append_bytes(A::COMMAND_BYTES);
+        (raft.append_bytes, raft.record_bytes, raft.inflight_bytes) = (bytes, bytes, 2 * bytes as u64);
+        // The leader replies to a board itself, so no follower waits for the commit index.
+        raft.commit_propagation = raft::CommitPropagation::Piggybacked;
+        // A follower that misses the last entries before a snapshot would need all of that.
+        raft.trailing_entries = WINDOW as u32;
+        // The number of entries is what limits the log.
+        raft.window_bytes = (4 * WINDOW * bytes) as u64;
+        let settings = Settings {
+            request_timeout: micros(timing.request_timeout),
+            forward_timeout: Some(micros(2 * timing.round_trip)),
+            tick_interval: config.tick_interval,
+            snapshot_entries: WINDOW * 3 / 4,
+            ..Settings::with_raft(raft)
+        };
+
+        Self {
+            timing,
+            admission: Admission::default(),
+            link: BoardLink::unchecked(link),
+            machine: Unrestored::new(&settings, now),
+            buffer: [0; BUFFER],
+        }
+    }
+
+    /// Opens the store in a `region` of flash, which is a range of offsets in bytes, and restores the member
+    /// from it. `config` and `membership` are those of [`new`](Self::new).
+    ///
+    /// # Errors
+    /// The settings are invalid, or the store cannot be opened or restored.
+    ///
+    /// # Panics
+    /// On the second call.
+    pub async fn start<F: NorFlash>(
+        &mut self,
+        config: &Config,
+        membership: Membership<'_>,
+        flash: F,
+        region: Range<u32>,
+    ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
+        let asking = |replaces| Joining::Asking { replaces, next_at: Instant::default() };
+        let joining = match membership {
+            Membership::Founder(_) => Joining::Done,
+            _ if !CHANGES => return Err(Error::InvalidConfig("a board can join only if `CHANGES` is true")),
+            Membership::Replaces(old) if old >= config.id.get() => {
+                return Err(Error::InvalidConfig("a replacement needs a greater ID than any member has had"));
+            }
+            Membership::Replaces(old) => asking(Some(NodeId::new(old))),
+            Membership::Learner => asking(None),
+        };
+        let mut flash =
+            Flash::open_async(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))
+                .await?;
+        let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
+        self.link.begin(incarnation, rng.next())?;
+        if let Some(note) = flash.read_note(&mut self.buffer).await? {
+            self.admission.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
+        }
+        self.admission.begin(rng.next() as u32);
+        let node = Node::restore(&mut self.machine, flash, &mut self.buffer, rng.next()).await?;
+        let founders = membership.founders(Some(config.id));
+        if let Joining::Done = joining {
+            self.admission.confirm(&founders);
+        }
+        founders.iter().for_each(|&peer| _ = self.admission.greet(peer));
+        Ok(Member {
+            id: config.id,
+            admission: &mut self.admission,
+            link: &mut self.link,
+            timing: &self.timing,
+            sleep: Sleep::new(config.sleep_interval.is_some()),
+            notified: Index::default(),
+            joining,
+            wakeful_until: Instant::default(),
+            malformed: 0,
+            founders,
+            caller: Caller::new(incarnation, &self.timing, rng.next()),
+            served: Vec::new(),
+            node,
+        })
+    }
+}
+
+impl Membership<'_> {
+    /// The first voters without one. There are none if they are too many, which Raft refuses.
+    fn founders<const NODES: usize>(self, except: Option<NodeId>) -> Vec<NodeId, NODES> {
+        let mut founders = Vec::new();
+        if let Self::Founder(ids) = self
+            && ids.len() <= NODES
+        {
+            ids.iter()
+                .map(|&id| NodeId::new(id))
+                .filter(|&id| Some(id) != except)
+                .for_each(|id| _ = founders.push(id));
+        }
+        founders
+    }
+}

@@ -1,0 +1,308 @@
+//! The tasks of `quorate-embassy` on simulated boards.
+
+use embassy_futures::block_on;
+use embassy_futures::select::{Either, select};
+use embassy_time::Timer;
+use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
+use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
+use quorate_air::{Cluster, Conditions, Ledger, faults, figures};
+use quorate_embassy::radio::Serial;
+use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
+use quorate_radio::{Request, Response};
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn started<A: Bounded, const NODES: usize, const CHANGES: bool>() -> (Cluster<A, NODES, CHANGES>, usize) {
+    let mut cluster = Cluster::new(Conditions::default(), 1, |_| {});
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    (cluster, leader)
+}
+
+fn count<const NODES: usize, const CHANGES: bool>(
+    cluster: &mut Cluster<Ledger, NODES, CHANGES>,
+    at: usize,
+) -> Result<u32, CommandError> {
+    cluster.call(at, async |handle| handle.command((1, 0)).await).expect("a command ends").0
+}
+
+#[test]
+fn invariants_hold_under_faults() {
+    for seed in [0, 3, 6, 9, 12, 15] {
+        assert_eq!(faults::run::<4>(0.2, seed).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn run_repeats() {
+    let run = || format!("{:?}", faults::run::<4>(0.3, 1));
+    assert_eq!(run(), run());
+}
+
+#[test]
+fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_air() {
+    let airtime = figures::measure::<7>(0.0, None, 1).expect("a leader").command_airtime;
+    assert!(airtime < Duration::from_millis(10), "{airtime:?}");
+}
+
+#[test]
+fn idle_follower_listens_for_less_than_two_percent_of_the_time() {
+    // In the last run, a founder meets the others only when one of them sleeps.
+    for (loss, seed) in [(0.0, 1), (0.2, 1), (0.2, 129)] {
+        let figures = figures::measure::<3>(loss, Some(Duration::from_millis(400)), seed).expect("a leader");
+        assert!(figures.receiver < SECOND / 50 && figures.failover < 10 * SECOND, "{figures:?}");
+    }
+}
+
+#[test]
+fn flash_lasts_ten_years_with_a_timer_or_a_lock() {
+    assert!(figures::years(64 * 1024, figures::wear_with_timer(240)) > 10.0);
+    assert!(figures::years(256 * 1024, figures::wear_with_lock(60, 60, false)) > 10.0);
+}
+
+#[test]
+fn timer_ends_on_time_across_a_change_of_leader() {
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| {
+        config.sleep_interval = Some(SECOND / 5)
+    });
+    let timer = Rc::new(Cell::new(None));
+    let observed = timer.clone();
+    cluster.on_change = Rc::new(move |_, ledger: &Ledger| observed.set(ledger.timer));
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.call(leader, async |handle| handle.command((1, 100)).await);
+    cluster.world.run_for(90 * SECOND);
+    cluster.power_off(leader);
+    let rest = cluster.world.run_until(100 * SECOND, || timer.get().is_none()).expect("it ends");
+    assert!((10 * SECOND..15 * SECOND).contains(&rest), "{rest:?}");
+}
+
+#[test]
+fn erased_founder_stops_however_often_it_has_booted() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    cluster.erase(2);
+    cluster.world.set_partition(2, 1);
+    for _ in 0..12 {
+        cluster.boot(2);
+        cluster.world.run_for(SECOND / 2);
+    }
+    cluster.world.set_partition(2, 0);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(cluster.boards[2].error.get(), Some(Error::DataLost));
+    assert_eq!((count(&mut cluster, 2), count(&mut cluster, 0)), (Err(CommandError::Stopped), Ok(1)));
+}
+
+#[test]
+fn old_copy_of_the_flash_does_not_vote() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let follower = (leader + 1) % 3;
+    let copy = cluster.boards[follower].flash.0.borrow().clone();
+    assert_eq!(count(&mut cluster, follower), Ok(1));
+    cluster.world.run_for(SECOND);
+    *cluster.boards[follower].flash.0.borrow_mut() = copy;
+    cluster.boot(follower);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(cluster.boards[follower].error.get(), Some(Error::DataLost));
+}
+
+#[test]
+fn replacement_votes_and_cannot_return_once_it_is_erased() {
+    let (mut cluster, _) = started::<Ledger, 4, true>();
+    cluster.power_off(2);
+    let new = cluster.add(4, Some(Membership::Replaces(3)));
+    cluster.boot(new);
+    cluster.world.run_for(3 * SECOND);
+    cluster.erase(new);
+    cluster.boot(new);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
+    let newer = cluster.add(5, Some(Membership::Replaces(4)));
+    cluster.boot(newer);
+    cluster.world.run_for(3 * SECOND);
+    cluster.power_off(0);
+    assert_eq!(count(&mut cluster, newer), Ok(1));
+}
+
+#[test]
+fn learner_gets_the_state_and_does_not_vote() {
+    let (mut cluster, _) = started::<Ledger, 5, true>();
+    cluster.power_off(2);
+    let learner = cluster.add(9, Some(Membership::Learner));
+    cluster.boot(learner);
+    cluster.world.run_for(3 * SECOND);
+    assert_eq!(count(&mut cluster, learner), Ok(1));
+    cluster.power_off(0);
+    assert_eq!(count(&mut cluster, learner), Err(CommandError::TimedOut));
+}
+
+#[test]
+fn learner_without_a_place_says_so() {
+    let (mut cluster, _) = started::<Ledger, 4, true>();
+    let learner = cluster.add(9, Some(Membership::Learner));
+    cluster.boot(learner);
+    cluster.world.run_for(SECOND);
+    assert!(
+        matches!(cluster.boards[learner].error.get(), Some(Error::InvalidConfig(text)) if text.contains("NODES"))
+    );
+}
+
+#[test]
+fn flash_of_another_board_is_refused() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    let copy = cluster.boards[0].flash.0.borrow().clone();
+    *cluster.boards[1].flash.0.borrow_mut() = copy;
+    cluster.boot(1);
+    cluster.world.run_for(SECOND);
+    assert_eq!(cluster.boards[1].error.get(), Some(Error::Flash(FlashError::WrongNode)));
+}
+
+#[test]
+fn busy_channel_is_counted_and_commands_time_out() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    cluster.world.set_jammed(leader, true);
+    assert_eq!(count(&mut cluster, leader), Err(CommandError::TimedOut));
+    assert!(cluster.status(leader).expect("it runs").link.channel_busy > 10);
+    cluster.world.set_jammed(leader, false);
+    assert!(count(&mut cluster, leader).is_ok());
+}
+
+#[test]
+fn cancelled_command_does_not_answer_the_next() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let client = cluster.add(31, None);
+    cluster.boot(client);
+    cluster.world.run_for(SECOND);
+    for (at, millis) in (1..30).flat_map(|millis| [(leader, millis), (client, millis)]) {
+        let (second, _) = cluster
+            .call(at, async move |handle| {
+                select(handle.command((1, 0)), Timer::after_millis(millis)).await;
+                handle.command((1, 0)).await
+            })
+            .expect("it ends");
+        assert_eq!(count(&mut cluster, at), second.map(|count| count + 1), "after {millis} ms");
+    }
+}
+
+#[test]
+fn guard_is_lost_before_another_board_gets_the_lock() {
+    let (mut cluster, _) = started::<Locks, 3, false>();
+    let is_held = Rc::new(Cell::new(false));
+    let (holding, observed) = (is_held.clone(), is_held.clone());
+    cluster.spawn(0, async move |handle| {
+        let lock = Lock::new(handle, "pump", 2 * SECOND);
+        select(lock.run(), async {
+            let guard = lock.acquire().await;
+            holding.set(guard.is_held());
+            guard.lost().await;
+            holding.set(guard.is_held());
+        })
+        .await;
+    });
+    cluster.world.run_for(10 * SECOND);
+    assert!(is_held.get(), "the lease renews itself");
+    cluster.world.set_partition(0, 1);
+    let second = cluster.call(1, async move |handle| {
+        let lock = Lock::new(handle, "pump", 2 * SECOND);
+        let Either::Second(guard) = select(lock.run(), lock.acquire()).await;
+        guard.is_held() && !observed.get()
+    });
+    assert!(second.is_some_and(|(is_alone, _)| is_alone));
+}
+
+#[test]
+fn cluster_works_within_a_duty_cycle_of_one_percent() {
+    let limit = DutyCycle { permille: 10, period: 60 * SECOND };
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.duty_cycle = limit);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.world.run_for(120 * SECOND);
+    assert_eq!(count(&mut cluster, leader), Ok(1));
+    let status = cluster.status(leader).expect("it runs");
+    assert!(
+        status.raft.term.get() == 1 && status.link.airtime_micros < cluster.world.now().as_micros() / 100
+    );
+}
+
+#[test]
+fn full_lock_table_stays_within_its_bounds() {
+    let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
+    let mut apply = |command: Command<16>| {
+        index += 1;
+        assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
+        let reply = table.apply(
+            EntryMeta { index: Index::new(index), time: Timestamp::from_micros(u64::MAX / 2) },
+            &command,
+        );
+        while table.next_notification().is_some() {}
+        assert!(codec::encoded_bytes(&reply) <= Locks::REPLY_BYTES);
+        SessionId::new(index)
+    };
+    for session in [0, 1, 2, 3, 4, 5, 6, 7]
+        .map(|client| apply(Command::Open { client: u64::MAX - client, ttl: Ttl::MAX }))
+    {
+        for name in 0..4 {
+            apply(Command::Acquire {
+                session,
+                name: Name::new([name; 16]).expect("it fits"),
+                wait: Wait::AtMost(Duration::MAX),
+            });
+        }
+    }
+    let mut bytes = codec::ByteCounter(0);
+    table.write_snapshot(&mut bytes).expect("it is counted");
+    assert!((Locks::STATE_BYTES * 8 / 10..=Locks::STATE_BYTES).contains(&bytes.0), "{}", bytes.0);
+}
+
+#[test]
+fn requests_and_responses_have_golden_bytes() {
+    let join = Request::Join { replaces: Some(quorate::NodeId::new(3)) };
+    let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
+    assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3]), Ok(requests));
+    let (index, invalid) = (Index::new(5), Response::Failed(CommandError::Invalid));
+    let responses =
+        [Response::Applied(index, 9_u8), Response::LastNotification(index), Response::IsNew(true), invalid];
+    assert_eq!(codec::decode_exact(&[0, 5, 9, 1, 5, 2, 1, 3, 1]), Ok(responses));
+}
+
+/// A line that receives what it sends.
+struct Loop(VecDeque<u8>);
+
+impl embedded_io_async::ErrorType for Loop {
+    type Error = std::convert::Infallible;
+}
+
+impl embedded_io_async::Read for Loop {
+    async fn read(&mut self, into: &mut [u8]) -> Result<usize, Self::Error> {
+        Ok(std::io::Read::read(&mut self.0, into).expect("it is in memory"))
+    }
+}
+
+impl embedded_io_async::Write for Loop {
+    async fn write(&mut self, bytes: &[u8]) -> Result<usize, Self::Error> {
+        self.0.extend(bytes);
+        Ok(bytes.len())
+    }
+
+    async fn flush(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+}
+
+#[test]
+fn serial_line_finds_frames_after_noise() {
+    fn holds(mut noise: Vec<u8>, mut frame: Vec<u8>) -> bool {
+        frame.truncate(126);
+        frame.push(0);
+        noise.extend([1; 300]);
+        let (mut line, mut buffer) = (Serial::new(Loop(noise.into()), Phy::UART_115_200), [0; 127]);
+        block_on(line.send(&frame)).expect("it fits");
+        std::iter::from_fn(|| block_on(line.receive(&mut buffer)).ok().map(|len| buffer[..len].to_vec()))
+            .last()
+            == Some(frame)
+    }
+    quickcheck::quickcheck(holds as fn(Vec<u8>, Vec<u8>) -> bool);
+}
