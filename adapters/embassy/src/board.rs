@@ -38,6 +38,7 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
     /// Checks the hardware, when the firmware is compiled.
     pub(crate) const fn check(sizes: Sizes) {
         assert!(R::MTU >= MIN_FRAME_BYTES, "the frames of a radio must hold at least 80 bytes");
+        assert!(START < END, "the second number of a region is its end, not its length");
         let page = F::ERASE_SIZE as u32;
         assert!(
             START.is_multiple_of(page) && END.is_multiple_of(page),
@@ -45,7 +46,10 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
         );
         let options =
             sizes.flash_options::<F>(quorate::ClusterId::new(0), quorate::NodeId::new(0), START..END);
-        assert!(options.pages >= options.min_pages::<F>(), "the region of flash is too small: enlarge it");
+        assert!(
+            options.pages >= options.min_pages::<F>(),
+            "the region of flash is too small: enlarge it to twice the room for two records and three snapshots (`Sizes`)"
+        );
     }
 }
 

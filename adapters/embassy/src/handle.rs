@@ -1,8 +1,9 @@
 //! Passes the requests of other tasks to the one that runs a board.
 
+use crate::turns::Turns;
 use core::cell::RefCell;
 use embassy_sync::blocking_mutex::{CriticalSectionMutex, raw::CriticalSectionRawMutex};
-use embassy_sync::{mutex::Mutex, signal::Signal};
+use embassy_sync::signal::Signal;
 use quorate::{Application, Rng};
 use quorate_radio::{CommandError, Request, Response};
 
@@ -18,8 +19,8 @@ enum Task {
 /// What a [`Voter`](crate::Voter) and a [`Client`](crate::Client) have in common, for code that works with
 /// either.
 pub struct Handle<A: Application> {
-    /// Held during a request. It counts them, so that the response to a cancelled one is told from the next.
-    ticket: Mutex<CriticalSectionRawMutex, u32>,
+    /// The number of a turn tells the response to a cancelled request from that to the next.
+    turns: Turns,
     request: Signal<CriticalSectionRawMutex, Ticketed<Request<A::Command>>>,
     response: Signal<CriticalSectionRawMutex, Option<Ticketed<Response<A::Reply>>>>,
     task: CriticalSectionMutex<RefCell<Task>>,
@@ -28,13 +29,13 @@ pub struct Handle<A: Application> {
 impl<A: Application> Handle<A> {
     pub(crate) const fn new() -> Self {
         let task = CriticalSectionMutex::new(RefCell::new(Task::Starting));
-        Self { ticket: Mutex::new(0), request: Signal::new(), response: Signal::new(), task }
+        Self { turns: Turns::new(), request: Signal::new(), response: Signal::new(), task }
     }
 
     /// Applies a command on all members, once, and returns its reply.
     ///
-    /// The commands of a board take turns, and wait until it runs. If the future is dropped, the command may
-    /// take effect all the same, but not after a later one.
+    /// The commands of a board take turns in order, and wait until it runs. If the future is dropped, the
+    /// command may take effect all the same, but not after a later one.
     ///
     /// # Errors
     /// No majority has answered within 28 heartbeats or 5 s, whichever is more; the command is invalid; or
@@ -43,17 +44,16 @@ impl<A: Application> Handle<A> {
         match self.call(Request::Command(command)).await {
             Response::Applied(_, reply) => Ok(reply),
             Response::Failed(error) => Err(error),
-            Response::LastNotification(_) | Response::IsNew(_) => Err(CommandError::Invalid),
+            Response::LastNotification(_) | Response::Joining(_) => Err(CommandError::Invalid),
         }
     }
 
     pub(crate) async fn call(&self, request: Request<A::Command>) -> Response<A::Reply> {
-        let mut ticket = self.ticket.lock().await;
-        *ticket = ticket.wrapping_add(1);
-        self.request.signal((*ticket, request));
+        let turn = self.turns.take().await;
+        self.request.signal((turn.number, request));
         while !self.with_task(|task| matches!(task, Task::Stopped)) {
             if let Some((_, response)) =
-                self.response.wait().await.filter(|(answered, _)| *answered == *ticket)
+                self.response.wait().await.filter(|(answered, _)| *answered == turn.number)
             {
                 return response;
             }

@@ -48,6 +48,7 @@ mod client;
 mod handle;
 mod lock;
 pub mod radio;
+mod turns;
 mod voter;
 
 pub use board::{Board, Region};
@@ -62,9 +63,10 @@ pub use quorate_radio::Key;
 #[doc(no_inline)]
 pub use {
     embedded_storage_async::nor_flash::NorFlash,
-    quorate::{EntryMeta, State, Timestamp},
+    quorate::{Bounded, EntryMeta, State, Timestamp, lock_service::Token},
     quorate_radio::{
-        Blocking, CommandError, Config, DutyCycle, Error, Fence, FlashError, Membership, Phy, Sizes,
+        Blocking, CommandError, Config, Counters, DutyCycle, Error, Fence, FenceDecision, FlashError,
+        Membership, Phy, Sizes,
     },
 };
 

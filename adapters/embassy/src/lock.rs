@@ -1,12 +1,15 @@
 //! A lock with a lease that renews itself, and a fencing token.
 
+use crate::turns::{Turn, Turns};
 use crate::{Handle, now, on_clock};
 use core::cell::Cell;
+use core::future::poll_fn;
+use core::task::Poll;
 use core::time::Duration;
 use embassy_futures::select::{Either, select};
 use embassy_sync::blocking_mutex::{CriticalSectionMutex, raw::CriticalSectionRawMutex};
-use embassy_sync::mutex::{Mutex, MutexGuard};
-use embassy_sync::signal::Signal;
+
+use embassy_sync::{signal::Signal, waitqueue::AtomicWaker};
 use quorate::lock_service::{Command, LocalLease, LockTable, Name, Reply, SessionId, Token, Ttl, Wait};
 use quorate::space::Fixed;
 use quorate::{Application, Index, Instant};
@@ -42,13 +45,15 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
     handle: &'h Handle<A>,
     name: &'h str,
     ttl: Ttl,
-    /// Held from `acquire` until its guard is dropped. It counts these turns.
-    turn: Mutex<CriticalSectionRawMutex, u32>,
+    /// A turn lasts from `acquire` until its guard is dropped.
+    turns: Turns,
     /// The turn that wants the lock, if there is one.
     wanted: Signal<CriticalSectionRawMutex, Option<u32>>,
     granted: Signal<CriticalSectionRawMutex, (u32, Token)>,
     /// The end of the lease of the latest grant.
     held_until: CriticalSectionMutex<Cell<Instant>>,
+    /// Woken if the cluster ends that lease early.
+    holder: AtomicWaker,
 }
 
 impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usize> Lock<'h, A, NAME> {
@@ -66,7 +71,8 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
             handle,
             name,
             ttl,
-            turn: Mutex::new(0),
+            turns: Turns::new(),
+            holder: AtomicWaker::new(),
             wanted: Signal::new(),
             granted: Signal::new(),
             held_until,
@@ -75,14 +81,13 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 
     /// Waits for the lock, however long that takes. Dropping the future gives up the place in the queue.
     pub async fn acquire(&self) -> Guard<'_> {
-        let turn = self.turn.lock().await;
+        let (turn, token) = (self.turns.take().await, Token::new(0));
         let mut guard =
-            Guard { turn, token: Token::new(0), wanted: &self.wanted, held_until: &self.held_until };
-        *guard.turn = guard.turn.wrapping_add(1);
-        self.wanted.signal(Some(*guard.turn));
+            Guard { turn, token, wanted: &self.wanted, held_until: &self.held_until, holder: &self.holder };
+        self.wanted.signal(Some(guard.turn.number));
         loop {
             let (turn, token) = self.granted.wait().await;
-            if turn == *guard.turn {
+            if turn == guard.turn.number {
                 guard.token = token;
                 return guard;
             }
@@ -91,14 +96,16 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
     pub async fn run(&self) -> ! {
-        let mut wanted = None;
+        let (mut wanted, mut client) = (None, None);
         loop {
             let Some(turn) = wanted.take() else {
                 wanted = self.wanted.wait().await;
                 continue;
             };
             let mut session = None;
-            if let Either::First(next) = select(self.wanted.wait(), self.hold(turn, &mut session)).await {
+            if let Either::First(next) =
+                select(self.wanted.wait(), self.hold(turn, &mut client, &mut session)).await
+            {
                 wanted = next;
             }
             // Closing a session releases its lock, and ends its wait.
@@ -111,9 +118,9 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
     }
 
     /// Gets the lock, and keeps it until the lease is lost.
-    async fn hold(&self, turn: u32, open: &mut Option<SessionId>) {
+    async fn hold(&self, turn: u32, client: &mut Option<u64>, open: &mut Option<SessionId>) {
         let (session, token, mut lease) = loop {
-            let (session, mut lease) = self.open().await;
+            let (session, mut lease) = self.open(client).await;
             *open = Some(session);
             if let Some(token) = self.wait(session, &mut lease).await {
                 break (session, token, lease);
@@ -123,7 +130,10 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
         self.granted.signal((turn, token));
         loop {
             wait_until(instant(lease.renew_at())).await;
-            let Some(renewed) = self.renew(session, lease).await else { return };
+            let Some(renewed) = self.renew(session, lease).await else {
+                self.held_until.lock(|until| until.set(Instant::default()));
+                return self.holder.wake();
+            };
             // A lease that has ended here stays lost, even if the cluster has renewed it.
             let extend =
                 |until: &Cell<Instant>| (now() < until.get()).then(|| until.set(instant(renewed.ends_at())));
@@ -132,15 +142,16 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
         }
     }
 
-    async fn open(&self) -> (SessionId, LocalLease) {
-        let mut client = None;
+    /// Opens a session. `client` outlives a cancelled attempt, so that the next one finds its session.
+    async fn open(&self, client: &mut Option<u64>) -> (SessionId, LocalLease) {
         loop {
-            client = client.or_else(|| self.handle.unique());
+            *client = client.or_else(|| self.handle.unique());
             let lease = self.lease_from_now();
-            if let Some(client) = client
+            if let Some(number) = *client
                 && let Ok(Reply::Opened { session }) =
-                    self.handle.command(Command::Open { client, ttl: self.ttl }).await
+                    self.handle.command(Command::Open { client: number, ttl: self.ttl }).await
             {
+                *client = None;
                 return (session, lease);
             }
             // Each attempt at a full table is a write.
@@ -175,7 +186,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
                 }
                 Response::Applied(..)
                 | Response::LastNotification(_)
-                | Response::IsNew(_)
+                | Response::Joining(_)
                 | Response::Failed(_) => {}
             }
             pause((now().since(since) / 8).min(self.ttl.duration() / 16)).await;
@@ -202,10 +213,11 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 /// A lock that was granted. It is released when the guard is dropped.
 #[must_use]
 pub struct Guard<'l> {
-    turn: MutexGuard<'l, CriticalSectionRawMutex, u32>,
+    turn: Turn<'l>,
     token: Token,
     wanted: &'l Signal<CriticalSectionRawMutex, Option<u32>>,
     held_until: &'l CriticalSectionMutex<Cell<Instant>>,
+    holder: &'l AtomicWaker,
 }
 
 impl Guard<'_> {
@@ -223,10 +235,15 @@ impl Guard<'_> {
         self.held_until.lock(|until| now() < until.get())
     }
 
-    /// Waits until [`is_held`](Self::is_held) is false, because no majority has renewed the lease in time.
+    /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time, or the
+    /// session has ended.
     pub async fn lost(&self) {
         while self.is_held() {
-            wait_until(self.held_until.lock(Cell::get)).await;
+            let ended = poll_fn(|context| {
+                self.holder.register(context.waker());
+                if self.is_held() { Poll::Pending } else { Poll::Ready(()) }
+            });
+            select(wait_until(self.held_until.lock(Cell::get)), ended).await;
         }
     }
 }

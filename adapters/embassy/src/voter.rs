@@ -25,6 +25,23 @@ pub struct Status {
     pub malformed_messages: u32,
 }
 
+#[cfg(feature = "defmt")]
+impl defmt::Format for Status {
+    fn format(&self, f: defmt::Formatter<'_>) {
+        let Self { raft, is_voter, link, malformed_messages } = self;
+        let (leader, applied) = (raft.leader.map(quorate::NodeId::get), raft.applied.get());
+        defmt::write!(
+            f,
+            "leader {}, applied {}, votes {}, malformed {}, {}",
+            leader,
+            applied,
+            is_voter,
+            malformed_messages,
+            link
+        );
+    }
+}
+
 /// A board with a copy of the state `A`, in a cluster of up to `NODES` members.
 ///
 /// With `CHANGES`, boards can join as [learners or replacements](Membership). That takes more code, and one
@@ -62,8 +79,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     /// Runs the voter until it has to stop, and returns why. Call it in one task.
     ///
     /// `on_change` gets the state after new entries were applied, for example to set pins. That state may be
-    /// behind the leader's. After a boot it is an earlier one, until the voter has caught up. It must not
-    /// block.
+    /// behind the leader's. After a boot there may be no call until a majority is reached, and then earlier
+    /// states until the voter has caught up. It must not block.
     pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, F, START, END>,

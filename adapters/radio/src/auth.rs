@@ -8,8 +8,8 @@
 //! # Nonces are never reused
 //!
 //! A counter is used once per incarnation, and the incarnation is kept in flash. A node that loses its flash
-//! does not know which nonces it used, so it must come back under a new ID. Peers would reject frames under
-//! its old ID anyway. Where IDs cannot change, give the cluster a new key.
+//! does not know which nonces it used, and sends a few claims before it learns of the loss. So the counters
+//! of a member or a client begin at a random number of 48 bits.
 //!
 //! # Limits
 //!

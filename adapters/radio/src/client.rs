@@ -23,7 +23,7 @@ pub enum Request<C> {
     /// Asks whether the sender's ID is greater than that of any member so far. Only a
     /// [`Member`](crate::Member) sends it.
     IsNew,
-    /// Makes the sender a member. Only a [`Member`](crate::Member) sends it, and it has no response.
+    /// Makes the sender a member. Only a [`Member`](crate::Member) sends it, and only a refusal answers it.
     Join {
         /// The voter whose place the sender takes; `None` for a learner.
         replaces: Option<NodeId>,
@@ -37,10 +37,21 @@ pub enum Response<R> {
     Applied(Index, R),
     /// No entry after this one has caused a notification, as far as the responding member knows.
     LastNotification(Index),
-    /// The answer to [`Request::IsNew`].
-    IsNew(bool),
+    /// The answer to [`Request::IsNew`] or [`Request::Join`].
+    Joining(Result<(), JoinRefusal>),
     /// The request has no result.
     Failed(CommandError),
+}
+
+/// The reason why a board cannot join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinRefusal {
+    /// Its ID is or was that of a member.
+    IdUsed,
+    /// A member has or had a greater ID.
+    IdTooSmall,
+    /// The cluster has no place for another member.
+    NoRoom,
 }
 
 /// The reason why a command has no reply.
@@ -90,10 +101,17 @@ enum Call<A: Application> {
 
 impl<A: Application> Caller<A> {
     pub(crate) const fn new(incarnation: u32, timing: &Timing, seed: u64) -> Self {
-        // An incarnation has more numbers than its flash has writes.
-        let (number, round_trip, timeout) =
-            ((incarnation as u64) << 32, timing.round_trip, timing.request_timeout);
-        Self { number, state: Call::Idle, round_trip, timeout, rng: Rng::new(seed) }
+        let mut rng = Rng::new(seed);
+        // Rule radio.client.erased: An erased board does not get the replies of its former self. An
+        // incarnation still has more numbers than its flash has writes.
+        let number = (incarnation as u64) << 32 | rng.next() >> 33;
+        Self {
+            number,
+            state: Call::Idle,
+            round_trip: timing.round_trip,
+            timeout: timing.request_timeout,
+            rng,
+        }
     }
 
     pub(crate) fn request(&mut self, now: Instant, request: Request<A::Command>) {

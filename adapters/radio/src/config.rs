@@ -25,7 +25,7 @@ const HEADER_BYTES: usize = 64;
 const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
 
 /// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client).
-pub type BoardLink = Link<MAX_BOARDS, 512, MESSAGE_BYTES, FRAME_BYTES>;
+pub type BoardLink = Link<{ MAX_BOARDS - 1 }, 512, MESSAGE_BYTES, FRAME_BYTES>;
 
 /// The identity and the settings of a board. All but `id` and `seed` are the same in a whole cluster.
 #[derive(Clone, Debug)]
@@ -72,7 +72,9 @@ impl Config {
     /// Random numbers that differ between boards and boots even if `seed` does not.
     #[must_use]
     pub const fn rng(&self, incarnation: u32) -> Rng {
-        Rng::new(Rng::new(self.seed ^ self.id.get()).next() ^ (incarnation as u64) << 32)
+        // Each number is mixed before the next is added, since a seed may well be the ID.
+        let board = Rng::new(Rng::new(self.seed).next() ^ self.id.get()).next();
+        Rng::new(Rng::new(board ^ incarnation as u64).next())
     }
 
     /// The link and the timing for a cluster of up to `nodes` members.
@@ -80,10 +82,15 @@ impl Config {
         let mut link = LinkConfig::new(self.cluster, self.id, incarnation, phy);
         link.duty_cycle = self.duty_cycle;
         #[cfg(feature = "auth")]
-        link.key.clone_from(&self.key);
+        if self.key.is_some() {
+            // Rule radio.auth.erased: A board whose flash was erased or restored does not repeat a nonce.
+            (link.key, link.first_counter) = (self.key.clone(), self.rng(0).next() >> 16);
+        }
         let timing = Timing::new(&link, nodes, self.sleep_interval);
         let lifetime = micros(timing.election_timeout).max(link.lifetime);
         (link.lifetime, link.reassembly_timeout) = (lifetime, lifetime);
+        // A further board would take the session of one that still repeats its command.
+        link.peer_timeout = link.peer_timeout.max(micros(2 * timing.request_timeout));
         (link, timing)
     }
 }

@@ -39,7 +39,7 @@ mod phy;
 
 #[cfg(feature = "auth")]
 pub use auth::Key;
-pub use client::{Client, CommandError, Request, Response};
+pub use client::{Client, CommandError, JoinRefusal, Request, Response};
 pub use config::{BoardLink, Config, FRAME_BYTES, MAX_BOARDS, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
 pub use fence::{Fence, FenceDecision};
 pub use flash::{Blocking, Flash, FlashError, FlashOptions};

@@ -156,7 +156,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
         Self {
             channel: ChannelAccess::new(&config, 0),
-            next_counter: 0,
+            next_counter: config.first_counter,
             queue: SendQueue::new(),
             fragment_progress: FragmentProgress::default(),
             peers: PeerTable::new(to_micros(config.peer_timeout)),
@@ -349,6 +349,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     #[cfg(not(feature = "auth"))]
     fn open_sealed(&self, _: &FrameHeader, _: usize, _: &mut [u8]) -> Result<Range<usize>, DropReason> {
         Err(DropReason::OtherKey)
+    }
+
+    /// Forgets the incarnation and the counters of a peer, whose own may have started again.
+    pub(crate) fn forget(&mut self, peer: NodeId) {
+        self.peers.remove(peer);
     }
 
     /// The time of the next [`transmit`](Self::transmit); `None` if nothing is queued.

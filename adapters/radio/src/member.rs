@@ -19,6 +19,7 @@ use admission::{Admission, Greeting};
 use embedded_storage_async::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
+use quorate::cluster::Finding;
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
 use quorate::space::Fixed;
@@ -121,13 +122,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.node.flash.write_note(note.filled()).await?;
             self.admission.is_unsaved = false;
         }
-        if self.admission.lineage.has_lost_data() || matches!(self.joining, Joining::Refused) {
+        if self.admission.lineage.has_lost_data() {
             return Err(Error::DataLost);
         }
-        if CHANGES && matches!(self.joining, Joining::NoRoom) {
-            return Err(Error::InvalidConfig(
-                "the cluster has no place for a learner: raise `NODES` on all boards",
-            ));
+        if CHANGES && let Joining::Refused(refusal) = self.joining {
+            return Err(refusal.error());
         }
         self.poll_request(now);
         if CHANGES {
@@ -211,7 +210,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES {
             self.make_room_for(from);
         }
-        self.admission.on_greeting(from, incarnation, greeting);
+        // Rule radio.lineage.link: A founder that was erased before it took part is heard, though its link
+        // starts again.
+        if self.admission.on_greeting(from, incarnation, greeting) == Finding::Recorded {
+            self.link.forget(from);
+        }
         if !self.founders.is_empty() {
             self.admission.confirm(&self.founders);
         }
@@ -219,9 +222,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     fn on_response(&mut self, number: u64, response: Response<A::Reply>) {
         match response {
-            Response::IsNew(is_new) if CHANGES && number == self.joining_number() => self.on_is_new(is_new),
-            Response::Failed(_) if CHANGES && number == self.joining_number() => {
-                self.joining = Joining::NoRoom
+            Response::Joining(answer) if CHANGES && number == self.joining_number() => {
+                self.on_joining(answer)
             }
             _ => self.caller.on_response(number, response),
         }

@@ -8,9 +8,9 @@ use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
 use quorate_air::{Cluster, Conditions, Ledger, faults, figures};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
-use quorate_radio::{Request, Response};
+use quorate_radio::{Config, JoinRefusal, Key, Request, Response};
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -140,14 +140,150 @@ fn learner_gets_the_state_and_does_not_vote() {
 }
 
 #[test]
-fn learner_without_a_place_says_so() {
+fn board_that_cannot_join_says_why() {
     let (mut cluster, _) = started::<Ledger, 4, true>();
-    let learner = cluster.add(9, Some(Membership::Learner));
-    cluster.boot(learner);
+    cluster.power_off(2);
+    let new = cluster.add(8, Some(Membership::Replaces(3)));
+    cluster.boot(new);
+    cluster.world.run_for(3 * SECOND);
+    for (id, membership, reason) in [
+        (9, Membership::Learner, "full"),
+        (10, Membership::Replaces(3), "full"),
+        (7, Membership::Replaces(1), "greater ID"),
+        (1 << 32, Membership::Replaces(1), "32 bits"),
+        (11, Membership::Founder(&[1, 2, 3]), "not among"),
+        (12, Membership::Founder(&[1, 2, 3, 12]), "one more"),
+    ] {
+        let at = cluster.add(id, Some(membership));
+        cluster.boot(at);
+        cluster.world.run_for(2 * SECOND);
+        let error = cluster.boards[at].error.get();
+        assert!(
+            matches!(error, Some(Error::InvalidConfig(text)) if text.contains(reason)),
+            "{id}: {error:?}"
+        );
+    }
+}
+
+#[test]
+fn old_copy_is_noticed_after_many_boots_alone() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    let copy = cluster.boards[0].flash.0.borrow().clone();
+    cluster.boot(0);
+    cluster.world.run_for(3 * SECOND);
+    (0..3).for_each(|at| cluster.power_off(at));
+    *cluster.boards[0].flash.0.borrow_mut() = copy;
+    for at in [0; 12].into_iter().chain([1]) {
+        cluster.boot(at);
+        cluster.world.run_for(SECOND);
+    }
+    assert_eq!(cluster.boards[0].error.get(), Some(Error::DataLost));
+}
+
+#[test]
+fn founder_may_be_erased_before_the_cluster_begins() {
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
+    for at in [0, 1, 1, 1] {
+        cluster.boot(at);
+        cluster.world.run_for(SECOND);
+    }
+    cluster.erase(1);
+    [1, 2].into_iter().for_each(|at| cluster.boot(at));
+    cluster.world.run_for(3 * SECOND);
+    cluster.power_off(2);
+    assert_eq!(count(&mut cluster, 0), Ok(1));
+}
+
+#[test]
+fn erased_client_gets_no_reply_of_its_former_self() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    let client = cluster.add(31, None);
+    cluster.boot(client);
+    assert_eq!(count(&mut cluster, client), Ok(1));
+    cluster.erase(client);
+    cluster.boot(client);
+    assert_ne!(count(&mut cluster, client), Ok(1));
+}
+
+#[test]
+fn erased_board_repeats_no_nonce() {
+    let mut cluster =
+        Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.key = Some(Key::new([7; 32])));
+    let [first, second] = [(); 2].map(|()| {
+        cluster.erase(0);
+        cluster.boot(0);
+        let air = cluster.world.air.clone();
+        air.borrow_mut().last_frame.clear();
+        cluster.world.run_until(SECOND, || !air.borrow().last_frame.is_empty()).expect("a claim");
+        // Kind, cluster, sender, receiver, incarnation and counter.
+        codec::decode::<(u8, [u64; 5])>(&mut air.borrow().last_frame.as_slice()).expect("a header").1
+    });
+    assert!(first[3] == second[3] && first[4].abs_diff(second[4]) > 1 << 32, "{first:?} {second:?}");
+}
+
+#[test]
+fn boards_whose_seed_is_their_id_draw_different_numbers() {
+    let draws = (1..=64).flat_map(|id| (1..=64).map(move |boot| Config::new(7, id, id).rng(boot).next()));
+    assert_eq!(draws.collect::<BTreeSet<_>>().len(), 64 * 64);
+}
+
+#[test]
+fn thirteenth_board_waits_for_a_place() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    let clients: Vec<_> = (20..30).map(|id| cluster.add(id, None)).collect();
+    clients.iter().for_each(|&at| cluster.boot(at));
+    let served = clients.iter().filter(|&&at| count(&mut cluster, at).is_ok()).count();
+    cluster.world.run_for(60 * SECOND);
+    assert_eq!((served, count(&mut cluster, clients[9])), (9, Ok(10)));
+}
+
+#[test]
+fn busy_tasks_take_turns_and_let_the_board_sleep() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    for _ in 0..3 {
+        cluster.spawn(leader, async |handle| {
+            loop {
+                let _ = handle.command((1, 0)).await;
+                select(handle.command((1, 0)), Timer::after_millis(15)).await;
+            }
+        });
+    }
     cluster.world.run_for(SECOND);
-    assert!(
-        matches!(cluster.boards[learner].error.get(), Some(Error::InvalidConfig(text)) if text.contains("NODES"))
-    );
+    let (_, took) =
+        cluster.call(leader, async |handle| handle.command((1, 0)).await).expect("its turn comes");
+    assert!(took < SECOND / 4, "{took:?}");
+}
+
+#[test]
+fn cancelled_acquires_leave_places_for_others() {
+    let (mut cluster, leader) = started::<Locks, 3, false>();
+    let acquire = async |handle: &quorate_embassy::Handle<Locks>| {
+        let lock = Lock::new(handle, "pump", 60 * SECOND);
+        let tries = async {
+            for _ in 0..12 {
+                select(lock.acquire(), Timer::after_millis(2)).await;
+                Timer::after_millis(200).await;
+            }
+            drop(lock.acquire().await);
+        };
+        select(lock.run(), tries).await;
+    };
+    assert!(cluster.call(leader, acquire).is_some_and(|((), took)| took < 4 * SECOND));
+}
+
+#[test]
+fn guard_is_lost_once_the_cluster_has_ended_its_session() {
+    let (mut cluster, leader) = started::<Locks, 3, false>();
+    let hold = async |handle: &quorate_embassy::Handle<Locks>| {
+        let lock = Lock::new(handle, "pump", 60 * SECOND);
+        let holding = async {
+            let guard = lock.acquire().await;
+            let _ = handle.command(Command::Close { session: SessionId::new(guard.token().get() - 1) }).await;
+            guard.lost().await;
+        };
+        select(holding, lock.run()).await;
+    };
+    assert!(cluster.call(leader, hold).is_some_and(|((), took)| took < 25 * SECOND));
 }
 
 #[test]
@@ -263,9 +399,13 @@ fn requests_and_responses_have_golden_bytes() {
     let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
     assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3]), Ok(requests));
     let (index, invalid) = (Index::new(5), Response::Failed(CommandError::Invalid));
-    let responses =
-        [Response::Applied(index, 9_u8), Response::LastNotification(index), Response::IsNew(true), invalid];
-    assert_eq!(codec::decode_exact(&[0, 5, 9, 1, 5, 2, 1, 3, 1]), Ok(responses));
+    let responses = [
+        Response::Applied(index, 9_u8),
+        Response::LastNotification(index),
+        Response::Joining(Err(JoinRefusal::NoRoom)),
+        invalid,
+    ];
+    assert_eq!(codec::decode_exact(&[0, 5, 9, 1, 5, 2, 1, 2, 3, 1]), Ok(responses));
 }
 
 /// A line that receives what it sends.

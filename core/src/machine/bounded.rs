@@ -1,6 +1,6 @@
 //! The largest encodings of an application, from which a board derives its buffers when it is compiled.
 
-use crate::{Application, State};
+use crate::{Application, State, Timestamp};
 use postcard::experimental::max_size::MaxSize;
 
 /// An application whose commands, replies and snapshots have a known largest encoding.
@@ -41,6 +41,10 @@ impl<S: State<Command: MaxSize, Reply: MaxSize> + MaxSize> Bounded for S {
     const REPLY_BYTES: usize = <S as State>::Reply::POSTCARD_MAX_SIZE;
     // A version comes first.
     const STATE_BYTES: usize = 1 + S::POSTCARD_MAX_SIZE;
+}
+
+impl MaxSize for Timestamp {
+    const POSTCARD_MAX_SIZE: usize = NUMBER_BYTES;
 }
 
 /// Length of the longest encoding of a `u64`.

@@ -63,6 +63,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    /// Like a command, that needs a majority.
     fn tick(&mut self, _entry: EntryMeta) {}
 
     /// Encodes the state so that the release of `version` can read it. No later command has been applied.

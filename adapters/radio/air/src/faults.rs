@@ -68,7 +68,7 @@ impl Workload for Locks {
                 // The more boards there are, the less each asks of the channel.
                 let boards = history.borrow().boards;
                 Timer::after_millis(rng.below(boards * boards * 200)).await;
-                let patience = embassy_time::Duration::from_millis(rng.below(60_000));
+                let patience = embassy_time::Duration::from_millis(rng.below(60_000) >> rng.below(3).pow(3));
                 let Ok(guard) = embassy_time::with_timeout(patience, lock.acquire()).await else { continue };
                 let _holding = Holding(board, history.clone());
                 {

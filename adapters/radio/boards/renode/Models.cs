@@ -162,12 +162,16 @@ namespace Antmicro.Renode.Peripherals.Quorate
         {
             if(at != ErasePage) return;
             records.Erase((int)value - 0xC0000, 4096);
-            var cpu = machine.SystemBus.GetCurrentCPU();
-            cpu.IsHalted = true;
-            After(85_000, () => cpu.IsHalted = false);
+            halted = machine.SystemBus.GetCurrentCPU();
+            halted.IsHalted = true;
+            After(85_000, Resume);
         }
 
+        public override void Reset() { base.Reset(); Resume(); }
+        void Resume() { if(halted != null) halted.IsHalted = false; halted = null; }
+
         readonly Records records;
+        ICPU halted;
     }
 
     // The event of GPIOTE for a pin that has the level that it senses.

@@ -25,6 +25,9 @@ pub struct LinkConfig {
     /// This node's incarnation: a number in flash that grows with each boot. Peers drop frames of an earlier
     /// incarnation. So a node that lost its flash needs a new ID, as it does without its records.
     pub incarnation: u32,
+    /// The counter of the first frame. The default is 0. A random one keeps nonces apart if an incarnation is
+    /// repeated.
+    pub first_counter: u64,
     /// The timing of the radio.
     pub phy: Phy,
     /// The share of the time in which this node may send.
@@ -58,6 +61,7 @@ impl LinkConfig {
                 min_exponent: 3,
                 max_exponent: 7,
             },
+            first_counter: 0,
             lifetime: Duration::from_secs(1),
             reassembly_timeout: Duration::from_secs(1),
             peer_timeout: Duration::from_secs(60),

@@ -73,6 +73,10 @@ impl<const PEERS: usize> PeerTable<PEERS> {
         Ok(Some(oldest.id))
     }
 
+    pub fn remove(&mut self, id: NodeId) {
+        self.peers.retain(|peer| peer.id != id);
+    }
+
     /// Records a frame that [`check`](Self::check) has accepted.
     pub fn record(&mut self, now: u64, sender: SenderState, from: NodeId, incarnation: u32, counter: u64) {
         let window = ReplayWindow { highest: counter, seen: 1 };

@@ -7,7 +7,7 @@ use heapless::Vec;
 use quorate::NodeId;
 use quorate::cluster::{Claim, Finding, Lineage};
 
-/// Boots of this board that it can list for a peer that was away.
+/// Incarnations of this board that it can list for a peer that was away.
 const RUNS: usize = 8;
 
 /// A claim on the air, and whether its sender waits for an answer.
@@ -27,15 +27,29 @@ pub(super) struct Admission<const NODES: usize> {
     pub(super) lineage: Lineage<NODES, RUNS>,
     /// The lineage has changed. Nothing is sent or admitted until it is stored.
     pub(super) is_unsaved: bool,
+    /// The random bits of this boot's incarnation, until it begins. Claims before that answer nobody, so they
+    /// admit nothing.
+    next_incarnation: Option<u32>,
     peers: Vec<Peer, NODES>,
 }
 
 impl<const NODES: usize> Admission<NODES> {
-    /// Begins an incarnation.
-    pub(super) fn begin(&mut self, random: u32) {
+    /// Prepares the incarnation of this boot.
+    pub(super) fn on_boot(&mut self, random: u32) {
         // Rule radio.lineage.new: An erased board cannot boot so often that its former self counts as long
         // ago.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
+            self.next_incarnation = Some(random);
+        }
+        // Rule radio.lineage.alone: Neither can an old copy, since its incarnation begins with the first
+        // claim of a peer.
+        if self.lineage.is_new() {
+            self.begin();
+        }
+    }
+
+    fn begin(&mut self) {
+        if let Some(random) = self.next_incarnation.take() {
             self.lineage.begin(random);
             self.is_unsaved = true;
         }
@@ -57,13 +71,16 @@ impl<const NODES: usize> Admission<NODES> {
     }
 
     /// Takes in a claim.
-    pub(super) fn on_greeting(&mut self, from: NodeId, incarnation: u32, (claim, asks): Greeting) {
-        let Some(peer) = self.peer(from) else { return };
+    pub(super) fn on_greeting(&mut self, from: NodeId, incarnation: u32, (claim, asks): Greeting) -> Finding {
+        self.begin();
+        let Some(peer) = self.peer(from) else { return Finding::Nothing };
         let is_news = peer.latest.replace((claim, incarnation)).is_none_or(|(earlier, _)| earlier != claim);
         if asks || is_news {
             peer.due.get_or_insert(false);
         }
-        self.is_unsaved |= self.lineage.on_claim(from, &claim) != Finding::Nothing;
+        let finding = self.lineage.on_claim(from, &claim);
+        self.is_unsaved |= finding != Finding::Nothing;
+        finding
     }
 
     /// Ends the wait of a new board if these peers have answered it.

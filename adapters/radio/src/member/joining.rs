@@ -5,9 +5,9 @@
 
 use super::Member;
 use crate::config::micros;
-use crate::{CommandError, MessageKind, Request, Response};
+use crate::{Error, JoinRefusal, MessageKind, Request, Response};
 use embedded_storage_async::nor_flash::NorFlash;
-use quorate::raft::{MemberRole, WantedMember, WantedRole};
+use quorate::raft::{MemberRole, Role, WantedMember, WantedRole};
 use quorate::{Bounded, Instant, NodeId, codec};
 
 #[derive(Clone, Copy, Debug)]
@@ -18,16 +18,28 @@ pub(super) enum Joining {
         replaces: Option<NodeId>,
         next_at: Instant,
     },
-    /// The ID was a member before.
-    Refused,
-    /// The cluster has no place for a learner.
-    NoRoom,
+    Refused(JoinRefusal),
+}
+
+impl JoinRefusal {
+    pub(super) const fn error<E>(self) -> Error<E> {
+        match self {
+            Self::IdUsed => Error::DataLost,
+            Self::IdTooSmall => {
+                Error::InvalidConfig("a member has had a greater ID: erase this board, and raise its ID")
+            }
+            Self::NoRoom => Error::InvalidConfig(
+                "the cluster is full: check the ID to replace, or raise `NODES` on all boards",
+            ),
+        }
+    }
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// The number of this board's requests to join. It differs after the board was erased.
+    /// The number of this board's requests to join. It differs after the board was erased, and after its ID
+    /// was found to be new: a late answer to that question would be about the member that it has become.
     pub(super) fn joining_number(&self) -> u64 {
-        self.admission.lineage.incarnation().get()
+        self.admission.lineage.incarnation().get() ^ u64::from(self.admission.lineage.is_new())
     }
 
     pub(super) fn poll_joining(&mut self, now: Instant) {
@@ -59,35 +71,44 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.on_join(now, self.id, number, replaces);
     }
 
-    /// The leader's answer whether the ID of this board is new.
-    pub(super) fn on_is_new(&mut self, is_new: bool) {
-        if !self.admission.lineage.is_new() || !matches!(self.joining, Joining::Asking { .. }) {
-            return;
+    /// The leader's answer to a request of this board.
+    pub(super) fn on_joining(&mut self, answer: Result<(), JoinRefusal>) {
+        let Joining::Asking { .. } = self.joining else { return };
+        match answer {
+            Ok(()) => self.admission.confirm(&[]),
+
+            Err(refusal) => self.joining = Joining::Refused(refusal),
         }
+    }
+
+    /// Checks the ID of a board that is to join.
+    pub(super) fn check_id(&self, board: NodeId) -> Result<(), JoinRefusal> {
+        let known = self.node.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
         // Rule radio.join.new: A board with blank flash joins only under an ID that no member has had.
-        if is_new {
-            self.admission.confirm(&[]);
-        } else {
-            self.joining = Joining::Refused;
+        match known.map(|member| member.id).filter(|&id| id >= board).min() {
+            Some(id) => Err(if id == board { JoinRefusal::IdUsed } else { JoinRefusal::IdTooSmall }),
+            None => Ok(()),
         }
     }
 
     /// On a leader, takes the next step for a board that joins.
     pub(super) fn on_join(&mut self, now: Instant, board: NodeId, number: u64, replaces: Option<NodeId>) {
-        let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.node.machine);
-        let others = machine.members().iter().filter(|member| member.role.is_member() && member.id != board);
-        match replaces {
-            Some(old) => {
-                machine.change_towards(
-                    now,
-                    &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)],
-                );
-            }
-            None if others.count() + 1 >= NODES => {
-                self.respond(now, board, number, Response::Failed(CommandError::Invalid))
-            }
-            None => _ = machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),
+        if self.node.machine.status().role != Role::Leader {
+            return;
         }
+        let members = self.node.machine.members().iter().filter(|member| member.role.is_member());
+        let is_member = members.clone().any(|member| member.id == board);
+        let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
+        let refusal = self.check_id(board).err().or(is_full.then_some(JoinRefusal::NoRoom));
+        if let Some(refusal) = refusal.filter(|_| !is_member) {
+            return self.respond(now, board, number, Response::Joining(Err(refusal)));
+        }
+        let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.node.machine);
+        match replaces {
+            Some(old) => machine
+                .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
+            None => machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),
+        };
     }
 
     /// Makes room for a board that is not known yet, by forgetting those that have left.

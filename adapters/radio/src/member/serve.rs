@@ -4,7 +4,6 @@ use super::Member;
 use crate::{CommandError, MessageKind, Request, Response};
 use embedded_storage_async::nor_flash::NorFlash;
 
-use quorate::raft::MemberRole;
 use quorate::replicated::{self, Outcome, Reason, Sequence, Ticket};
 use quorate::{Bounded, Instant, Machine, NodeId, codec};
 
@@ -70,10 +69,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         match (outcome, waiting) {
             (Outcome::Opened(_), command @ Some(_)) => self.submit(now, board, number, command),
             (Outcome::Opened(_), None) if CHANGES => {
-                let mut known =
-                    self.node.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
-                let is_new = known.all(|member| member.id < board);
-                self.respond(now, board, number, Response::IsNew(is_new));
+                self.respond(now, board, number, Response::Joining(self.check_id(board)))
             }
             (Outcome::Applied { reply, entry }, _) => {
                 self.respond(now, board, number, Response::Applied(entry.index, reply));

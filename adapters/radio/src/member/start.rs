@@ -41,7 +41,10 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     /// The sizes of the application. It does not compile if `BUFFER` is too small for them.
     pub const SIZES: Sizes = {
         let sizes = Sizes::of::<A, NODES>();
-        assert!(BUFFER >= sizes.buffer_bytes, "`BUFFER` is less than `Sizes::of::<A, NODES>().buffer_bytes`");
+        assert!(
+            BUFFER >= sizes.buffer_bytes,
+            "`BUFFER`, the fourth parameter, is too small: use `Sizes::of::<A, NODES>().buffer_bytes`"
+        );
         sizes
     };
 
@@ -96,16 +99,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         flash: F,
         region: Range<u32>,
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
-        let asking = |replaces| Joining::Asking { replaces, next_at: Instant::default() };
-        let joining = match membership {
-            Membership::Founder(_) => Joining::Done,
-            _ if !CHANGES => return Err(Error::InvalidConfig("a board can join only if `CHANGES` is true")),
-            Membership::Replaces(old) if old >= config.id.get() => {
-                return Err(Error::InvalidConfig("a replacement needs a greater ID than any member has had"));
-            }
-            Membership::Replaces(old) => asking(Some(NodeId::new(old))),
-            Membership::Learner => asking(None),
-        };
+        let joining = membership.joining::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
         let mut flash =
             Flash::open_async(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))
                 .await?;
@@ -114,7 +108,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if let Some(note) = flash.read_note(&mut self.buffer).await? {
             self.admission.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
-        self.admission.begin(rng.next() as u32);
+        self.admission.on_boot(rng.next() as u32);
         let node = Node::restore(&mut self.machine, flash, &mut self.buffer, rng.next()).await?;
         let founders = membership.founders(Some(config.id));
         if let Joining::Done = joining {
@@ -140,12 +134,31 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 }
 
 impl Membership<'_> {
-    /// The first voters without one. There are none if they are too many, which Raft refuses.
+    /// How the board `id` begins, or why it cannot.
+    fn joining<const NODES: usize, const CHANGES: bool>(self, id: u64) -> Result<Joining, &'static str> {
+        let asking = |replaces| Ok(Joining::Asking { replaces, next_at: Instant::default() });
+        match self {
+            _ if CHANGES && id > u32::MAX.into() => Err("with `CHANGES`, an ID has at most 32 bits"),
+            Self::Founder(ids) if !ids.contains(&id) => Err("the ID of this board is not among the founders"),
+            Self::Founder(ids) if ids.len() + usize::from(CHANGES) > NODES => {
+                Err("raise `NODES` to the number of founders, and one more with `CHANGES`")
+            }
+            Self::Founder(_) => Ok(Joining::Done),
+            Self::Replaces(_) | Self::Learner if !CHANGES => {
+                Err("a board can join only if `CHANGES` is true")
+            }
+            Self::Replaces(old) if old >= id => {
+                Err("a replacement needs a greater ID than any member has had")
+            }
+            Self::Replaces(old) => asking(Some(NodeId::new(old))),
+            Self::Learner => asking(None),
+        }
+    }
+
+    /// The first voters without one, as far as they fit.
     fn founders<const NODES: usize>(self, except: Option<NodeId>) -> Vec<NodeId, NODES> {
         let mut founders = Vec::new();
-        if let Self::Founder(ids) = self
-            && ids.len() <= NODES
-        {
+        if let Self::Founder(ids) = self {
             ids.iter()
                 .map(|&id| NodeId::new(id))
                 .filter(|&id| Some(id) != except)

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The boards have the same type.
+/// All voters of a cluster need the same type.
 static LOCKS: Voter<Locks, 3> = Voter::new();
 static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(60));
 
