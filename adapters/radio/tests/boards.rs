@@ -128,6 +128,26 @@ fn replacement_votes_and_cannot_return_once_it_is_erased() {
 }
 
 #[test]
+fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
+    let (mut cluster, _) = started::<Ledger, 6, true>();
+    cluster.world.run_for(SECOND);
+    [0, 4].into_iter().for_each(|at| cluster.power_off(at));
+    let new = cluster.add(6, Some(Membership::Replaces(5)));
+    cluster.boot(new);
+    cluster.world.run_for(4 * SECOND);
+    cluster.erase(new);
+    cluster.boot(0);
+    for _ in 0..40 {
+        cluster.world.run_for(SECOND);
+        let (leader @ 1.., _) = cluster.wait_for_leader().expect("a leader") else { break };
+        cluster.boot(leader);
+    }
+    cluster.boot(new);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
+}
+
+#[test]
 fn learner_gets_the_state_and_does_not_vote() {
     let (mut cluster, _) = started::<Ledger, 5, true>();
     cluster.power_off(2);

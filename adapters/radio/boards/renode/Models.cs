@@ -34,10 +34,13 @@ namespace Antmicro.Renode.Peripherals.Quorate
             machine.ScheduleAction(TimeInterval.FromMicroseconds((ulong)micros), _ => { if(boot == boots) action(); });
         }
 
-        protected int Random(int bound) => EmulationManager.Instance.CurrentEmulation.RandomGenerator.Next(bound);
+        // Renode's own generator has a sequence for each thread, and timers run on any of them.
+        protected int Random(int bound) => random.Next(bound);
 
         protected readonly IMachine machine;
         protected readonly Dictionary<long, uint> registers = new Dictionary<long, uint>();
+        readonly Random random = new Random(++models);
+        static int models;
         int boots;
     }
 
