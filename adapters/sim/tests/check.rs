@@ -221,3 +221,9 @@ fn random_inputs_find_the_mistakes_that_need_no_waiting() {
     assert!(is_found(|bytes| checker::<ORDER_OF_THREE>().fuzz(bytes)));
     assert!(!is_found(quorate_sim::fuzz::<Seats<NONE>>));
 }
+
+#[test]
+#[should_panic(expected = "violated: nothing is broken")]
+fn fuzzer_need_not_hit_the_number_of_a_variant_exactly() {
+    checker::<ORDER_OF_THREE>().fuzz(&[0, 0x63, 0, 0x42, 0, 0x2C]);
+}

@@ -67,20 +67,31 @@ pub(super) fn lists<C: Clone>(
 
 /// Each command follows one byte, whose low half is its gap, and whose high half may repeat it. A byte after
 /// which no command decodes is skipped.
-pub(super) fn decode<C: Clone + DeserializeOwned>(mut bytes: &[u8]) -> Vec<Step<C>> {
-    let mut steps = Vec::new();
-    while let Some((&control, mut rest)) = bytes.split_first().filter(|_| steps.len() < MAX_COMMANDS) {
-        bytes = rest;
-        if let Ok(command) = codec::decode(&mut rest) {
+pub(super) fn decode<C: Clone + DeserializeOwned>(bytes: &[u8]) -> Vec<Step<C>> {
+    let (mut steps, mut bytes, mut at) = (Vec::new(), bytes.to_vec(), 0);
+    while let Some(&control) = bytes.get(at).filter(|_| steps.len() < MAX_COMMANDS) {
+        at += 1;
+        if let Some((command, len)) = decode_command(&mut bytes[at..]) {
             let repeats = [(0xF8, 130), (0xF0, 12), (0, 1)].into_iter().find(|(from, _)| control >= *from);
             steps.extend(std::iter::repeat_n(
                 Step { gap: control & 0xF, command },
                 repeats.map_or(1, |(_, times)| times),
             ));
-            bytes = rest;
+            at += len;
         }
     }
     steps
+}
+
+/// Returns a command and its length. Few values of a byte name a variant, so the first one is also tried with
+/// fewer bits. Otherwise a fuzzer would hardly ever put three chosen commands in a row.
+fn decode_command<C: DeserializeOwned>(bytes: &mut [u8]) -> Option<(C, usize)> {
+    [0xFF, 0x1F, 0x0F, 0x07, 0x03, 0x01].into_iter().find_map(|mask| {
+        bytes.iter_mut().take(1).for_each(|first| *first &= mask);
+        let mut rest = &*bytes;
+        let command = codec::decode(&mut rest).ok()?;
+        Some((command, bytes.len() - rest.len()))
+    })
 }
 
 /// The bytes that [`decode`] makes these steps of.
