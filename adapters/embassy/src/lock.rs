@@ -8,7 +8,6 @@ use core::task::Poll;
 use core::time::Duration;
 use embassy_futures::select::{Either, select};
 use embassy_sync::blocking_mutex::{CriticalSectionMutex, raw::CriticalSectionRawMutex};
-
 use embassy_sync::{signal::Signal, waitqueue::AtomicWaker};
 use quorate::lock_service::{Command, LocalLease, LockTable, Name, Reply, SessionId, Token, Ttl, Wait};
 use quorate::space::Fixed;
