@@ -281,7 +281,9 @@ impl<M: DurableMachine> Cluster<M> {
         if let Some(problem) = self.unreported.pop() {
             return Some(Plan::Problem(problem));
         }
-        if self.hand_over.take_if(|hand_over| matches!(hand_over, HandOver::Done)).is_some() {
+        // A node that stops leads no more, and has no deadline. On a full disk it may never report its stop.
+        let is_stopping = self.running(self.now).is_none();
+        if self.hand_over.take_if(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)).is_some() {
             return Some(Plan::Completed(Ticket::HandOver, Ok(())));
         }
         self.plan_greeting()

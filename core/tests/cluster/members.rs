@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Identity, IdentityFile, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
@@ -123,6 +123,17 @@ fn leader_hands_over_within_a_few_round_trips() {
     hosts.kill(leader);
     (0..10).for_each(|_| hosts.step());
     assert!(hosts.leader(leader % 3 + 1).is_some_and(|next| next != leader));
+}
+
+#[test]
+fn hand_over_ends_if_the_node_loses_its_data_and_cannot_store_that() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    hosts.host(leader).is_disk_stuck = true;
+    hosts.submit(leader, Request::HandOver).expect("it runs");
+    hosts.submit(leader, Request::Fact(Fact::Damage)).expect("facts are never refused");
+    hosts.outcome(leader);
 }
 
 #[test]
