@@ -52,13 +52,17 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
-        // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now needs.
+        // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now
+        // needs.
         if let RoleState::Follower(Follower { leader: Some(leader), wake_due, .. }) = &mut self.state {
             *wake_due = true;
             self.peers_due.insert(*leader);
         }
         if let RoleState::Leader(leader) = &mut self.state {
             (leader.recently_active, leader.refusals) = (NodeSet::EMPTY, NodeSet::EMPTY);
+            // Rule quiesce.resume.active: A leader that wakes up counts on no peer before it has heard it
+            // again.
+            leader.previously_active = NodeSet::EMPTY;
             // Rule quiesce.resume.leader: A leader that wakes up has an election timeout to hear from a
             // quorum.
             leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
@@ -105,7 +109,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                     && all_caught_up
                     // A group does not keep a timeout that a passing delay has raised.
                     && !self.timing.is_shrinking
-                    // Rule quiesce.former: A leader quiesces after removed nodes have learned of their removal, or stopped to answer.
+                    // Rule quiesce.former: A leader quiesces after removed nodes have learned of their
+                    // removal, or stopped to answer.
                     && !self.has_former_replicas()
                     // Rule quiesce.quorum: A leader without a quorum does not quiesce, so that it steps down
                     // (thesis 6.2).

@@ -229,6 +229,32 @@ fn remove(cluster: &mut Cluster, leader: usize, removed: NodeId) {
         .set_wanted_members(now, NODES[..cluster.up.len()].iter().copied().map(wanted).collect());
 }
 
+/// The change would need the absent node, which may never return.
+#[test]
+fn leader_that_wakes_up_does_not_count_on_nodes_that_it_heard_before_it_quiesced() {
+    let mut cluster = Cluster::quiescent(|_| {});
+    let leader = cluster.leader();
+    // The group is awake for several election timeouts.
+    for value in 0..10 {
+        let request = Request { group: GROUP, request: raft::Request::Propose(value) };
+        cluster.nodes[leader].request(cluster.now, request).expect("it leads");
+        cluster.advance_dropping(Duration::from_millis(100), &|_| false);
+    }
+    cluster.advance_dropping(Duration::from_secs(1), &|_| false);
+    assert!(cluster.nodes[leader].is_quiescent(GROUP));
+    let (absent, removed) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.up[absent] = false;
+    cluster.advance_dropping(Duration::from_secs(20), &|_| false);
+    remove(&mut cluster, leader, NODES[removed]);
+    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
+    assert_eq!(cluster.leader(), leader);
+
+    cluster.up[absent] = true;
+    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
+    let members = cluster.nodes[leader].get(GROUP).expect("it has the group").members();
+    assert_eq!(members.iter().filter(|member| member.role.is_member()).count(), 2);
+}
+
 /// Otherwise the replies of the removed node would wake the group again and again.
 #[test]
 fn leader_tells_a_removed_node_before_it_quiesces() {
@@ -278,7 +304,8 @@ fn new_member_answers_a_leader_that_it_does_not_know() {
     assert!(node.poll().is_none(), "an answer needs none");
 }
 
-/// The last reply of a removed node can be lost. Nobody asks it again, so nobody notices that it is absent either.
+/// The last reply of a removed node can be lost. Nobody asks it again, so nobody notices that it is absent
+/// either.
 #[test]
 fn removed_node_does_not_keep_its_group_awake() {
     let mut cluster = Cluster::quiescent(|_| {});
