@@ -185,7 +185,9 @@ impl fmt::Display for Rejection {
             Self::TooOld(version) => {
                 write!(f, "the cluster uses version {version}, which this node cannot run: upgrade it")
             }
-            Self::Removed => f.write_str("this node was removed: it can join again with an empty directory"),
+            Self::Removed => f.write_str(
+                "this node was removed: it can join again with an empty directory, if it lists only other nodes",
+            ),
             Self::UnknownAddress => f.write_str(
                 "the cluster has no member at the address of this node: correct the address, or let it join",
             ),
