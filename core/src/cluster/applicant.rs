@@ -7,6 +7,7 @@ use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
 use crate::{ClusterId, Instant, NodeId};
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -59,16 +60,16 @@ impl Applicant {
     /// Looks at the latest greetings, and returns the end of the application if there is one.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
         if matches!(self.directory, Directory::Empty(None)) && self.listed().count() >= MIN_FOUNDERS {
-            // The nonce has to be durable first. Otherwise a power cut could void a majority of the first voters.
+            // The nonce has to be durable first. Otherwise a power cut could void a majority of the first
+            // voters.
             return Some(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
         }
         self.peers.want(now, self.contacts());
-        let own = self.greeting();
         if self.last_met_at() == now {
             self.peers.greet(|peer| peer.as_applicant().is_some() && peer.heard_at < now);
         }
-        // The data of one cluster are never given up for an ID of another.
-        let members = || self.peers.members().map(|(_, member)| member).filter(|it| own.may_join(it.cluster));
+        let clusters = self.clusters();
+        let members = || self.peers.members().map(|(_, it)| it).filter(|it| clusters.contains(&it.cluster));
         self.has_met_data |= members().any(|member| member.condition.has_entries);
         let mut answers = members().map(|member| &member.answer);
         let answer = answers.find_map(|answer| match answer {
@@ -82,7 +83,20 @@ impl Applicant {
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
-    /// The listed node with the lowest ID begins the cluster. It then invites the others, like any first voter.
+    /// The clusters that have greeted, and that this node would join.
+    fn clusters(&self) -> BTreeSet<ClusterId> {
+        let own = self.greeting();
+        // The data of one cluster are never given up for an ID of another.
+        let members = || self.peers.members().filter(|(_, member)| own.may_join(member.cluster));
+        let is_listed = |peer: &Peer| self.config.first_contacts().any(|address| *address == peer.address);
+        // Rule cluster.join.listed: If a cluster with entries answers at a listed address, no other one
+        // counts. That one may have had a member at the address of this node.
+        let takes_any = !members().any(|(peer, member)| is_listed(peer) && member.condition.has_entries);
+        members().filter(|(peer, _)| takes_any || is_listed(peer)).map(|(_, member)| member.cluster).collect()
+    }
+
+    /// The listed node with the lowest ID begins the cluster. It then invites the others, like any first
+    /// voter.
     fn bootstrap(&self) -> Option<Identity> {
         let (own, mut version) = (self.greeting(), self.config.node.version);
         let Start::Listed { id, nodes } = &own.start else { return None };
@@ -94,7 +108,8 @@ impl Applicant {
         }
         let address = self.config.node.address.clone();
         let mut founders = Vec::from([Founder { id: *id, address, nonce: Some(own.nonce?) }]);
-        // Rule cluster.bootstrap.all: A cluster begins only after all listed nodes have said that they are empty.
+        // Rule cluster.bootstrap.all: A cluster begins only after all listed nodes have said that they are
+        // empty.
         for &other in nodes.keys().skip(1) {
             let (founder, their_version) = self.founder(other)?;
             founders.push(founder);
@@ -112,13 +127,15 @@ impl Applicant {
             Some((peer, theirs, peer.greeting.as_ref()?.node.version))
         });
         let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
-        // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the other.
+        // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the
+        // other.
         let is_still_empty = peer.heard_at >= self.last_met_at();
         let nonce = theirs.nonce.filter(|_| is_still_empty && !theirs.knows_cluster)?;
         Some((Founder { id, address: peer.address.clone(), nonce: Some(nonce) }, version))
     }
 
-    /// The time at which the last of the listed applicants appeared. The others have to greet again after that.
+    /// The time at which the last of the listed applicants appeared. The others have to greet again after
+    /// that.
     fn last_met_at(&self) -> Instant {
         let is_listed = |peer: &&Peer| peer.as_applicant().and_then(|it| self.listed_id(it)).is_some();
         let listed = self.peers.iter().map(|(_, peer)| peer).filter(is_listed);
@@ -132,12 +149,13 @@ impl Applicant {
         (nodes.keys().copied().eq(self.listed()) && theirs.groups == self.config.groups).then_some(*id)
     }
 
-    /// The addresses of the settings and of the unusable data, the members that have greeted, and their contacts.
+    /// The addresses of the settings and of the unusable data, the members that have greeted, and their
+    /// contacts.
     fn contacts(&self) -> Vec<String> {
-        let own = self.greeting();
+        let clusters = self.clusters();
         let mut addresses: Vec<_> = self.config.first_contacts().cloned().collect();
         addresses.extend(self.identity().into_iter().flat_map(|identity| identity.contacts.clone()));
-        for (peer, member) in self.peers.members().filter(|(_, member)| own.may_join(member.cluster)) {
+        for (peer, member) in self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster)) {
             addresses.extend([&peer.address].into_iter().chain(member.contacts()).cloned());
         }
         addresses
@@ -145,11 +163,11 @@ impl Applicant {
 
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let (own, mut problems) = (self.greeting(), Vec::new());
+        let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
         for (_, peer) in self.peers.iter() {
             let address = peer.address.clone();
             match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
-                Some(Sender::Member(member)) if !own.may_join(member.cluster) => {
+                Some(Sender::Member(member)) if !clusters.contains(&member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
                 Some(Sender::Applicant(theirs)) if own.nonce.and(theirs.nonce).is_some() => {

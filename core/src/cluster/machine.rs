@@ -27,8 +27,8 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 
 /// One node of a cluster that runs the machine `M`.
 ///
-/// The recipients and senders of its messages are *routes*, which [`Event::Dial`] maps to addresses. A driver drops
-/// messages to other routes. The route of a node is its ID if the members are fixed, and otherwise
+/// The recipients and senders of its messages are *routes*, which [`Event::Dial`] maps to addresses. A driver
+/// drops messages to other routes. The route of a node is its ID if the members are fixed, and otherwise
 /// [`route`](super::route) of its address.
 ///
 /// ```

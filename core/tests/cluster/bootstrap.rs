@@ -119,6 +119,24 @@ fn node_does_not_join_another_cluster_than_the_one_named() {
 }
 
 #[test]
+fn empty_node_joins_the_cluster_that_it_lists_and_not_one_that_had_its_address() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.host(3).disk = Disk::default();
+    hosts.init(4, 7);
+    hosts.start(5, joining(5, 4, Role::Voter, None));
+    hosts.settle(4, &[1, 2]);
+    // Without a majority, the listed cluster answers, but the other one invites first.
+    hosts.kill(5);
+    hosts.start(3, joining(3, 4, Role::Voter, None));
+    hosts.run(5);
+    assert!(matches!(hosts.problems(3), [Problem::OtherCluster { .. }, Problem::OtherCluster { .. }, _]));
+    hosts.restart(5);
+    hosts.settle(4, &[1, 2, 3]);
+    assert_eq!(hosts.node(3).status().member, Some((ClusterId::new(7), id(3))));
+}
+
+#[test]
 fn node_that_nobody_can_reach_gets_no_row() {
     let mut hosts = Hosts::three();
     hosts.cuts = THREE.map(|host| (host, 4)).into();
