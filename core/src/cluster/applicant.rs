@@ -77,7 +77,10 @@ impl Applicant {
             Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
             Some(Answer::Removed) | None => None,
         });
-        let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
+        // Any other loss was reported by a peer. An old copy may not know its address, but will be dialled.
+        let is_own_finding =
+            matches!(self.directory, Directory::Unusable(Some(_), Loss::Empty | Loss::Damaged));
+        let is_alone = is_own_finding && self.peers.iter().next().is_none();
         answer
             .or_else(|| self.bootstrap().map(|identity| Stop::Restart(IdentityFile::Member(identity))))
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))

@@ -227,6 +227,21 @@ fn only_node_with_a_damaged_log_stops() {
 }
 
 #[test]
+fn old_copy_from_the_time_without_peers_heals() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    hosts.settle(1, &[1]);
+    let copy = hosts.host(1).disk.clone();
+    hosts.restart(1);
+    for host in [2, 3] {
+        hosts.start(host, joining(host, 1, Role::Voter, None));
+        hosts.settle(1, &Vec::from_iter(1..=host));
+    }
+    hosts.swap_disk(1, copy);
+    hosts.settle(2, &[2, 3, 4]);
+}
+
+#[test]
 fn peer_is_admitted_only_after_its_incarnation_is_durable() {
     let mut hosts = Hosts::three();
     hosts.host(1).is_disk_stuck = true;
