@@ -109,7 +109,8 @@ impl<M: GroupMachine> MultiRaft<M> {
             (Some(state), Quiescence::Active | Quiescence::Idle { .. }) if state.leader == id => {
                 group.quiescence = Quiescence::Idle { state, since: now };
             }
-            // The leader sends no more heartbeats, although this follower still has work. Resuming wakes the leader.
+            // The leader sends no more heartbeats, although this follower still has work. Resuming wakes the
+            // leader.
             (_, Quiescence::Requested { state }) if group.machine.leader() == Some(state.leader) => {
                 group.machine.resume(now, now);
                 self.enqueue(at);
@@ -120,13 +121,19 @@ impl<M: GroupMachine> MultiRaft<M> {
 
     fn quiesce(&mut self, at: usize, state: QuiescentState, absent_voters: u64) {
         let Some(group) = self.groups.get_mut(at) else { return };
+        group.machine.shrink_to_fit();
+        // That drops the entries before the snapshot, so a snapshot may be due now for a follower that lacks
+        // them.
+        if group.machine.quiescent_state(&|node| group.voter_bit(node) & absent_voters != 0) != Some(state) {
+            return self.enqueue(at);
+        }
         group.quiescence = Quiescence::Quiescent { state };
         group.absent_voters = absent_voters;
-        // Rule groups.transfer.due: A group that becomes quiescent does not extend the pause before its next transfer.
+        // Rule groups.transfer.due: A group that becomes quiescent does not extend the pause before its next
+        // transfer.
         if group.next_transfer_at <= self.now {
             group.next_transfer_at = self.now.after_micros(TRANSFER_RETRY_MICROS);
         }
-        group.machine.shrink_to_fit();
         if self.quiescent_count == 0 {
             self.heartbeat_at = self.now.after_micros(self.timing.heartbeat_micros);
         }
@@ -181,8 +188,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
-    /// The index of a node among the peers. A new one is added. If there are too many, it replaces one that is not a
-    /// member of any group.
+    /// The index of a node among the peers. A new one is added. If there are too many, it replaces one that
+    /// is not a member of any group.
     fn find_or_add_peer(&mut self, id: NodeId) -> Option<usize> {
         let find = |peers: &[Peer]| peers.binary_search_by_key(&id, |peer| peer.id);
         if let Ok(at) = find(&self.peers) {
@@ -241,8 +248,8 @@ impl<M: GroupMachine> MultiRaft<M> {
                 peer.unresponsive_since = None;
             }
             let (is_absent, follows) = (peer.is_absent(now, absence_micros), peer.quiescent_followed > 0);
-            // Rule groups.heartbeat: A node sends heartbeats only to the followers of its quiescent groups, and to absent
-            // nodes, which answer when they return.
+            // Rule groups.heartbeat: A node sends heartbeats only to the followers of its quiescent groups,
+            // and to absent nodes, which answer when they return.
             if is_heartbeat_due && (follows || is_absent) {
                 peer.owes_heartbeat = true;
                 self.has_peer_messages = true;
@@ -252,7 +259,8 @@ impl<M: GroupMachine> MultiRaft<M> {
             if peer.quiescent_led > 0 && is_silent {
                 self.wake_if(|_, leader| leader == id);
             }
-            // Rule groups.absent: A group wakes up when a follower is absent. Its leader may have lost the quorum.
+            // Rule groups.absent: A group wakes up when a follower is absent. Its leader may have lost the
+            // quorum.
             if follows && is_absent {
                 self.wake_if(|group, leader| {
                     leader == own_id && group.voter_bit(id) & !group.absent_voters != 0
