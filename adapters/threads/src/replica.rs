@@ -109,8 +109,10 @@ impl<S: StateMachine> Replica<S> {
         block_on(self.handle.backup(file, key))
     }
 
-    /// Hands the leadership over, and stops the node. Fails if it had stopped before for another reason.
+    /// Releases the locks of dropped guards, hands the leadership over, and stops the node. Fails if it had
+    /// stopped before for another reason.
     pub fn shutdown(&self) -> Result<(), Error> {
+        block_on(self.handle.finish_releases());
         self.node.handle().shutdown();
         self.stopped()
     }

@@ -78,3 +78,15 @@ fn threads_take_a_lock_in_turn() {
     });
     assert!(tokens.into_inner().expect("no panic").is_sorted_by(|one, next| one < next));
 }
+
+#[test]
+fn shutdown_releases_the_lock_of_a_dropped_guard() {
+    let root = TempDir::new().expect("a directory");
+    // Without the wait, the release and the shutdown race.
+    for _ in 0..5 {
+        let locks = Replica::<Locks>::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start();
+        let locks = locks.expect("it starts");
+        drop(locks.try_lock("printer").expect("it runs").expect("the last run has released it"));
+        locks.shutdown().expect("it ran");
+    }
+}

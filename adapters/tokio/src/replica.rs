@@ -29,11 +29,12 @@ impl<S: StateMachine> Replica<S> {
         replica::Builder::new(address, directory)
     }
 
-    /// Hands the leadership over, and stops the node. Returns when its files and connections are closed.
+    /// Releases the locks of dropped guards, hands the leadership over, stops the node and closes its files.
     ///
     /// # Errors
     /// The node had stopped before, for this reason.
     pub async fn shutdown(&self) -> Result<(), Error> {
+        self.handle.finish_releases().await;
         self.node.handle().shutdown().await;
         self.stopped().await
     }

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join_all, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
 use quorate::{Instant, NodeId, codec};
 
@@ -158,6 +158,14 @@ impl<S: StateMachine> Handle<S> {
     /// It is no member, or no majority has answered in time.
     pub async fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
         self.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
+    }
+
+    /// Waits until the locks of all dropped [guards](super::LockGuard) are released, up to the
+    /// [timeout](super::Builder::timeout). `shutdown` of a `Replica` begins with this.
+    pub async fn finish_releases(&self) {
+        let releases = lock(&self.0.releases).clone();
+        // A lock whose release fails ends with its lease.
+        self.until(self.0.now().after(self.0.timeout), join_all(releases)).await;
     }
 
     /// Waits until the node has stopped and has closed its state. Returns why.

@@ -15,7 +15,7 @@ use quorate::lock_service::{
 };
 use quorate::{Application, EntryMeta, Index, Instant, Timestamp, space::Heap};
 
-use super::shared::Input;
+use super::shared::{Input, Release};
 use super::{Error, ErrorKind, Handle, StateError, StateMachine, StateWriter};
 use crate::random_seed;
 use crate::sync::lock;
@@ -35,6 +35,7 @@ type Table = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_NAME_
 pub struct Locks(Table);
 
 /// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
+/// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease ends.
 ///
 /// **The process may be paused until it has lost the lock.** Pass the [`token`](Self::token) with each write,
 /// and let the storage reject a token that is lower than the highest that it has seen.
@@ -51,7 +52,9 @@ struct Session {
     lease: Arc<Mutex<LocalLease>>,
     /// Fires when the session may have ended.
     lost: Shared<oneshot::Receiver<Error>>,
-    close: oneshot::Sender<oneshot::Sender<Result<(), Error>>>,
+    closed: Release,
+    /// The task notices when this is dropped.
+    _open: oneshot::Sender<()>,
 }
 
 impl Handle<Locks> {
@@ -146,22 +149,30 @@ impl Session {
             return Err(full());
         };
         let lease = Arc::new(Mutex::new(LocalLease::confirmed(ttl.duration(), sent_at)));
-        let ((lose, lost), (close, closing)) = (oneshot::channel(), oneshot::channel::<oneshot::Sender<_>>());
+        let (lose, lost) = oneshot::channel();
+        let ((open, dropped), (report, closed)) = (oneshot::channel(), oneshot::channel());
         let (handle, kept) = (locks.clone(), Arc::clone(&lease));
         locks.0.send(Input::Task(Box::pin(async move {
-            let closer = match select(pin!(handle.renew(id, ttl.duration(), &kept)), closing).await {
+            let report = match select(pin!(handle.renew(id, ttl.duration(), &kept)), dropped).await {
                 Either::Left((error, _)) => {
                     *lock(&kept) = LocalLease::LOST;
                     let _ = lose.send(error);
                     None
                 }
-                Either::Right((closer, _)) => closer.ok(),
+                Either::Right(_) => Some(report),
             };
             // If the session exists although its lease is over here, others get its lock at once.
             let closed = handle.command(Command::Close { session: id }).await;
-            let _ = closer.map(|closer| closer.send(closed.map(drop)));
+            let _ = report.map(|report| report.send(closed.map(drop)));
         })));
-        Ok(Self { locks: locks.clone(), id, lease, lost: lost.shared(), close })
+        Ok(Self {
+            locks: locks.clone(),
+            id,
+            lease,
+            lost: lost.shared(),
+            closed: closed.shared(),
+            _open: open,
+        })
     }
 
     /// Returns the token, or `None` if the session neither holds the lock nor waits for it.
@@ -188,6 +199,17 @@ impl Session {
 
     async fn lost(&self) -> Error {
         self.lost.clone().await.unwrap_or_else(|_| lost(self.locks.0.stopped()))
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let mut releases = lock(&self.locks.0.releases);
+        // Releases end in about their order, each within the timeout of its command.
+        while releases.front().is_some_and(|first| first.clone().now_or_never().is_some()) {
+            releases.pop_front();
+        }
+        releases.push_back(self.closed.clone());
     }
 }
 
@@ -219,8 +241,8 @@ impl LockGuard {
         if self.remaining().is_zero() {
             return Err(self.lost().await);
         }
-        let ((closer, closed), Session { close, .. }) = (oneshot::channel(), self.session);
-        let _ = close.send(closer);
+        let closed = self.session.closed.clone();
+        drop(self);
         closed.await.unwrap_or_else(|_| Err(lost("its lease or its node has ended")))
     }
 }

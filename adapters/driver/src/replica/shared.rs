@@ -1,5 +1,6 @@
 //! What the handles, the bridge and the applier of a replica share.
 
+use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::task::Wake;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use async_broadcast::{InactiveReceiver, Sender};
 use futures_channel::oneshot;
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, BoxFuture};
 use quorate::cluster::{DiskSpace, DiskState};
 use quorate::{Instant, Position, Timestamp, raft};
 
@@ -20,6 +21,9 @@ use crate::{Control, Histogram, Host, LocalNode, StopReason};
 
 /// Changes that wait for the slowest receiver.
 const MAX_CHANGES: usize = 4096;
+
+/// The outcome of closing the session of a lock.
+pub(super) type Release = future::Shared<oneshot::Receiver<Result<(), Error>>>;
 
 pub(super) struct Shared<S: StateMachine> {
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
@@ -41,6 +45,8 @@ pub(super) struct Shared<S: StateMachine> {
     /// The last entry that the application has applied.
     pub(super) applied: AtomicU64,
     pub(super) commits: Histogram,
+    /// The releases of dropped guards, from the oldest one that may be in progress.
+    pub(super) releases: Mutex<VecDeque<Release>>,
 }
 
 /// What the bridge handles in its next step.
@@ -122,6 +128,7 @@ impl<S: StateMachine> Shared<S> {
             figures: Mutex::default(),
             applied: AtomicU64::new(0),
             commits: Histogram::default(),
+            releases: Mutex::default(),
         }
     }
 

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use quorate_tokio::{ErrorKind, Locks};
 use tokio::time::sleep;
 
-use crate::nodes::{Machines, kill, ready, within};
+use crate::nodes::{Machines, TIMEOUT, kill, ready, within};
 
 #[tokio::test(start_paused = true)]
 async fn guard_renews_itself_and_passes_the_lock_on_when_it_is_dropped() {
@@ -58,4 +58,28 @@ async fn lock_is_lost_with_its_node_and_ends_after_a_restart() {
     assert!(node.try_lock("report").await.expect("it runs").is_none(), "its lease goes on");
     tokio::time::pause();
     assert!(within(node.lock("report")).await.expect("the lease ends").token() > guard.token());
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_releases_the_locks_of_dropped_guards_only() {
+    let machines = Machines::new();
+    let start = || ready(machines.unlisted::<Locks>(0).alone());
+    let (node, hour) = (start().await, Duration::from_secs(3600));
+    let _held = node.lock_with_ttl("held", hour).await.expect("it is free");
+    drop(node.lock_with_ttl("dropped", hour).await.expect("it is free"));
+    node.shutdown().await.expect("it ran");
+    let node = start().await;
+    assert!(node.try_lock("dropped").await.expect("it runs").is_some());
+    assert!(node.try_lock("held").await.expect("it runs").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_without_a_majority_gives_up_on_a_release() {
+    let machines = Machines::new();
+    let nodes = machines.three::<Locks>().await;
+    let guard = nodes[0].lock("report").await.expect("it is free");
+    nodes[0].status().members.iter().for_each(|member| nodes[0].node().set_cut(member.id, true));
+    drop(guard);
+    let shutdown = tokio::time::timeout(3 * TIMEOUT / 2, nodes[0].shutdown());
+    assert_eq!(shutdown.await, Ok(Ok(())));
 }
