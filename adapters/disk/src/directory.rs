@@ -1,12 +1,12 @@
 //! A data directory whose log is not open: who owns it, and how it makes room for another one.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
 use crate::files::{RealDirectory, create_directory};
-use crate::format::{HeaderError, SegmentHeader};
+use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
 use crate::names::FileName;
 use crate::options::Identity;
 
@@ -22,7 +22,8 @@ impl DirectoryLock {
     /// Locks a directory. Creates it if it does not exist.
     ///
     /// # Errors
-    /// The directory is in use, or a call to the operating system failed.
+    /// The directory is in use, has a [foreign file](Error::ForeignFile), or a call to the operating system
+    /// failed.
     pub fn new(directory: &Path) -> Result<Self, Error> {
         RealDirectory::open(directory, u64::MAX).map(Self)
     }
@@ -101,6 +102,35 @@ pub fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Resul
         File::open(directory)?.sync_all()?;
     }
     Ok(has_data.then_some(target))
+}
+
+/// Checks that a new log would destroy no file of another program. Only `mark` and `reserve` have names that
+/// others may use. Beside a segment they belong to the log, however damaged they are.
+pub(crate) fn check_no_foreign_file(directory: &Path) -> Result<(), Error> {
+    let files = log_files(directory).map_err(|source| Error::io(directory, source))?;
+    if files.iter().any(|(_, kind)| matches!(kind, FileName::Segment(_))) {
+        return Ok(());
+    }
+    for (name, _) in
+        files.iter().filter(|(_, kind)| matches!(kind, FileName::HighWaterMark | FileName::Reserve))
+    {
+        let file = directory.join(name);
+        if !is_left_by_log(&file).map_err(|source| Error::io(&file, source))? {
+            return Err(Error::ForeignFile { file });
+        }
+    }
+    Ok(())
+}
+
+/// A crash or the loss of its segments leaves a log with files of zeros, or with a valid high-water mark.
+fn is_left_by_log(file: &Path) -> io::Result<bool> {
+    if !file.is_file() {
+        return Ok(false);
+    }
+    let (mut content, mut begin) = (BufReader::new(File::open(file)?), Vec::new());
+    content.by_ref().take(MARK_MAGIC.len() as u64).read_to_end(&mut begin)?;
+    let first_data = begin.chain(content).bytes().find(|byte| !matches!(byte, Ok(0))).transpose()?;
+    Ok(first_data.is_none() || begin == MARK_MAGIC)
 }
 
 /// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its newest

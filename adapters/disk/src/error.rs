@@ -21,6 +21,12 @@ pub enum Error {
         /// The directory.
         directory: PathBuf,
     },
+    /// The directory has no log, and a file of another program has a name that the log needs. Nothing was
+    /// changed.
+    ForeignFile {
+        /// The file.
+        file: PathBuf,
+    },
     /// The file belongs to another cluster or node.
     IdentityMismatch {
         /// The file.
@@ -104,6 +110,11 @@ impl fmt::Display for Error {
                  directory",
                 directory.display()
             ),
+            Self::ForeignFile { file } => write!(
+                f,
+                "{} is not a file of quorate, which would overwrite it; move it, or choose another directory",
+                file.display()
+            ),
             Self::IdentityMismatch { file, found, expected } => write!(
                 f,
                 "cannot open {}: it belongs to node {} of cluster {}, and this is node {} of cluster {}; choose \
@@ -164,6 +175,7 @@ impl std::error::Error for Error {
         match self {
             Self::Io { source, .. } => Some(source),
             Self::Locked { .. }
+            | Self::ForeignFile { .. }
             | Self::IdentityMismatch { .. }
             | Self::Version { .. }
             | Self::Corrupt { .. }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::directory::check_no_foreign_file;
 use crate::error::Error;
 use crate::{names, space};
 
@@ -67,6 +68,7 @@ impl RealDirectory {
     pub(crate) fn open(path: &Path, max_bytes: u64) -> Result<Self, Error> {
         let io = |source| Error::io(path, source);
         create_directory(path).map_err(io)?;
+        check_no_foreign_file(path)?;
         let lock = private_file().create(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
         try_lock(&lock, path)?;
         // Makes the name of the directory itself durable.

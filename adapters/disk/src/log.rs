@@ -77,7 +77,8 @@ impl Log {
     ///
     /// The directory stays locked until the log and its snapshot writers are dropped. Fails with
     /// [`Error::Locked`] if it is already open, with [`Error::IdentityMismatch`] if it belongs to another
-    /// node, and with [`Error::Corrupt`] if durable data is damaged.
+    /// node, with [`Error::ForeignFile`] if it would overwrite a file of another program, and with
+    /// [`Error::Corrupt`] if durable data is damaged.
     pub fn open(directory: &Path, identity: Identity, options: Options) -> Result<(Self, Recovered), Error> {
         options.validate()?;
         recovery::open(Arc::new(RealDirectory::open(directory, options.max_bytes)?), identity, options)

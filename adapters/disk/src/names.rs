@@ -43,7 +43,9 @@ impl FileName {
             "spare" => number(stem).map(Self::Preallocated),
             "snapshot" => snapshot_id(stem).map(Self::Snapshot),
             "partial" => snapshot_id(stem).map(Self::PartialSnapshot),
-            "unfinished" => Some(Self::Unfinished),
+            "unfinished" => {
+                stem.rsplit_once('-').and_then(|(_, digits)| number(digits)).map(|_| Self::Unfinished)
+            }
             _ => None,
         };
         parsed.unwrap_or(Self::Other)

@@ -213,3 +213,34 @@ fn log_can_move_to_another_thread() {
         .unwrap();
     assert_eq!(records(&open(&directory)), [b"from another thread"]);
 }
+
+#[test]
+fn files_of_another_program_are_kept() {
+    for name in ["mark", "reserve", "lock", "thesis.unfinished", "ca.crt"] {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(name);
+        std::fs::write(&file, "precious").unwrap();
+        let refusal = Log::open(directory.path(), IDENTITY, SMALL_OPTIONS).err();
+        assert_eq!(std::fs::read(&file).unwrap(), b"precious", "{name}");
+        assert_eq!(refusal.is_some(), ["mark", "reserve"].contains(&name), "{name}");
+        if let Some(refusal) = refusal {
+            assert!(refusal.to_string().contains("is not a file of quorate"), "{refusal}");
+            assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+        }
+    }
+}
+
+#[test]
+fn own_files_without_a_segment_are_not_foreign() {
+    // The creation was interrupted.
+    for zeros in [0, 5, 44] {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["mark", "reserve"] {
+            std::fs::write(directory.path().join(name), vec![0; zeros]).unwrap();
+        }
+        drop(open(&directory));
+        // The only segment is lost.
+        std::fs::remove_file(directory.path().join("0000000000000001.log")).unwrap();
+        assert!(matches!(Log::open(directory.path(), IDENTITY, SMALL_OPTIONS), Err(Error::Corrupt { .. })));
+    }
+}

@@ -318,6 +318,7 @@ impl From<Error> for StorageError {
             Error::Corrupt { .. } => Self::damaged(error),
             Error::Io { .. }
             | Error::Locked { .. }
+            | Error::ForeignFile { .. }
             | Error::IdentityMismatch { .. }
             | Error::Version { .. }
             | Error::RecordTooLong { .. }
