@@ -14,10 +14,14 @@ use quorate::{ClusterId, NodeId, Position, SnapshotId};
 use super::bridge::Bridge;
 use super::log::{self, Log, MAX_MEMBERS};
 use super::shared::Shared;
+use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::{Error, Handle, StateMachine};
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
-use crate::{DiskStorage, Endpoint, Limits, OpenStorage, Setup, Storage, StorageError, random_seed};
+use crate::{
+    DiskStorage, Endpoint, IDENTITY_FILE, Limits, OpenStorage, Setup, Storage, StorageError, random_seed,
+    read_identity,
+};
 
 /// The file in a data directory that names its application.
 const NAME_FILE: &str = "application";
@@ -218,7 +222,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     ///
     /// # Errors
     /// The port or the directory is in use, the directory belongs to another application or a later release,
-    /// or a certificate or a setting is not valid.
+    /// the node would overwrite a file of another program, or a certificate or a setting is not valid.
     pub fn start(self) -> R::Start<S> {
         R::start(self.prepare())
     }
@@ -319,10 +323,36 @@ pub(super) fn claim_directory(directory: &Path, name: &str) -> Result<(), Error>
     if check_directory(directory, name)? {
         return Ok(());
     }
+    let content = format!("{name}\n");
+    if let Some(file) = foreign_file(directory, content.as_bytes()) {
+        return Err(Error::setup(quorate_disk::Error::ForeignFile { file }));
+    }
     let created = quorate_disk::DirectoryLock::new(directory).map_err(Error::setup)?;
-    let written = quorate_disk::replace_file(directory, NAME_FILE, format!("{name}\n").as_bytes());
+    let written = quorate_disk::replace_file(directory, NAME_FILE, content.as_bytes());
     drop(created);
     written.map_err(|error| Error::setup(format!("cannot write in {}: {error}", directory.display())))
+}
+
+/// A file that a replica would overwrite or delete, in a directory that no replica has claimed. `content` is
+/// that of the missing [`NAME_FILE`].
+fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
+    // An interrupted claim leaves a part of the content in the spare file, and a complete one leaves zeros.
+    let spare = directory.join(format!("{NAME_FILE}.new"));
+    let is_own = |(at, byte): (usize, &u8)| *byte == 0 || content.get(at) == Some(byte);
+    match std::fs::read(&spare) {
+        Ok(bytes) if bytes.is_empty() => {}
+        Ok(bytes) if bytes.iter().enumerate().all(is_own) => return None,
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Ok(_) | Err(_) => return Some(spare),
+    }
+    if matches!(read_identity(directory), Ok(Some(_))) {
+        return None;
+    }
+    let is_needed = |name: &str| {
+        name.strip_suffix(".new").unwrap_or(name) == IDENTITY_FILE || name == PREVIOUS_STATE || is_state(name)
+    };
+    let mut entries = std::fs::read_dir(directory).ok()?.flatten();
+    entries.find(|entry| entry.file_name().to_str().is_some_and(is_needed)).map(|entry| entry.path())
 }
 
 /// Checks that a directory has no data of another application. Returns whether it names this one.

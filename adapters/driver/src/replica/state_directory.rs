@@ -13,6 +13,8 @@ use crate::storage::body::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
 const NO_STATE: u8 = 0;
+/// The directory with the state of the node's last identity.
+pub(super) const PREVIOUS_STATE: &str = "state-previous";
 
 type Applied<S> = (<S as StateMachine>::Command, <S as StateMachine>::Reply);
 
@@ -21,15 +23,19 @@ pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -
     data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
 }
 
+/// Returns true if a name begins like that of a [`state_directory`].
+pub(super) fn is_state(name: &str) -> bool {
+    let cluster = name.strip_prefix("state-").and_then(|rest| rest.get(..16));
+    cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok())
+}
+
 /// Keeps the state of the node's last identity as `state-previous`, and deletes an earlier one.
 pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {
     let Some(data) = current.parent() else { return Ok(()) };
-    let previous = data.join("state-previous");
+    let previous = data.join(PREVIOUS_STATE);
     for entry in fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()? {
         let (name, path) = (entry.file_name(), entry.path());
-        let cluster = name.to_str().and_then(|name| name.strip_prefix("state-")?.get(..16));
-        let is_state = cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok());
-        if is_state && path.is_dir() && path != current {
+        if name.to_str().is_some_and(is_state) && path.is_dir() && path != current {
             if previous.exists() {
                 fs::remove_dir_all(&previous)?;
             }

@@ -42,6 +42,36 @@ async fn wrong_settings_are_refused_at_the_start() {
 }
 
 #[tokio::test]
+async fn directory_is_refused_if_a_foreign_file_would_be_lost() {
+    let machines = Machines::new();
+    let directory = machines.directory(0);
+    std::fs::create_dir_all(directory.join("lost+found")).expect("there is space");
+    for name in ["mark", "reserve", "application.new", "identity.json", "identity.json.new", "state-previous"]
+    {
+        let file = directory.join(name);
+        std::fs::write(&file, "precious").expect("there is space");
+        let text = format!("{name} is not a file of quorate");
+        assert_says(machines.unlisted::<List>(0).alone().start().await, ErrorKind::Setup, &text);
+        assert_eq!(std::fs::read(&file).expect("it is kept"), b"precious");
+        std::fs::remove_file(file).expect("it exists");
+        assert_eq!(std::fs::read_dir(&directory).expect("it exists").count(), 1, "nothing is added");
+    }
+}
+
+#[tokio::test]
+async fn interrupted_claim_and_unrelated_files_do_not_prevent_a_start() {
+    let machines = Machines::new();
+    for (at, spare) in ["", "Li", "List\n", "\0\0\0\0\0\0"].into_iter().enumerate() {
+        let directory = machines.directory(at);
+        std::fs::create_dir_all(directory.join("lost+found")).expect("there is space");
+        for (name, content) in [("application.new", spare), ("lock", ""), ("state-machine.toml", "x")] {
+            std::fs::write(directory.join(name), content).expect("there is space");
+        }
+        kill(ready(machines.unlisted::<List>(at).alone()).await).await;
+    }
+}
+
+#[tokio::test]
 async fn node_of_another_application_does_not_join() {
     let machines = Machines::new();
     let first = ready(machines.unlisted::<List>(0).init().expect("it is empty")).await;
