@@ -123,12 +123,11 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         }
     }
 
-    /// Lists the first nodes of the cluster, or any of its running ones, in any order. A cluster has up to
-    /// 15.
+    /// Lists the first nodes of the cluster, or any of its running ones, each once and in any order. A
+    /// cluster has up to 15.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes = addresses.into_iter().map(Into::into).collect();
         self.nodes.sort();
-        self.nodes.dedup();
         self
     }
 
@@ -269,6 +268,10 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             |address: &&String| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if let Some(wrong) = self.nodes.iter().chain([&self.address]).find(|address| !has_port(address)) {
             return Err(Error::setup(format!("'{wrong}' is not an address: write it as HOST:PORT")));
+        } else if let Some([twice, _]) = self.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(Error::setup(format!(
+                "`cluster` lists {twice} twice: give each node its own address"
+            )));
         } else if self.is_alone && !self.nodes.is_empty() {
             return Err(Error::setup("a node cannot be `alone` and have a `cluster`: remove one of the two"));
         } else if !self.is_alone && ["0.0.0.0:", "[::]:"].iter().any(|any| self.address.starts_with(any)) {

@@ -25,6 +25,7 @@ async fn wrong_settings_are_refused_at_the_start() {
         (at("localhost").alone(), "write it as HOST:PORT"),
         (at("0.0.0.0:7501").cluster([address]), "pass 0.0.0.0:7501 to `listen`"),
         (machines.unlisted(1), "list them in `cluster`, or call `alone` or `init`"),
+        (machines.unlisted(1).cluster([1, 0, 1].map(|at| &machines.addresses[at])), "twice"),
         (machines.builder(1).alone(), "remove one of the two"),
         (machines.unlisted(1).alone().tls(machines.directory(7)), "ca.crt does not exist"),
         (machines.unlisted(0), "in use"),
