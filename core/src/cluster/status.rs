@@ -151,7 +151,8 @@ impl fmt::Display for Problem {
                  listed nodes, or has to be created explicitly",
             ),
             Self::Unanswered => f.write_str(
-                "no member has answered this node: check that they run, and that they can reach its address",
+                "no member has accepted this node: check that they run the same application, and that they \
+                 can reach its address",
             ),
             Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),

@@ -51,7 +51,7 @@ pub(super) struct Bridge<S: StateMachine> {
     deadline: Option<Timestamp>,
     now: Instant,
     /// The parts of the last status.
-    seen: (cluster::Status, Option<NodeId>),
+    seen: (cluster::Status, Option<NodeId>, Vec<(String, String)>),
     timers: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
     tasks: FuturesUnordered<BoxFuture<'static, ()>>,
 }
@@ -153,11 +153,12 @@ impl<S: StateMachine> Bridge<S> {
         (figures.raft, figures.delivered, figures.disk_state) = (raft, self.delivered.0, cluster.disk);
         figures.leader_changes += u64::from(leader.is_some() && leader != self.seen.1);
         drop(figures);
-        if (cluster, leader) == (&self.seen.0, self.seen.1) {
+        let errors = if cluster.problems.is_empty() { Vec::new() } else { self.shared.connection_errors() };
+        if (cluster, leader, &errors) == (&self.seen.0, self.seen.1, &self.seen.2) {
             return;
         }
-        (self.seen, self.is_queue_due) = ((cluster.clone(), leader), true);
-        let (status, mut published) = (Status::new(cluster, leader), lock(&self.shared.status));
+        (self.seen, self.is_queue_due) = ((cluster.clone(), leader, errors.clone()), true);
+        let (status, mut published) = (Status::new(cluster, leader, errors), lock(&self.shared.status));
         if status != *published {
             self.shared.statuses.send(status.clone());
             *published = status;

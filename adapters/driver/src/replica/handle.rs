@@ -105,7 +105,8 @@ impl<S: StateMachine> Handle<S> {
         Updates { first: Some(status.clone()), receiver: self.0.statuses.0.new_receiver(), gap: None }
     }
 
-    /// Waits without a limit until this node has joined, has caught up, and reaches a majority.
+    /// Waits without a limit until this node has joined, has caught up, and reaches a majority. Meanwhile
+    /// [`status`](Self::status) and the log say what it waits for.
     ///
     /// # Errors
     /// The node has stopped.

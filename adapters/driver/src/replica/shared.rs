@@ -187,12 +187,17 @@ impl<S: StateMachine> Shared<S> {
         full.or(snapshot_error).or_else(|| lock(&self.status).problems.first().map(ToString::to_string))
     }
 
+    /// The addresses to which this node cannot connect, each with the cause.
+    pub(super) fn connection_errors(&self) -> Vec<(String, String)> {
+        self.driver.get().map(|(_, local)| local.dial_errors()).unwrap_or_default()
+    }
+
     /// The error for a request that has timed out, with its likely causes.
     pub(super) fn unavailable(&self) -> Error {
         let problem = self.problem();
         let problem =
             problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
-        let connections = self.driver.get().into_iter().flat_map(|(_, local)| local.dial_errors());
+        let connections = self.connection_errors().into_iter();
         let connections: String = connections.map(|(peer, error)| format!("; {peer}: {error}")).collect();
         Error::new(
             ErrorKind::Unavailable,

@@ -26,6 +26,8 @@ pub struct Status {
     pub version: u8,
     /// What needs the attention of a person.
     pub problems: Vec<Problem>,
+    /// While there are problems: the addresses to which this node cannot connect, each with the cause.
+    pub connection_errors: Vec<(String, String)>,
 }
 
 /// A node of a cluster.
@@ -49,7 +51,11 @@ pub struct Member {
 }
 
 impl Status {
-    pub(super) fn new(cluster: &cluster::Status, leader: Option<NodeId>) -> Self {
+    pub(super) fn new(
+        cluster: &cluster::Status,
+        leader: Option<NodeId>,
+        connection_errors: Vec<(String, String)>,
+    ) -> Self {
         let members =
             cluster.nodes.iter().filter(|node| node.state != NodeState::Removed).map(|node| Member {
                 id: node.row.id,
@@ -71,11 +77,12 @@ impl Status {
             members,
             version: cluster.version,
             problems: cluster.problems.clone(),
+            connection_errors,
         }
     }
 }
 
-/// A table of the members, and the problems.
+/// A table of the members, and the problems with their likely causes.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for Member { id, address, role, state, is_live, .. } in &self.members {
@@ -90,7 +97,10 @@ impl fmt::Display for Status {
                 state.to_lowercase()
             )?;
         }
-        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}"))
+        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}"))?;
+        self.connection_errors
+            .iter()
+            .try_for_each(|(peer, error)| writeln!(f, "cannot connect to {peer}: {error}"))
     }
 }
 

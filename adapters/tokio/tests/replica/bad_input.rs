@@ -6,7 +6,7 @@ use quorate::{EntryMeta, State};
 use quorate_tokio::{Error, ErrorKind, Locks, MemoryDisk, Replica};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{List, Machines, kill, numbers, ready, within};
+use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
 
 #[track_caller]
 fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
@@ -83,6 +83,8 @@ async fn node_of_another_application_does_not_join() {
         while !other.health().await.expect_err("it is refused").to_string().contains("another application") {}
     })
     .await;
+    let status = status_where(&other, |status| status.to_string().contains("runs another application")).await;
+    assert!(!status.to_string().contains("no member has answered"), "{status}");
     assert_eq!(first.status().members.len(), 1);
 }
 
