@@ -196,6 +196,19 @@ impl<R: Read> Read for DecryptedFile<R> {
     }
 }
 
+/// Fails at the end of the file. The decoder never reads beyond a whole frame, and would take an
+/// `UnexpectedEof` between two of its blocks for the end mark, without checking the checksum.
+struct WholeFrame<R>(R);
+
+impl<R: Read> Read for WholeFrame<R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(bytes)? {
+            0 if !bytes.is_empty() => Err(io::Error::new(ErrorKind::InvalidData, "it is truncated")),
+            read => Ok(read),
+        }
+    }
+}
+
 /// Opens the blocks of a backup.
 ///
 /// # Errors
@@ -204,7 +217,7 @@ pub fn open_blocks<'f, F: Read + 'f>(
     file: F,
     key: Option<&BackupKey>,
 ) -> io::Result<BlockReader<impl Read + use<'f, F>>> {
-    Ok(BlockReader::new(FrameDecoder::new(decrypt(file, key)?)))
+    Ok(BlockReader::new(FrameDecoder::new(WholeFrame(decrypt(file, key)?))))
 }
 
 fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<dyn Read + 'f>> {

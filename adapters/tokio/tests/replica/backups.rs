@@ -33,7 +33,7 @@ async fn unusable_backup_is_refused_and_leaves_the_directory_empty() {
     assert!(refusal("Other", None).contains("no backup of the application 'Other'"));
     assert!(refusal("List", Some(&KEY)).contains("not encrypted"));
     let bytes = std::fs::read(&file).expect("it exists");
-    for length in [0, 20, bytes.len() - 1] {
+    for length in [0, 20].into_iter().chain(bytes.len() - 12..bytes.len()) {
         std::fs::write(&file, &bytes[..length]).expect("there is space");
         assert!(refusal("List", None).contains("truncated"), "{}", refusal("List", None));
     }
