@@ -127,6 +127,8 @@ struct Applier<'s, S: StateMachine> {
     directory: Option<PathBuf>,
     /// Also `None` if a snapshot has vanished while it was loaded. A later one follows then.
     open: Option<OpenState<S>>,
+    /// The node has had a state before, maybe under another ID.
+    has_opened: bool,
     last_reply: Option<(Index, S::Reply)>,
     replies: Vec<Reply<S>>,
     /// Readers that wait for a change.
@@ -147,6 +149,7 @@ impl<'s, S: StateMachine> Applier<'s, S> {
             snapshots,
             directory,
             open,
+            has_opened: false,
             last_reply,
             waiting,
             replies: Vec::new(),
@@ -233,9 +236,11 @@ impl<'s, S: StateMachine> Applier<'s, S> {
                 (self.open, self.deadline, self.last_reply) = (None, None, None);
                 directory.as_deref().map_or(Ok(()), set_aside_others)?;
                 self.open = directory.as_deref().map(OpenState::open).transpose()?;
-                if std::mem::replace(&mut self.directory, directory).is_some() {
+                // A state that is only closed skips nothing: the node may end instead of getting a new ID.
+                if directory.is_some() && std::mem::replace(&mut self.has_opened, true) {
                     self.shared.changes.send(Change::Skipped);
                 }
+                self.directory = directory;
             }
             (Job::Restore(_, last), Some(open)) if last <= open.applied => {}
             (Job::Restore(snapshot, _), _) => self.restore(snapshot)?,

@@ -80,6 +80,15 @@ async fn node_heals_after_losing_its_disk_and_a_new_machine_replaces_another() {
 }
 
 #[tokio::test]
+async fn changes_of_a_removed_node_end_without_a_gap() {
+    let machines = Machines::new();
+    let nodes = machines.three::<List>().await;
+    let mut changes = nodes[2].changes();
+    nodes[0].remove(&machines.addresses[2]).await.expect("it is a member");
+    assert_eq!(within(changes.next()).await, None);
+}
+
+#[tokio::test]
 async fn leader_hands_over_when_it_shuts_down() {
     let machines = Machines::new();
     let nodes = machines.three::<List>().await;
