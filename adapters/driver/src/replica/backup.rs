@@ -81,8 +81,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// cluster.
     ///
     /// # Errors
-    /// The directory is not empty, or the file is damaged, has another key, or belongs to another
-    /// application.
+    /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or
+    /// belongs to another application.
     pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
         let file = file.as_ref();
         let explain = |error| backup::explain(file, &error);
@@ -115,8 +115,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// although they were answered.
     ///
     /// # Errors
-    /// The own directory is not empty, or one of the others is in use, is damaged, or belongs to another
-    /// cluster.
+    /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
+    /// damaged, or belongs to another cluster.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
         self.begin_cluster(|builder| {
             let survivors =
@@ -162,6 +162,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
                 self.directory.display()
             )));
         }
+        self.check_start()?;
         claim_directory(&self.directory, &self.name)?;
         let Err(error) = fill(&self) else { return Ok(self) };
         entries().for_each(|entry| {

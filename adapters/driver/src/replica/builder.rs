@@ -19,8 +19,8 @@ use super::{Error, Handle, StateMachine};
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::{
-    DiskStorage, Endpoint, IDENTITY_FILE, Limits, OpenStorage, Setup, Storage, StorageError, random_seed,
-    read_identity,
+    DiskStorage, Endpoint, IDENTITY_FILE, Limits, OpenStorage, Setup, StartError, Storage, StorageError,
+    random_seed, read_identity,
 };
 
 /// The file in a data directory that names its application.
@@ -63,6 +63,9 @@ pub trait Runtime: 'static {
     /// What [`Builder::start`] returns.
     type Start<S: StateMachine>;
 
+    /// The driver binds [`Prepared::listen`].
+    const LISTENS: bool = true;
+
     /// Starts the node, or passes the error on.
     fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S>;
 }
@@ -93,6 +96,8 @@ pub enum WithoutIo {}
 
 impl Runtime for WithoutIo {
     type Start<S: StateMachine> = Result<(Handle<S>, Endpoint<Log>), Error>;
+
+    const LISTENS: bool = false;
 
     fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S> {
         let Prepared { setup, open, handle, .. } = prepared?;
@@ -203,11 +208,13 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
 
     /// Begins a new cluster in the directory, with this node as its only member. Others can then join it.
     /// Call this when a person asks for it, and not at each start: a node that has lost its disk would begin
-    /// a second cluster.
+    /// a second cluster. Call it after the other settings.
     ///
     /// # Errors
-    /// The directory has data, or cannot be written.
+    /// The directory has data or cannot be written, the port is in use, or a certificate or a setting is not
+    /// valid.
     pub fn init(mut self) -> Result<Self, Error> {
+        self.check_start()?;
         claim_directory(&self.directory, &self.name)?;
         let identity = first_identity(&self.address, S::VERSION);
         match &mut self.storage {
@@ -229,12 +236,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     fn prepare(mut self) -> Result<Prepared<S>, Error> {
         let config = self.config()?;
         #[cfg(feature = "tls")]
-        let tls = self.certificates.as_deref().map(|directory| {
-            let tls = Tls::open(directory).map_err(Error::setup)?;
-            tls.check_address(&self.address).map(|()| tls).map_err(Error::setup)
-        });
-        #[cfg(feature = "tls")]
-        let tls = tls.transpose()?;
+        let tls = self.open_tls()?;
         claim_directory(&self.directory, &self.name)?;
 
         let mut machine = log::settings(self.election_timeout, S::IS_DURABLE);
@@ -261,6 +263,32 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             tls,
             handle: Handle(shared),
         })
+    }
+
+    /// Fails if the start would. A new cluster fills the directory, after which it cannot be begun again.
+    pub(super) fn check_start(&self) -> Result<(), Error> {
+        self.config()?;
+        #[cfg(feature = "tls")]
+        self.open_tls()?;
+        if !R::LISTENS || self.listener.is_some() {
+            return Ok(());
+        }
+        let address = self.listen.as_ref().unwrap_or(&self.address);
+        match TcpListener::bind(address) {
+            Err(source) if source.kind() == ErrorKind::AddrInUse => {
+                Err(StartError::Listen { address: address.clone(), source }.into())
+            }
+            // The directory may be meant for a host with other addresses.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    #[cfg(feature = "tls")]
+    fn open_tls(&self) -> Result<Option<Arc<Tls>>, Error> {
+        let Some(directory) = &self.certificates else { return Ok(None) };
+        let tls = Tls::open(directory).map_err(Error::setup)?;
+        tls.check_address(&self.address).map_err(Error::setup)?;
+        Ok(Some(tls))
     }
 
     fn config(&self) -> Result<Config, Error> {

@@ -1,5 +1,7 @@
 //! Backups, and new clusters from them or from surviving nodes.
 
+use quorate_tokio::Replica;
+
 use crate::durable::{Sum, add};
 use crate::nodes::{List, Machines, kill, numbers, ready};
 
@@ -73,4 +75,21 @@ async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
     kill(node).await;
     let recovered = ready(machines.unlisted(1).recover([machines.directory(0)]).expect("it is intact")).await;
     assert!(numbers(&recovered).await.into_iter().eq(0..50));
+}
+
+#[tokio::test]
+async fn new_cluster_can_be_begun_again_after_its_port_was_in_use() {
+    let machines = Machines::new();
+    let (node, file) =
+        (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));
+    node.backup(&file, None).await.expect("there is space");
+    // `machines` has bound all ports.
+    let unbound = |at: usize| Replica::<List>::at(&machines.addresses[at], machines.directory(at));
+    for refused in [unbound(1).init(), unbound(2).restore(&file, None)] {
+        let error = refused.expect_err("the port is in use").to_string();
+        assert!(error.contains("stop the process that has this port"), "{error}");
+    }
+    let _first = ready(machines.unlisted::<List>(1).init().expect("it is still empty")).await;
+    let _restored =
+        ready(machines.unlisted::<List>(2).restore(&file, None).expect("it is still empty")).await;
 }
