@@ -3,7 +3,7 @@
 use quorate_tokio::Replica;
 
 use crate::durable::{Sum, add};
-use crate::nodes::{List, Machines, kill, numbers, ready};
+use crate::nodes::{List, Machines, kill, numbers, ready, within};
 
 const KEY: [u8; 32] = [7; 32];
 
@@ -20,6 +20,18 @@ async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
     assert_eq!(numbers(&ready(new.builder(3)).await).await, [1, 3]);
     let used = new.unlisted::<List>(0).restore(&file, Some(&KEY)).expect_err("it has data");
     assert!(used.to_string().contains("is not empty"), "{used}");
+}
+
+#[tokio::test]
+async fn listed_node_joins_a_new_cluster_without_its_own_address() {
+    let machines = Machines::new();
+    let first = ready(machines.builder::<List>(0).init().expect("it is empty")).await;
+    first.command(1).await.expect("it runs");
+    let listed = machines.builder::<List>(1).start().await.expect("it starts");
+    let error = within(listed.stopped()).await.expect_err("it replaces no member");
+    assert!(error.to_string().contains("leaving its own address out"), "{error}");
+    kill(ready(machines.unlisted::<List>(1).cluster([&machines.addresses[0]])).await).await;
+    assert_eq!(numbers(&ready(machines.builder(1)).await).await, [1]);
 }
 
 #[tokio::test]
