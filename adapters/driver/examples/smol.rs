@@ -15,7 +15,7 @@ impl quorate::State for Counter {
     type Reply = u64;
 
     fn apply(&mut self, _: quorate::EntryMeta, amount: &u64) -> u64 {
-        self.0 += amount;
+        self.0 = self.0.saturating_add(*amount);
         self.0
     }
 }
