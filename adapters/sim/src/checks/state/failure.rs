@@ -87,11 +87,10 @@ impl Failure {
         let detail = format!("{detail}{}", advice(invariant));
         let input = commands::encode(&flaw.steps);
         let (application, bytes) = (origin.application, input.escape_ascii());
-        let invariant_call = copies
-            .invariants
-            .iter()
-            .find(|(name, _)| name == invariant)
-            .map(|(name, _)| format!(".invariant({name:?}, holds)"));
+        let invariant_call =
+            copies.invariants.iter().find(|(name, _)| name == invariant).map(|(name, _)| {
+                format!(".invariant({name:?}, |_state| todo!(\"copy the condition here\"))")
+            });
         let test = report::as_test(&format!(
             "quorate_sim::check::<{application}>(){}.replay(b\"{bytes}\");",
             invariant_call.unwrap_or_default()
