@@ -162,6 +162,29 @@ fn field_that_the_snapshot_forgets_is_named() {
     assert!(failure.to_string().contains("state.skipped is 1 at n1, and 0 at n2"), "{failure}");
 }
 
+/// Postcard cannot decode this without its text.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Note {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    text: String,
+}
+
+impl State for Note {
+    type Command = String;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, text: &String) {
+        self.text.clone_from(text);
+    }
+}
+
+#[test]
+fn attribute_that_postcard_cannot_read_back_is_named() {
+    let text = check::<Note>().find().expect("the mistake is found").to_string();
+    assert!(text.contains("`text`: remove `#[serde(skip_serializing_if)]`"), "{text}");
+    assert!(!text.contains("`compare`"), "{text}");
+}
+
 #[test]
 fn cache_may_differ_if_it_is_not_compared() {
     checker::<CACHE>().compare(|seats| (seats.guests.clone(), seats.tickets)).seeds(2);

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 pub(super) const DETERMINISTIC: &str = "the application is deterministic";
 pub(super) const WHOLE_SNAPSHOT: &str = "a snapshot contains the whole state";
+const READABLE_SNAPSHOT: &str = "a snapshot can be read back";
 pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
 
 /// After this time, a clock that counts seconds has moved.
@@ -111,9 +112,13 @@ impl<A: Application> Copies<A> {
             Ok(second) => second,
             // The first copy has survived these commands.
             Err(Flaw { broken, steps, mut copies }) => {
+                copies.insert(0, first[..=steps.len()].to_vec());
+                // No second state exists that could differ from the first.
+                if broken.invariant == READABLE_SNAPSHOT {
+                    return Some(Flaw { broken, steps, copies });
+                }
                 let detail =
                     format!("only the second copy violates \"{}\": {}", broken.invariant, broken.detail);
-                copies.insert(0, first[..=steps.len()].to_vec());
                 return Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps, copies });
             }
         };
@@ -223,10 +228,14 @@ fn apply<A: Application>(
 }
 
 fn restarted<A: Application>(copy: &A) -> Result<A, BrokenInvariant> {
-    let (mut bytes, unreadable) =
-        (Vec::new(), |error: String| BrokenInvariant::new("a snapshot can be read back", error));
-    copy.write_snapshot(&mut bytes).map_err(|_| unreadable("postcard cannot encode the state".into()))?;
-    A::restore(&bytes).map_err(|error| unreadable(format!("postcard cannot decode it: {error}")))
+    let mut bytes = Vec::new();
+    copy.write_snapshot(&mut bytes).ok().and_then(|()| A::restore(&bytes).ok()).ok_or_else(|| {
+        // The check of a node names the attribute of serde.
+        let checked =
+            codec::check_readable(&|sink| copy.write_snapshot(sink), &|bytes| A::restore(bytes).is_ok());
+        let cause = checked.err().unwrap_or(codec::EncodingError::Undecodable);
+        BrokenInvariant::new(READABLE_SNAPSHOT, format!("postcard cannot store the state, because {cause}"))
+    })
 }
 
 /// Names the first part in which two `Debug` texts differ, if they do.
