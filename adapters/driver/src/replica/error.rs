@@ -96,6 +96,11 @@ impl From<StopReason> for Error {
             StopReason::Rejected(Rejection::UnknownAddress) => {
                 Self::new(ErrorKind::Stopped, format!("{reason} by leaving its own address out of `cluster`"))
             }
+            // Only `alone` sets this limit.
+            StopReason::Rejected(Rejection::TooManyMembers(1)) => Self::new(
+                ErrorKind::Stopped,
+                "the listed node runs `alone`, so no other can join it: restart it without that setting",
+            ),
             _ => Self::new(ErrorKind::Stopped, reason),
         }
     }

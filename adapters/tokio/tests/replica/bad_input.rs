@@ -88,6 +88,18 @@ async fn node_of_another_application_does_not_join() {
     assert_eq!(first.status().members.len(), 1);
 }
 
+#[tokio::test]
+async fn node_joins_only_after_the_first_is_no_longer_alone() {
+    let machines = Machines::new();
+    let first = ready(machines.unlisted::<List>(0).alone()).await;
+    let second = || machines.unlisted::<List>(1).cluster([&machines.addresses[0]]);
+    let refused = second().start().await.expect("it starts");
+    assert_says(within(refused.stopped()).await, ErrorKind::Stopped, "runs `alone`");
+    kill(first).await;
+    let _first = ready(machines.unlisted::<List>(0)).await;
+    assert_eq!(ready(second()).await.status().members.len(), 2);
+}
+
 /// Divides a number by each command. The first release panics at zero.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Quotients<const IS_FIXED: bool>(Vec<u32>);
