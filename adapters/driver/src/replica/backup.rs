@@ -206,6 +206,9 @@ struct Survivor {
 
 impl Survivor {
     fn read(directory: &Path, name: &str) -> Result<Self, StateError> {
+        if !directory.is_dir() {
+            return Err(format!("there is no directory {}: check the path", directory.display()).into());
+        }
         check_directory(directory, name)?;
         let unreadable = |error| format!("cannot read {}: {error}", directory.display());
         let reader = DiskReader::open(directory).map_err(unreadable)?;

@@ -77,6 +77,13 @@ async fn survivor_with_the_longest_log_begins_a_new_cluster() {
     }
 }
 
+#[test]
+fn missing_directory_of_a_survivor_is_named() {
+    let machines = Machines::new();
+    let error = machines.unlisted::<List>(0).recover([machines.directory(1)]).expect_err("it is missing");
+    assert!(error.to_string().ends_with("check the path"), "{error}");
+}
+
 #[tokio::test]
 async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
     let machines = Machines::new();
