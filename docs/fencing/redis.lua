@@ -1,6 +1,6 @@
 -- Sets a key, unless a later holder of the lock has set it:
 --
---     EVAL (this script) 2 report report:token 33 text
+--     EVAL (this script) 2 report:text report:token 33 text
 --
 -- The second key contains the highest fencing token that the first one has seen.
 local highest = tonumber(redis.call('GET', KEYS[2]) or 0)

@@ -168,10 +168,9 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.first_time_of_day()
     }
 
-    /// Returns true if a key is a lock, or becomes one if a prepared transaction commits.
-    #[must_use]
-    pub fn is_lock(&self, key: &[u8]) -> bool {
-        self.store.get(key).is_some_and(StoredValue::is_fenced) || self.prepared.creates_lock(key)
+    /// Returns true if a key exists, or will if a prepared transaction commits.
+    pub(crate) fn may_exist(&self, key: &[u8]) -> bool {
+        self.store.get(key).is_some() || self.prepared.puts(key)
     }
 
     /// The locks that expire, among the first `max_keys` keys: each with its fencing token and its deadline.
@@ -359,15 +358,16 @@ impl<I: StoreView> Executor<'_, I> {
     }
 }
 
-/// The limit that has refused a write. Unlike an error such as a wrong type, it fails the whole transaction:
-/// the client could not foresee it.
+/// The limit or the lock that has refused a write. Unlike an error such as a wrong type, it fails the whole
+/// transaction: the client could not foresee it.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
-    use OperationError::{CollectionTooLarge, Full, StreamTooLong, TooMuchWork, ValueTooLong};
+    use OperationError::{CollectionTooLarge, Full, HeldBySession, StreamTooLong, TooMuchWork, ValueTooLong};
     match (operation, reply) {
         (
             Operation::Write(_),
             OperationReply::Error(
-                error @ (Full | ValueTooLong | CollectionTooLarge | StreamTooLong | TooMuchWork),
+                error @ (Full | ValueTooLong | CollectionTooLarge | StreamTooLong | TooMuchWork
+                | HeldBySession),
             ),
         ) => Some(*error),
         _ => None,

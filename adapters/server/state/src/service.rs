@@ -5,8 +5,8 @@
 //! Transactions across groups access the keyspace only. Each command of the other tables is atomic by itself
 //! and changes no key.
 //!
-//! A name has one holder. Clients of Redis take a lock by creating a key if it is absent, and others take it
-//! with a session. While a name is held in one way, the other one fails.
+//! A name has one holder. Clients of Redis take a lock by creating a key, with any command, and others take
+//! it with a session. So a name is never a key and the lock of a session at the same time.
 
 use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
@@ -197,6 +197,12 @@ impl quorate::Command for Command {
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>
     Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
+    /// Returns true if a key keeps sessions from the lock with this name.
+    #[must_use]
+    pub fn is_key(&self, name: &[u8]) -> bool {
+        self.keyspace.may_exist(name) && !is_reserved(name)
+    }
+
     /// The digest of a part of the state. The parts take turns with `round`.
     fn digest(&self, round: u64) -> u64 {
         let mut digester = Digester::default().number(self.keyspace.digest(round));
@@ -219,13 +225,19 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 }
 
-/// Returns true if a session holds the lock with this name, or its delay has not passed.
+/// Returns true if no key with this name can be created: a session holds the lock, or its delay has not
+/// passed.
 #[must_use]
 pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
     locks: &LockTable<SESSIONS, LOCKS, WAITERS>,
     name: &[u8],
 ) -> bool {
-    Name::new(name).is_some_and(|name| !locks.holders(&name).is_empty())
+    Name::new(name).is_some_and(|name| !locks.holders(&name).is_empty()) && !is_reserved(name)
+}
+
+/// Returns true for the names of the server's own keys and locks. No client can keep the server from them.
+fn is_reserved(name: &[u8]) -> bool {
+    name.strip_prefix(b"\0").unwrap_or(name).starts_with(b"quorate:")
 }
 
 /// Rows of the lock table and the saga table for each digest.
@@ -260,9 +272,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             }
             Command::Lock(command) => {
                 // Rule service.name.session: No session gets a lock while its name is held as a key.
-                if command.acquires().is_some_and(|(session, name)| {
-                    self.locks.client(session).is_some() && self.keyspace.is_lock(name)
-                }) {
+                if command
+                    .acquires()
+                    .is_some_and(|(session, name)| self.locks.client(session).is_some() && self.is_key(name))
+                {
                     return Reply::HeldAsKey;
                 }
                 Reply::Lock(self.locks.apply(now, command))

@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let mut store = redis::Client::open(store.as_str())?.get_connection()?;
     let lock = Client::connect(nodes.split(','))?.lock("report")?;
-    let keys = ["report", "report:token"];
+    // The store may be this cluster, where a key cannot have the name of the lock.
+    let keys = ["report:text", "report:token"];
     let () = redis::cmd("EVAL")
         .arg(SET_WITH_TOKEN)
         .arg(keys.len())

@@ -286,6 +286,7 @@ fn nested(parts: &mut impl Iterator<Item = ReplyPart>, depth: usize) -> Option<V
 pub(crate) fn refusal_error(refused: OperationError) -> Value {
     let kind = match refused {
         OperationError::Full => "OOM",
+        OperationError::HeldBySession => "LOCKED",
         OperationError::WrongType => "WRONGTYPE",
         OperationError::NoGroup => "NOGROUP",
         OperationError::GroupExists => "BUSYGROUP",

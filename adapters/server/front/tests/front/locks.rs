@@ -143,3 +143,50 @@ fn session_waits_for_a_name_that_is_held_as_a_key() {
     assert!(parse_token(&ann.request(&format!("LOCK.ACQUIRE {session} backup"))) > before);
     assert!((1_000..1_200).contains(&server.now().since(start).as_millis()));
 }
+
+/// Requests of which the last one creates the key `backup`.
+const CREATIONS: [&[&str]; 14] = [
+    &["SET backup bob"],
+    &["MSET other bob backup bob"],
+    &["INCR backup"],
+    &["APPEND backup bob"],
+    &["HINCRBY backup bob 1"],
+    &["HSETNX backup bob 1"],
+    &["ZADD backup 1 bob"],
+    &["XGROUP CREATE backup bob $ MKSTREAM"],
+    &["COPY list backup"],
+    &["RENAMENX list backup"],
+    &["LMOVE list backup LEFT LEFT"],
+    &["WATCH backup", "MULTI", "DEL list", "SET backup bob PX 60000", "EXEC"],
+    &["EVAL redis.call('del','list');redis.pcall('hset',KEYS[1],'bob',1) 1 backup"],
+    &["EVAL redis.call('del','list');redis.call('set','backup','bob') 0"],
+];
+
+#[test]
+fn name_is_never_a_key_and_the_lock_of_a_session() {
+    for groups in [1, 4] {
+        let server = Standalone::new(groups);
+        let (mut ann, session) = open_session(&server, 1, 60_000);
+        let (mut bob, acquire) = (TestClient::connect(&server), format!("LOCK.ACQUIRE {session} backup 0"));
+        for requests in CREATIONS {
+            bob.pipeline(&["DEL backup list other", "RPUSH list bob"]);
+            let token = parse_token(&ann.request(&acquire));
+            let replies = bob.pipeline(requests);
+            assert!(replies[requests.len() - 1].starts_with("LOCKED"), "{requests:?}: {replies:?}");
+            bob.assert_replies(&[("EXISTS backup other", "0"), ("LLEN list", "1")]);
+
+            ann.assert_replies(&[(&format!("LOCK.RELEASE {session} backup {token}"), "1")]);
+            bob.pipeline(requests);
+            assert_eq!(ann.request(&acquire), "nil", "{requests:?}");
+        }
+    }
+}
+
+#[test]
+fn lock_does_not_keep_the_server_from_its_own_keys() {
+    let server = Standalone::new(1);
+    let (mut ann, session) = open_session(&server, 1, 60_000);
+    let acquire = format!("LOCK.ACQUIRE {session} quorate:events 0");
+    let token = parse_token(&ann.request(&acquire));
+    ann.assert_replies(&[("CONFIG SET notify-keyspace-events KA", "OK"), (&acquire, &token.to_string())]);
+}

@@ -260,6 +260,7 @@ impl<I: StoreView> Executor<'_, I> {
         let after: u64 = last.iter().map(|(key, value)| entry_bytes(key, value.len())).sum();
         let old = |key: &Blob| self.store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
         let previous: u64 = last.keys().map(|key| old(key)).sum();
+        last.keys().try_for_each(|key| self.check_name(key))?;
         self.check_room(after.saturating_sub(previous))?;
         for (key, value) in last {
             let before = self.previous_value(key, value);
@@ -270,11 +271,16 @@ impl<I: StoreView> Executor<'_, I> {
 
     /// Returns true if a client can take the lock with this name by creating its key.
     fn is_free(&self, key: &Blob) -> bool {
-        // Rule service.name.key: No key becomes a lock while a session holds its name.
+        self.store.get(key).is_none() && self.check_name(key).is_ok()
+    }
+
+    /// Fails if a key must not be created. Any write may be the one with which a client takes a lock.
+    fn check_name(&self, key: &Blob) -> Result<(), OperationError> {
+        // Rule service.name.key: No key is created while a session holds its name.
         if (self.is_held)(key) {
-            return false;
+            return Err(OperationError::HeldBySession);
         }
-        self.store.get(key).is_none()
+        Ok(())
     }
 
     fn deadline(&self, key: &Blob) -> Option<Deadline> {
@@ -307,6 +313,9 @@ impl<I: StoreView> Executor<'_, I> {
             return Ok(reply);
         }
         check_collection(&value)?;
+        if old.is_none() {
+            self.check_name(key)?;
+        }
         let old_bytes = old.map_or(0, |item| entry_bytes(key, item.value.len()));
         self.check_room(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
         let (created, deadline) = old.map_or((now.index, None), |item| (item.created, item.deadline));
@@ -362,6 +371,7 @@ impl<I: StoreView> Executor<'_, I> {
         let Some(item) = self.store.get(from) else { return Ok(OperationReply::Integer(0)) };
         // A token belongs to the creation of its key.
         let value = item.value.string().map_or_else(|| item.value.clone(), |bytes| bytes.clone().into());
+        self.check_name(to)?;
         let (deadline, before) = (item.deadline, self.store.get(to));
         let old_bytes = before.map_or(0, |before| entry_bytes(to, before.value.len()));
         self.check_room(entry_bytes(to, value.len()).saturating_sub(old_bytes))?;
@@ -404,6 +414,9 @@ impl<I: StoreView> Executor<'_, I> {
         deadline: Option<Deadline>,
         is_fenced: bool,
     ) -> Result<(), OperationError> {
+        if previous.is_none() {
+            self.check_name(key)?;
+        }
         // A full keyspace accepts writes that do not grow it.
         self.check_room(
             entry_bytes(key, value.len()).saturating_sub(previous.map_or(0, |before| before.bytes)),

@@ -86,6 +86,8 @@ pub enum OperationError {
     StreamTooLong,
     /// A collection is larger than [`COLLECTION_BYTES`].
     CollectionTooLarge,
+    /// The write would create a key whose name a lock session holds.
+    HeldBySession,
 }
 
 impl fmt::Display for OperationError {
@@ -128,6 +130,9 @@ impl fmt::Display for OperationError {
                     f,
                     "the collection is larger than {COLLECTION_BYTES} bytes: distribute it over several keys"
                 )
+            }
+            Self::HeldBySession => {
+                f.write_str("a session holds a lock with the name of this key: wait, or use another name")
             }
             Self::Malformed => f.write_str("DUMP payload version or checksum are wrong"),
         }

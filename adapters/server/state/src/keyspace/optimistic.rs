@@ -5,7 +5,7 @@ use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES, STATE_BYTES};
 use super::participant::is_condition_met;
 use super::store::{Deadline, StoreView, StoredValue, ValueStore, Values};
 use super::{
-    Blob, CollectionCommand, Command, Expiry, Item, ListCommand, ListMove, Operation, OperationReply,
+    Blob, CollectionCommand, Command, Expiry, IsHeld, Item, ListCommand, ListMove, Operation, OperationReply,
     Remaining, SortedSetCommand, Transaction, WriteOperation, query_within_limits, reply_bytes,
 };
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -83,7 +83,7 @@ impl OptimisticTransaction {
         self.copies.put(key, copy);
     }
 
-    /// Notes that a session holds the lock with this name, so that its key cannot become a lock.
+    /// Notes that a session holds the lock with this name, so that its key does not count as absent.
     pub fn hold(&mut self, name: Blob) {
         self.held.insert(name);
     }
@@ -133,9 +133,14 @@ impl OptimisticTransaction {
             return Ok(OperationReply::Error(OperationError::CommandTooLarge));
         }
         let Command::Write(write) = command else { unreachable!("it was made above") };
-        let is_held = &|name: &[u8]| self.held.contains(name);
-        let reply = Executor { store: &mut self.copies, limit_bytes: STATE_BYTES, is_held }
-            .execute_write(now, &write);
+        let mut execute = |is_held: IsHeld<'_>| {
+            Executor { store: &mut self.copies, limit_bytes: STATE_BYTES, is_held }.execute_write(now, &write)
+        };
+        let reply = match execute(&|name| self.held.contains(name)) {
+            // The commit refuses all writes together. An error here would let the earlier ones take effect.
+            OperationReply::Error(OperationError::HeldBySession) => execute(&|_| false),
+            reply => reply,
+        };
         // Others change nothing.
         if !matches!(reply, OperationReply::Error(_)) && is_condition_met(&write, &reply) {
             for write in self.steps(write, &reply) {

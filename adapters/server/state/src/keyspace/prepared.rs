@@ -137,13 +137,13 @@ impl PreparedTransactions {
         })
     }
 
-    /// Returns whether a prepared transaction makes the key a lock.
-    pub(super) fn creates_lock(&self, key: &[u8]) -> bool {
-        let is_lock = |(written, intent): &(Blob, WriteIntent)| {
-            **written == *key && matches!(intent, WriteIntent::Put(item) if item.is_fenced())
+    /// Returns whether a prepared transaction gives the key a value.
+    pub(super) fn puts(&self, key: &[u8]) -> bool {
+        let is_put = |(written, intent): &(Blob, WriteIntent)| {
+            **written == *key && matches!(intent, WriteIntent::Put(_))
         };
         self.conflicts(key, Mode::Shared)
-            && self.transactions.values().any(|one| one.intents.iter().any(is_lock))
+            && self.transactions.values().any(|one| one.intents.iter().any(is_put))
     }
 
     /// Adds a prepared transaction. Its keys do not expire until [`remove`](Self::remove).

@@ -150,10 +150,7 @@ impl Acquire<'_> {
             }
             let name = self.name.clone();
             if timers.now() >= recheck_at
-                || !self
-                    .node
-                    .inspect_group(self.group, move |service, _| service.keyspace.is_lock(&name))
-                    .await?
+                || !self.node.inspect_group(self.group, move |service, _| service.is_key(&name)).await?
             {
                 return Ok(None);
             }
