@@ -75,7 +75,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use events::{Classes, Observation};
 use executor::Executor;
-use limits::{REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES};
+use limits::{BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES};
 use participant::is_condition_met;
 use prepared::PreparedTransactions;
 use quorate::codec::{BufferFull, Malformed, Sink};
@@ -154,6 +154,19 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             Ok(()) => query_within_limits(&self.store, now, query),
             Err(error) => OperationReply::Error(error),
         }
+    }
+
+    /// Executes the first queries of a batch, as many as take little time together.
+    pub(crate) fn query_batch(&self, now: Timestamp, queries: &[Query]) -> Vec<OperationReply> {
+        let (mut replies, mut searched) = (Vec::with_capacity(queries.len()), 0);
+        for query in queries {
+            searched += searched_bytes(&self.store, query);
+            if searched > BATCH_SEARCHED_BYTES && !replies.is_empty() {
+                break;
+            }
+            replies.push(self.query(now, query));
+        }
+        replies
     }
 
     /// A copy of all keys, which shares them. `now` is the cluster time.
@@ -348,14 +361,20 @@ impl<I: StoreView> Executor<'_, I> {
     /// Bytes of collections that an operation may go through.
     fn searched_bytes(&self, operation: &Operation) -> usize {
         match operation {
-            Operation::Write(WriteOperation::Collection { key, command, arguments })
-            | Operation::Query(Query::Collection { key, command, arguments }) => self
+            Operation::Write(WriteOperation::Collection { key, command, arguments }) => self
                 .store
                 .get(key)
                 .map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value)),
-            Operation::Write(_) | Operation::Query(_) => 0,
+            Operation::Write(_) => 0,
+            Operation::Query(query) => searched_bytes(self.store, query),
         }
     }
+}
+
+/// Bytes of collections that a query may go through.
+fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
+    let Query::Collection { key, command, arguments } = query else { return 0 };
+    store.get(key).map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value))
 }
 
 /// The limit or the lock that has refused a write. Unlike an error such as a wrong type, it fails the whole

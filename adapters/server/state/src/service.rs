@@ -163,7 +163,7 @@ pub enum Query {
     Lock(lock_service::Query),
     /// Reads sagas.
     Saga(saga::Query<Blob>),
-    /// Executes several queries of the keyspace at one moment.
+    /// Executes the first of these queries of the keyspace at one moment, as many as cost little together.
     Batch(Vec<keyspace::Query>),
 }
 
@@ -176,8 +176,8 @@ pub enum QueryReply {
     Lock(Box<lock_service::QueryReply>),
     /// Reply of the saga table.
     Saga(Box<SagaQueryReply>),
-    /// Replies to a batch, in its order.
-    Batch(Vec<OperationReply>),
+    /// Replies to the first queries of a batch, in its order, and the other queries.
+    Batch(Vec<OperationReply>, Vec<keyspace::Query>),
 }
 
 impl quorate::Command for Command {
@@ -310,7 +310,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             Query::Lock(query) => QueryReply::Lock(Box::new(self.locks.query(now, query))),
             Query::Saga(query) => QueryReply::Saga(Box::new(self.sagas.query(now, query))),
             Query::Batch(queries) => {
-                QueryReply::Batch(queries.iter().map(|query| self.keyspace.query(now, query)).collect())
+                let replies = self.keyspace.query_batch(now, queries);
+                let rest = queries.iter().skip(replies.len()).cloned().collect();
+                QueryReply::Batch(replies, rest)
             }
         }
     }

@@ -32,7 +32,7 @@ pub(super) struct RequestInfo {
 /// The reply to a request in flight.
 pub(super) type PendingReply = BoxFuture<'static, (Value, RequestInfo)>;
 
-/// Consecutive queries of one group, which are executed at one moment.
+/// Consecutive queries of one group, which are sent together.
 #[derive(Debug, Default)]
 pub(super) struct QueryBatch {
     group: GroupId,
@@ -71,7 +71,8 @@ pub(super) enum Done {
     /// A command has its place in the order of its group.
     Submitted(PendingReply),
     Replied(Value, RequestInfo),
-    Queried(Vec<(AnswerFormat, RequestInfo)>, Result<Vec<OperationReply>, Unavailable>),
+    /// The replies to the first queries of a batch, and the other queries.
+    Queried(Vec<(AnswerFormat, RequestInfo)>, Result<(Vec<OperationReply>, Vec<Query>), Unavailable>),
     LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
     Watched(Vec<(Blob, Option<Index>)>, RequestInfo),
     Block(Value, Option<BackupStream>, RequestInfo),
@@ -262,7 +263,8 @@ impl Connection {
 
     /// Executes the queries that were collected. Returns false if there are none.
     pub(super) fn start_batch(&mut self) -> bool {
-        let QueryBatch { group, queries, formats } = mem::take(&mut self.batch);
+        let QueryBatch { group, queries, formats } = &mut self.batch;
+        let (group, queries, formats) = (*group, mem::take(queries), mem::take(formats));
         let has_queries = !queries.is_empty();
         if has_queries {
             self.begin(None, |server| async move {
@@ -297,11 +299,12 @@ impl Connection {
             }
             Done::Submitted(reply) => self.replies.push_back(reply),
             Done::Replied(value, info) => self.reply(value, info),
-            Done::Queried(formats, Ok(answers)) => {
+            Done::Queried(mut formats, Ok((answers, rest))) => {
                 formats
-                    .into_iter()
+                    .drain(..answers.len())
                     .zip(answers)
                     .for_each(|((format, info), answer)| self.reply(format.value(answer), info));
+                (self.batch.queries, self.batch.formats) = (rest, formats);
             }
             Done::Queried(formats, Err(unavailable)) => {
                 formats.into_iter().for_each(|(_, info)| self.reply(unavailable.into(), info))

@@ -23,6 +23,9 @@ const IN_FLIGHT: usize = 128;
 /// A request for the elements of a collection counts as so many: its reply takes some MiB until the client
 /// has read the earlier ones.
 const LIST_SHARE: usize = 16;
+/// A command that searches a collection counts as so many, so that two are never in flight together. Their
+/// group would apply them without a pause. A batch of queries ends by itself.
+const SEARCH_SHARE: usize = IN_FLIGHT / 2 + 1;
 /// A query counts once more for this size of its keys, so that the keys of a batch fit into a log entry if it
 /// has to lock them.
 const KEY_BYTES_PER_SHARE: usize = 4096;
@@ -34,7 +37,7 @@ pub(super) enum CallClass {
     Commands(GroupId),
     /// They are submitted one after the other, and never wait in the group.
     SagaStarts(GroupId),
-    /// They are executed as one batch.
+    /// They are sent as one batch.
     Queries(GroupId),
     /// Their order makes no difference.
     Renewals,
@@ -79,7 +82,13 @@ impl InFlight {
         if let Call::Query(_, query, _) = call {
             query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
-        let shares = if lists_elements(call) { LIST_SHARE } else { 1 + key_bytes / KEY_BYTES_PER_SHARE };
+        let shares = if matches!(call, Call::Command(_, command, _) if searches(command)) {
+            SEARCH_SHARE
+        } else if lists_elements(call) {
+            LIST_SHARE
+        } else {
+            1 + key_bytes / KEY_BYTES_PER_SHARE
+        };
         Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), shares }
     }
 
@@ -127,6 +136,22 @@ pub(super) const fn uses_cluster(call: &Call) -> bool {
         | Call::Script(_)
         | Call::Scan(_)
         | Call::Blocking(_) => true,
+    }
+}
+
+/// Returns true if a command may go through all elements of a collection.
+fn searches(command: &Command) -> bool {
+    let write_searches = |write: &WriteOperation| match write {
+        WriteOperation::Collection { command, arguments, .. } => command.searches(arguments),
+        _ => false,
+    };
+    match command {
+        Command::Write(write) => write_searches(write),
+        Command::Transaction(transaction) => transaction.operations.iter().any(|operation| match operation {
+            Operation::Write(write) => write_searches(write),
+            Operation::Query(Query::Collection { command, arguments, .. }) => command.searches(arguments),
+            Operation::Query(_) => false,
+        }),
     }
 }
 

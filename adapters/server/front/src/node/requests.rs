@@ -202,14 +202,14 @@ impl Node {
         }
     }
 
-    /// Executes several queries at one moment.
+    /// Executes the first of these queries at one moment. Returns their replies, and the other queries.
     pub(crate) async fn query_batch(
         &self,
         group: GroupId,
         queries: Vec<Query>,
-    ) -> Result<Vec<OperationReply>, Unavailable> {
+    ) -> Result<(Vec<OperationReply>, Vec<Query>), Unavailable> {
         match self.ask(group, service::Query::Batch(queries)).await? {
-            service::QueryReply::Batch(replies) => Ok(replies),
+            service::QueryReply::Batch(replies, rest) => Ok((replies, rest)),
             reply => unexpected(&reply),
         }
     }

@@ -31,6 +31,32 @@ fn only_writes_of_one_group_are_in_flight_together() {
 }
 
 #[test]
+fn pipeline_has_one_write_in_flight_that_searches_a_collection() {
+    let server = Standalone::new(1);
+    for search in ["LINSERT l BEFORE b c\r\n", "LREM l 0 b\r\n", "MULTI\r\nLPOS l b\r\nEXEC\r\n"] {
+        let mut client = TestClient::connect(&server);
+        client.request("RPUSH l a");
+        server.set_disk_hangs(true);
+        let before = entries(&server);
+        client.send_bytes(search.repeat(8).as_bytes());
+        assert_eq!(entries(&server) - before, 1, "{search}");
+        server.set_disk_hangs(false);
+        assert_eq!(entries(&server) - before, 8, "{search}");
+    }
+}
+
+#[test]
+fn reads_keep_their_order_if_their_batch_ends_early() {
+    let (mut client, large) = (TestClient::connect(&Standalone::new(1)), "x".repeat(400_000));
+    client.send_parts(&["RPUSH", "l", &large, &large, "a", "b"]);
+    assert_eq!(client.next_reply(), "4");
+    let requests = ["LPOS l a", "LPOS l b", "LINDEX l 0", "LLEN l", "LPOS l c", "RPOP l", "LPOS l b", "PING"];
+    assert!(
+        client.pipeline(&requests) == ["2", "3", &format!("{large:?}"), "4", "nil", "\"b\"", "nil", "PONG"]
+    );
+}
+
+#[test]
 fn no_request_starts_while_an_earlier_one_may_still_take_effect() {
     let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
     let mut client = TestClient::connect(&server);

@@ -68,6 +68,20 @@ impl CollectionCommand {
         }
     }
 
+    /// Returns true if the command may go through all elements to find something.
+    #[must_use]
+    pub fn searches(self, arguments: &[Blob]) -> bool {
+        match self {
+            Self::Hash(command) => command == HashCommand::Scan,
+            Self::List(command) => command.compares_elements(),
+            Self::Set(command) => command == SetCommand::Scan,
+            Self::SortedSet(command) => {
+                command == SortedSetCommand::Scan || arguments.iter().any(|argument| is(argument, "bylex"))
+            }
+            Self::Stream(_) => false,
+        }
+    }
+
     /// Returns true if clients may wait for the elements that the command adds.
     pub(super) const fn ends_waits(self) -> bool {
         match self {
@@ -109,16 +123,13 @@ pub(super) fn execute(
 
 /// Bytes of a collection that a command goes through to find something.
 pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], value: &Value) -> usize {
-    let is_linear = match command {
-        CollectionCommand::Hash(command) => command == HashCommand::Scan,
-        CollectionCommand::List(command) => command.compares_elements(),
-        CollectionCommand::Set(command) => command == SetCommand::Scan,
-        CollectionCommand::SortedSet(command) => {
-            command == SortedSetCommand::Scan || arguments.iter().any(|argument| is(argument, "bylex"))
-        }
-        CollectionCommand::Stream(_) => return value.head().len(),
-    };
-    if is_linear { value.len() } else { 0 }
+    if let CollectionCommand::Stream(_) = command {
+        value.head().len()
+    } else if command.searches(arguments) {
+        value.len()
+    } else {
+        0
+    }
 }
 
 /// Bytes that could be searched in the time in which a command has removed these elements.

@@ -21,6 +21,8 @@ pub const REPLY_BYTES: usize = 1024 * 1024;
 /// Maximum size of the collections that the commands of a transaction search, each counted for every command.
 /// Meanwhile its group does nothing else.
 pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of the collections that a batch of queries searches, unless it has only one query.
+pub(super) const BATCH_SEARCHED_BYTES: usize = 1024 * 1024;
 /// A shorter value in a reply counts as one of this length, since it takes memory too.
 pub(super) const REPLY_VALUE_BYTES: usize = 4;
 /// Default limit of a keyspace, as counted by [`Stats::bytes`](super::Stats::bytes).

@@ -278,3 +278,28 @@ fn key_expires_at_its_time_of_day_while_cluster_time_stands() {
     restored.apply(meta(4, 0), &Command::TimeOfDay(5_000));
     assert_eq!((restored.keyspace.first_time_of_day(), restored.deadline()), (None, None));
 }
+
+/// Numbers of the replies to a batch of 100 such queries, and of the queries that are left, for a list of
+/// four elements of this size.
+fn split_batch(element_bytes: usize, command: keyspace::ListCommand, argument: &str) -> (usize, usize) {
+    let (mut service, list) = (<Service>::default(), keyspace::CollectionCommand::List);
+    let push = WriteOperation::Collection {
+        key: "l".into(),
+        command: list(keyspace::ListCommand::PushBack),
+        arguments: alloc::vec![alloc::vec![0; element_bytes].into()],
+    };
+    let push = Command::Keyspace(keyspace::Command::Write(push));
+    (1..=4).for_each(|index| _ = service.apply(meta(index, 0), &push));
+    let arguments = alloc::vec![argument.into()];
+    let query = keyspace::Query::Collection { key: "l".into(), command: list(command), arguments };
+    match service.query(Timestamp::default(), &Query::Batch(alloc::vec![query; 100])) {
+        QueryReply::Batch(replies, rest) => (replies.len(), rest.len()),
+        reply => panic!("{reply:?}"),
+    }
+}
+
+#[test]
+fn batch_ends_before_it_has_searched_much() {
+    let split = [10, 100_000, 500_000].map(|bytes| split_batch(bytes, keyspace::ListCommand::Find, "x"));
+    assert_eq!(split, [(100, 0), (2, 98), (1, 99)]);
+}
