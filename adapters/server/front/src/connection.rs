@@ -4,8 +4,9 @@
 //! between the replies.
 //!
 //! While a client does not read, the connection buffers its further requests, as far as all connections have
-//! room for that. Large requests and replies need a permit of the server, too. This bounds the memory of all
-//! connections.
+//! room for that. Large requests and replies need a permit of the server, too. A query gets it before its
+//! reply is kept. Other requests cannot be repeated, so their connection ends if there is no room for
+//! their replies. This bounds the memory of all connections.
 
 mod call;
 mod dispatch;
@@ -29,7 +30,7 @@ use dispatch::{PendingReply, QueryBatch, Step};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use ordering::InFlight;
-use output::{Output, SMALL_BYTES, Share};
+use output::{Origin, Output, SMALL_BYTES, Share};
 use quorate::Instant;
 use quorate_kv::service::Pipeline;
 use server::BackupStream;
@@ -64,7 +65,7 @@ pub enum End {
     Failed,
     /// The client took too long to log in, to send a request, or to take a reply.
     TimedOut,
-    /// Other clients had all permits for large requests or replies, or this one has missed messages.
+    /// Other clients had all room for requests or replies, or this one has missed messages.
     Overloaded,
 }
 
@@ -241,6 +242,7 @@ impl Connection {
         has_moved |= self.follow_changes();
         self.take_messages(context)?;
         has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
+        self.output.reserve(&self.server.waiting_replies)?;
         if self.step.is_none() && self.output.has_room() {
             has_moved |= self.advance();
         }
@@ -279,7 +281,7 @@ impl Connection {
             subscriber
                 .take_messages()
                 .into_iter()
-                .for_each(|message| self.output.push(message, self.state.protocol()));
+                .for_each(|message| self.output.push(message, self.state.protocol(), Origin::Shared));
         }
         Ok(())
     }

@@ -188,6 +188,11 @@ impl Server {
         self.sockets.values().map(|socket| socket.connection.buffered_bytes()).max().unwrap_or(0)
     }
 
+    /// The bytes that all connections buffer together.
+    pub(crate) fn total_buffered_bytes(&self) -> usize {
+        self.sockets.values().map(|socket| socket.connection.buffered_bytes()).sum()
+    }
+
     pub(crate) fn time(&self) -> Time {
         Time { now: self.now, unix: EPOCH + Duration::from_micros(self.now.as_micros()) }
     }

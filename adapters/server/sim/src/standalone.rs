@@ -223,6 +223,12 @@ impl Standalone {
     pub fn buffered_bytes(&self) -> usize {
         self.0.borrow().server.buffered_bytes()
     }
+
+    /// The bytes that all connections buffer together.
+    #[must_use]
+    pub fn total_buffered_bytes(&self) -> usize {
+        self.0.borrow().server.total_buffered_bytes()
+    }
 }
 
 /// The socket of a client. Dropping it closes the connection.

@@ -75,7 +75,9 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use events::{Classes, Observation};
 use executor::Executor;
-use limits::{BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES};
+use limits::{
+    BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
+};
 use participant::is_condition_met;
 use prepared::PreparedTransactions;
 use quorate::codec::{BufferFull, Malformed, Sink};
@@ -156,15 +158,21 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
     }
 
-    /// Executes the first queries of a batch, as many as take little time together.
+    /// Executes the first queries of a batch, as many as take little time and memory together. These
+    /// are none if the first reply is large.
     pub(crate) fn query_batch(&self, now: Timestamp, queries: &[Query]) -> Vec<OperationReply> {
-        let (mut replies, mut searched) = (Vec::with_capacity(queries.len()), 0);
+        let (mut replies, mut searched, mut copied) = (Vec::with_capacity(queries.len()), 0, 0);
         for query in queries {
             searched += searched_bytes(&self.store, query);
             if searched > BATCH_SEARCHED_BYTES && !replies.is_empty() {
                 break;
             }
-            replies.push(self.query(now, query));
+            let reply = self.query(now, query);
+            copied += if query.shares_values() { 0 } else { memory_bytes(&reply) };
+            if copied > BATCH_REPLY_BYTES {
+                break;
+            }
+            replies.push(reply);
         }
         replies
     }
@@ -417,6 +425,14 @@ fn query_within_limits(store: &impl StoreView, now: Timestamp, query: &Query) ->
     }
 }
 
+impl Query {
+    /// Returns true if the values in the reply are those of the keyspace, and no copies.
+    #[must_use]
+    pub const fn shares_values(&self) -> bool {
+        matches!(self, Self::Get { .. } | Self::GetAll { .. })
+    }
+}
+
 fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> OperationReply {
     let get = |key: &Blob| store.get(key);
     let remaining = |item: Option<&StoredValue>| item.map_or(Remaining::Absent, |item| item.remaining(now));
@@ -474,6 +490,29 @@ pub fn cap_reply_bytes(reply: OperationReply, remaining_bytes: &mut usize) -> Op
         }
         None => OperationReply::Error(OperationError::ReplyTooLarge),
     }
+}
+
+/// Approximate size of a reply in memory, where each element is an allocation.
+fn memory_bytes(reply: &OperationReply) -> usize {
+    const ELEMENT_BYTES: usize = 64;
+    let elements = match reply {
+        OperationReply::Values(values) => values.len(),
+        OperationReply::Keys { keys, .. } => keys.len(),
+        OperationReply::Nested(parts) => parts.len(),
+        // It shares the value.
+        OperationReply::Item(_) => return 0,
+        OperationReply::Value(_)
+        | OperationReply::Done
+        | OperationReply::ConditionFailed
+        | OperationReply::Integer(_)
+        | OperationReply::Compared { .. }
+        | OperationReply::Remaining(_)
+        | OperationReply::Revision(_)
+        | OperationReply::FencingToken(_)
+        | OperationReply::Stats(_)
+        | OperationReply::Error(_) => 0,
+    };
+    reply_bytes(reply) + elements * ELEMENT_BYTES
 }
 
 /// Size of the values in a reply.

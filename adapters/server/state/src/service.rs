@@ -164,6 +164,7 @@ pub enum Query {
     /// Reads sagas.
     Saga(saga::Query<Blob>),
     /// Executes the first of these queries of the keyspace at one moment, as many as cost little together.
+    /// A query with a large reply has to be sent alone.
     Batch(Vec<keyspace::Query>),
 }
 

@@ -1,6 +1,7 @@
 //! Starts the calls of a connection, and takes their results.
 
 use super::call::{BlockingCall, Call, Hello, SplitCommand};
+use super::output::Origin;
 use super::server::BackupStream;
 use super::{Connection, Next, Server, ordering};
 use crate::acl::User;
@@ -8,6 +9,7 @@ use crate::command::{self, AnswerFormat, Order, Row, refusal_error};
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, keyspace, lock, moves, saga, scan};
 use crate::resp::{Parts, Protocol, Value};
+use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
@@ -27,6 +29,7 @@ pub(super) struct RequestInfo {
     protocol: Protocol,
     kind: RequestKind,
     received_at: Instant,
+    origin: Origin,
 }
 
 /// The reply to a request in flight.
@@ -73,6 +76,8 @@ pub(super) enum Done {
     Replied(Value, RequestInfo),
     /// The replies to the first queries of a batch, and the other queries.
     Queried(Vec<(AnswerFormat, RequestInfo)>, Result<(Vec<OperationReply>, Vec<Query>), Unavailable>),
+    /// A reply, and the permit to send it.
+    RepliedLarge(Value, Permit, RequestInfo),
     LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
     Watched(Vec<(Blob, Option<Index>)>, RequestInfo),
     Block(Value, Option<BackupStream>, RequestInfo),
@@ -120,6 +125,10 @@ impl Connection {
             protocol: self.state.protocol(),
             kind: ordering::kind(&call),
             received_at: self.received_at,
+            origin: match &call {
+                Call::Query(_, query, _) if query.shares_values() => Origin::Shared,
+                _ => Origin::Copy,
+            },
         };
         let (pipeline, caller) = (self.pipeline, || self.state.caller().cloned());
         match call {
@@ -178,9 +187,9 @@ impl Connection {
                 admin::execute(&server.node, &server.users, &server.clients, command).await
             }),
             Call::Blocking(call) => self.start_blocking(call, info),
-            Call::Push(messages) => {
-                messages.into_iter().for_each(|message| self.output.push(message, info.protocol))
-            }
+            Call::Push(messages) => messages
+                .into_iter()
+                .for_each(|message| self.output.push(message, info.protocol, Origin::Copy)),
             Call::Reply(value) => self.reply_in_turn(value, info),
             Call::Close(value) => {
                 self.reply(value, info);
@@ -274,6 +283,18 @@ impl Connection {
         has_queries
     }
 
+    /// Executes the first query of the batch alone.
+    fn start_large_query(&mut self) {
+        let QueryBatch { group, queries, formats } = &mut self.batch;
+        let (group, query, (format, info)) = (*group, queries.remove(0), formats.remove(0));
+        self.begin(None, |server| async move {
+            match server.large_query(group, query).await {
+                Ok((answer, permit)) => Done::RepliedLarge(format.value(answer), permit, info),
+                Err(unavailable) => Done::Replied(unavailable.into(), info),
+            }
+        });
+    }
+
     pub(super) fn on_done(&mut self, done: Done) {
         match done {
             Done::Prepared(parts, result) => {
@@ -300,11 +321,19 @@ impl Connection {
             Done::Submitted(reply) => self.replies.push_back(reply),
             Done::Replied(value, info) => self.reply(value, info),
             Done::Queried(mut formats, Ok((answers, rest))) => {
+                let is_large = answers.is_empty();
                 formats
                     .drain(..answers.len())
                     .zip(answers)
                     .for_each(|((format, info), answer)| self.reply(format.value(answer), info));
                 (self.batch.queries, self.batch.formats) = (rest, formats);
+                if is_large {
+                    self.start_large_query();
+                }
+            }
+            Done::RepliedLarge(value, permit, info) => {
+                self.output.permit_large_reply(permit);
+                self.reply(value, info);
             }
             Done::Queried(formats, Err(unavailable)) => {
                 formats.into_iter().for_each(|(_, info)| self.reply(unavailable.into(), info))
@@ -350,7 +379,7 @@ impl Connection {
         // Rule connection.unknown: No request begins while an earlier one may still take effect.
         self.has_unknown_outcome |= matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN"));
         self.active_at = now;
-        self.output.push(value, info.protocol);
+        self.output.push(value, info.protocol, info.origin);
     }
 
     /// Replies after the requests in flight.

@@ -20,8 +20,7 @@ const FEW_FIELDS: usize = 16;
 
 /// Maximum number of concurrent requests of a connection.
 const IN_FLIGHT: usize = 128;
-/// A request for the elements of a collection counts as so many: its reply takes some MiB until the client
-/// has read the earlier ones.
+/// A request for the elements of a collection counts as so many: its reply can take some MiB.
 const LIST_SHARE: usize = 16;
 /// A command that searches a collection counts as so many, so that two are never in flight together. Their
 /// group would apply them without a pause. A batch of queries ends by itself.

@@ -6,6 +6,7 @@ use crate::resp::{Protocol, Value};
 use crate::sync::{Permit, Semaphore, Timers};
 use bytes::{Buf, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
+use quorate_kv::keyspace::limits::BATCH_REPLY_BYTES;
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
@@ -47,16 +48,51 @@ impl Share {
 #[derive(Default)]
 pub(super) struct Output {
     /// The replies to the requests that were in flight, or one inbox of messages.
-    values: VecDeque<(Value, Protocol)>,
+    values: VecDeque<Waiting>,
+    /// Size of those that are copies, and a permit for each [`SMALL_BYTES`] beyond one batch of queries.
+    copied_bytes: usize,
+    copies: Vec<Permit>,
     bytes: BytesMut,
     /// The client has taken only a part of the bytes. No more are added until it has all.
     is_congested: bool,
     large_reply: Share,
 }
 
+/// A value that is not encoded yet.
+struct Waiting {
+    value: Value,
+    protocol: Protocol,
+    weight: usize,
+    origin: Origin,
+}
+
+/// Where the bytes of a value are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// They were made for this client.
+    Copy,
+    /// The keyspace or other subscribers have them, too.
+    Shared,
+}
+
 impl Output {
-    pub(super) fn push(&mut self, value: Value, protocol: Protocol) {
-        self.values.push_back((value, protocol));
+    pub(super) fn push(&mut self, value: Value, protocol: Protocol, origin: Origin) {
+        let weight = value.weight();
+        self.copied_bytes += if origin == Origin::Copy { weight } else { 0 };
+        self.values.push_back(Waiting { value, protocol, weight, origin });
+    }
+
+    /// Takes the permit for the next large reply.
+    pub(super) fn permit_large_reply(&mut self, permit: Permit) {
+        self.large_reply = Share::Held(permit);
+    }
+
+    /// Takes or returns permits for the values that wait. Fails if other connections have all.
+    pub(super) fn reserve(&mut self, permits: &Semaphore) -> Result<(), End> {
+        let needed = self.copied_bytes.saturating_sub(BATCH_REPLY_BYTES) / SMALL_BYTES;
+        self.copies.truncate(needed);
+        self.copies.extend((self.copies.len()..needed).map_while(|_| permits.try_acquire(1)));
+        if self.copies.len() == needed { Ok(()) } else { Err(End::Overloaded) }
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -84,11 +120,14 @@ impl Output {
         context: &mut Context<'_>,
     ) -> Result<bool, End> {
         let count = self.values.len();
-        while let Some((value, protocol)) = self.values.front().filter(|_| self.takes_bytes()) {
-            if value.weight() > SMALL_BYTES && !self.large_reply.acquire(permits, timers, context)? {
+        while let Some(Waiting { value, protocol, weight, origin }) =
+            self.values.front().filter(|_| self.takes_bytes())
+        {
+            if *weight > SMALL_BYTES && !self.large_reply.acquire(permits, timers, context)? {
                 break;
             }
             value.encode(*protocol, &mut self.bytes);
+            self.copied_bytes -= if *origin == Origin::Copy { *weight } else { 0 };
             self.values.pop_front();
         }
         Ok(self.values.len() < count)
@@ -103,6 +142,6 @@ impl Output {
     }
 
     pub(super) fn size_bytes(&self) -> usize {
-        self.bytes.len() + self.values.iter().map(|(value, _)| value.weight()).sum::<usize>()
+        self.bytes.len() + self.values.iter().map(|waiting| waiting.weight).sum::<usize>()
     }
 }

@@ -3,13 +3,15 @@
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, Users};
 use crate::admin::members;
-use crate::node::{Backup, Node, Unavailable};
+use crate::node::{Backup, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::operation::backup::freeze_groups;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
 use crate::sync::{Permit, Semaphore};
 use futures_util::stream::{BoxStream, StreamExt};
+use quorate::GroupId;
 use quorate::codec::BufferFull;
+use quorate_kv::keyspace::{OperationReply, Query};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -17,6 +19,10 @@ use std::time::Duration;
 /// Maximum number of large requests that clients send at the same time, and of large replies that they
 /// receive. Each takes up to two or four MiB.
 const MAX_LARGE: usize = 64;
+/// Maximum number of queries with large replies in flight. Each takes up to 20 MiB until it is encoded.
+const MAX_LARGE_QUERIES: usize = 8;
+/// Maximum size of the replies that wait to be encoded.
+const WAITING_BYTES: usize = 256 << 20;
 /// Maximum size of the pipelines whose clients do not read yet.
 const BACKLOGS_BYTES: usize = 128 << 20;
 
@@ -31,6 +37,9 @@ pub(crate) struct Server {
     pub(super) idle_timeout: Option<Duration>,
     pub(super) large_requests: Semaphore,
     pub(super) large_replies: Semaphore,
+    large_queries: Semaphore,
+    /// A permit for each [`SMALL_BYTES`] of the replies that wait to be encoded.
+    pub(super) waiting_replies: Semaphore,
     /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
     pub(super) backlogs: Semaphore,
     /// A copy of the state keeps old values in memory, so there is one at a time.
@@ -53,10 +62,24 @@ impl Server {
             idle_timeout,
             large_requests: Semaphore::new(MAX_LARGE),
             large_replies: Semaphore::new(MAX_LARGE),
+            large_queries: Semaphore::new(MAX_LARGE_QUERIES),
+            waiting_replies: Semaphore::new(WAITING_BYTES / SMALL_BYTES),
             backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
             backups: Semaphore::new(1),
             node,
         }
+    }
+
+    /// Executes a query whose reply is large, once there is room. Also returns the permit to send it.
+    pub(super) async fn large_query(
+        &self,
+        group: GroupId,
+        query: Query,
+    ) -> Result<(OperationReply, Permit), Unavailable> {
+        let permits = async { (self.large_replies.acquire(1).await, self.large_queries.acquire(1).await) };
+        let (permit, _in_flight) =
+            self.node.timers.timeout(REQUEST_TIMEOUT, permits).await.ok_or(Unavailable::Busy)?;
+        Ok((self.node.query(group, query).await?, permit))
     }
 
     /// Returns the next block of a backup and the rest, or null after the last one. Without a stream, begins

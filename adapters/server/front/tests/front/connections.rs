@@ -154,6 +154,39 @@ fn client_that_does_not_read_costs_bounded_memory_and_time() {
     }
 }
 
+/// A server with a list of 500 kB, and clients that send these requests and do not read.
+fn clients_that_do_not_read(count: usize, requests: &str) -> (Standalone, Vec<Socket>) {
+    let (server, element) = (Standalone::new(1), "x".repeat(500_000));
+    let mut writer = TestClient::connect(&server);
+    writer.send_parts(&["RPUSH", "l", &element]);
+    assert_eq!(writer.next_reply(), "1");
+    let clients: Vec<_> = (0..count).map(|_| server.connect()).collect();
+    for client in &clients {
+        client.set_paused(true);
+        client.send(requests.as_bytes());
+    }
+    (server, clients)
+}
+
+#[test]
+fn large_reply_to_a_query_is_kept_only_with_a_permit() {
+    for request in ["LRANGE l 0 -1\r\n", "LINDEX l 0\r\n"] {
+        let (server, clients) = clients_that_do_not_read(100, &request.repeat(8));
+        assert!(server.total_buffered_bytes() < 65 * 500_000, "{}", server.total_buffered_bytes());
+        TestClient::connect(&server).assert_replies(&[("LLEN l", "1")]);
+        clients.iter().for_each(|client| client.set_paused(false));
+        assert!(clients.iter().all(|client| client.receive().len() / 500_000 == 8));
+    }
+}
+
+#[test]
+fn replies_that_wait_are_limited_for_all_clients_together() {
+    let (server, clients) = clients_that_do_not_read(100, &"MULTI\r\nLINDEX l 0\r\nEXEC\r\n".repeat(16));
+    assert!(server.total_buffered_bytes() < 320 << 20, "{}", server.total_buffered_bytes());
+    assert_eq!([clients[0].end(), clients[99].end()], [None, Some(End::Overloaded)]);
+    TestClient::connect(&server).assert_replies(&[("LLEN l", "1")]);
+}
+
 #[test]
 fn renewal_passes_a_flood_of_writes() {
     let server = Standalone::new(1);

@@ -23,6 +23,8 @@ pub const REPLY_BYTES: usize = 1024 * 1024;
 pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of the collections that a batch of queries searches, unless it has only one query.
 pub(super) const BATCH_SEARCHED_BYTES: usize = 1024 * 1024;
+/// Maximum memory that the replies to a batch of queries take, apart from what they share with the keyspace.
+pub const BATCH_REPLY_BYTES: usize = 128 * 1024;
 /// A shorter value in a reply counts as one of this length, since it takes memory too.
 pub(super) const REPLY_VALUE_BYTES: usize = 4;
 /// Default limit of a keyspace, as counted by [`Stats::bytes`](super::Stats::bytes).

@@ -303,3 +303,9 @@ fn batch_ends_before_it_has_searched_much() {
     let split = [10, 100_000, 500_000].map(|bytes| split_batch(bytes, keyspace::ListCommand::Find, "x"));
     assert_eq!(split, [(100, 0), (2, 98), (1, 99)]);
 }
+
+#[test]
+fn batch_ends_before_its_replies_take_much_memory() {
+    let split = [10, 50_000, 500_000].map(|bytes| split_batch(bytes, keyspace::ListCommand::Get, "0"));
+    assert_eq!(split, [(100, 0), (2, 98), (0, 100)]);
+}
