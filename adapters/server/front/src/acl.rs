@@ -2,7 +2,8 @@
 //!
 //! The list is the value of a key, so all nodes have the same. Each node follows it: a change takes
 //! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
-//! majority, it executes only commands that need none.
+//! majority, it executes only commands about the connection and the state of the cluster. It cannot use its
+//! own copy of the list: a node that restarts applies its log only when it has a leader.
 
 mod access_log;
 mod caller;

@@ -1,7 +1,10 @@
 //! Logins, and the permissions of users.
 
 use crate::support::TestClient;
+use quorate_front::{Config, Front, Host, Job, Time};
 use quorate_server_sim::Standalone;
+use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 const NO_KEY: &str = "NOPERM No permissions to access a key";
@@ -313,4 +316,28 @@ fn subscriber_stays_when_its_user_gains_a_permission() {
     assert_eq!(ann.next_reply(), "[\"message\" \"news\" \"a\"]");
     admin.assert_replies(&[("ACL SETUSER ann resetchannels", "OK")]);
     assert_eq!(ann.next_reply(), "closed");
+}
+
+#[test]
+fn node_that_does_not_know_the_users_shows_no_clients_or_settings() {
+    struct WithoutMachine;
+
+    impl Host for WithoutMachine {
+        fn wake(&self) {}
+
+        fn run(&self, _: Job) {}
+    }
+
+    let (front, time) = (Front::new(Arc::new(WithoutMachine), Config::new(1), &[0; 32]), Time::default());
+    for (request, is_served) in
+        [("PING", true), ("CLIENT ID", true), ("CLIENT LIST", false), ("CONFIG GET databases", false)]
+    {
+        let (mut connection, mut context) =
+            (front.connect(time, None, None), Context::from_waker(Waker::noop()));
+        assert!(connection.poll(time, &mut context).is_pending());
+        connection.input().expect("it has room").extend(format!("{request}\r\n").bytes());
+        connection.on_received(time.now);
+        assert!(connection.poll(time, &mut context).is_pending());
+        assert_eq!(connection.output().first().is_some_and(|kind| *kind != b'-'), is_served, "{request}");
+    }
 }
