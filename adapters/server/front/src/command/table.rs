@@ -316,7 +316,7 @@ fn of_zadd(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, if (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr")) { RW } else { W });
 }
 
-/// As in Redis, a pattern needs the permission for all keys.
+/// A pattern needs the full permission for all keys.
 fn of_sort(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, R);
     for at in 3..request.len() {
