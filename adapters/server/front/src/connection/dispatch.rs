@@ -131,17 +131,20 @@ impl Connection {
             },
         };
         let (pipeline, caller) = (self.pipeline, || self.state.caller().cloned());
+        let is_listing = ordering::lists_elements(&call);
         match call {
             call if call.adds_data() && self.server.node.refuses_data() => {
                 self.reply_in_turn(Value::error(DISKS_FULL), info)
             }
             Call::Command(group, command, format) => self.begin(None, |server| async move {
                 server.node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
-                submitted(
-                    server.node.pipelined_command(group, pipeline, command).await,
-                    |reply| format.value(reply),
-                    info,
-                )
+                let submission = async {
+                    let permit =
+                        if is_listing { Some(server.admit_listing(group).boxed().await?) } else { None };
+                    let reply = server.node.pipelined_command(group, pipeline, command).await?;
+                    Ok(reply.inspect(|_| drop(permit)))
+                };
+                submitted(submission.await, |reply| format.value(reply), info)
             }),
             Call::StartSaga(group, start) => self.begin(None, |server| async move {
                 submitted(

@@ -155,7 +155,7 @@ fn searches(command: &Command) -> bool {
 }
 
 /// Returns true if the reply can have many elements, each of which takes more memory than where it is stored.
-fn lists_elements(call: &Call) -> bool {
+pub(super) fn lists_elements(call: &Call) -> bool {
     let any = |transaction: &Transaction| {
         transaction.operations.iter().any(|operation| match operation {
             Operation::Write(WriteOperation::Collection { command, arguments, .. })

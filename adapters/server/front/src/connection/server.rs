@@ -3,7 +3,7 @@
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, Users};
 use crate::admin::members;
-use crate::node::{Backup, Node, REQUEST_TIMEOUT, Unavailable};
+use crate::node::{Backup, Node, REQUEST_TIMEOUT, Unavailable, group_index};
 use crate::operation::backup::freeze_groups;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
@@ -21,6 +21,8 @@ use std::time::Duration;
 const MAX_LARGE: usize = 64;
 /// Maximum number of queries with large replies in flight. Each takes up to 20 MiB until it is encoded.
 const MAX_LARGE_QUERIES: usize = 8;
+/// Maximum number of commands in flight in a group whose replies may be as large.
+const MAX_LISTINGS: usize = 32;
 /// Maximum size of the replies that wait to be encoded.
 const WAITING_BYTES: usize = 256 << 20;
 /// Maximum size of the pipelines whose clients do not read yet.
@@ -38,6 +40,8 @@ pub(crate) struct Server {
     pub(super) large_requests: Semaphore,
     pub(super) large_replies: Semaphore,
     large_queries: Semaphore,
+    /// By group, so that one without a majority holds up no other.
+    listings: Vec<Semaphore>,
     /// A permit for each [`SMALL_BYTES`] of the replies that wait to be encoded.
     pub(super) waiting_replies: Semaphore,
     /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
@@ -63,6 +67,7 @@ impl Server {
             large_requests: Semaphore::new(MAX_LARGE),
             large_replies: Semaphore::new(MAX_LARGE),
             large_queries: Semaphore::new(MAX_LARGE_QUERIES),
+            listings: node.placement.groups().map(|_| Semaphore::new(MAX_LISTINGS)).collect(),
             waiting_replies: Semaphore::new(WAITING_BYTES / SMALL_BYTES),
             backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
             backups: Semaphore::new(1),
@@ -80,6 +85,12 @@ impl Server {
         let (permit, _in_flight) =
             self.node.timers.timeout(REQUEST_TIMEOUT, permits).await.ok_or(Unavailable::Busy)?;
         Ok((self.node.query(group, query).await?, permit))
+    }
+
+    /// Waits for the permit for a command whose reply can have many elements.
+    pub(super) async fn admit_listing(&self, group: GroupId) -> Result<Permit, Unavailable> {
+        let permit = self.listings[group_index(group)].acquire(1);
+        self.node.timers.timeout(REQUEST_TIMEOUT, permit).await.ok_or(Unavailable::Busy)
     }
 
     /// Returns the next block of a backup and the rest, or null after the last one. Without a stream, begins

@@ -46,6 +46,21 @@ fn pipeline_has_one_write_in_flight_that_searches_a_collection() {
 }
 
 #[test]
+fn few_commands_whose_replies_may_be_large_are_in_flight() {
+    let server = Standalone::new(1);
+    let mut clients: Vec<_> = (0..50).map(|_| TestClient::connect(&server)).collect();
+    clients[0].request("RPUSH l a");
+    server.set_disk_hangs(true);
+    let before = entries(&server);
+    clients.iter_mut().for_each(|client| client.send_words("LPOP none 100000"));
+    // A busy node collects requests for a moment.
+    server.advance(std::time::Duration::from_millis(10));
+    assert_eq!(entries(&server) - before, 32);
+    server.set_disk_hangs(false);
+    assert!(clients.iter_mut().all(|client| client.next_reply() == "nil"));
+}
+
+#[test]
 fn reads_keep_their_order_if_their_batch_ends_early() {
     let (mut client, large) = (TestClient::connect(&Standalone::new(1)), "x".repeat(400_000));
     client.send_parts(&["RPUSH", "l", &large, &large, "a", "b"]);
