@@ -58,11 +58,11 @@ pub fn owner(directory: &Path) -> Result<Option<Identity>, Error> {
     if has_data { Err(Error::Corrupt { file: directory.into(), offset: 0, evidence }) } else { Ok(None) }
 }
 
-/// Moves the file `first` of a directory, if that exists, and then its log to the subdirectory `name`. Returns the
-/// subdirectory, or `None` if there was no log. The log must not be open.
+/// Moves the file `first` of a directory, if that exists, and then its log to the subdirectory `name`.
+/// Returns the subdirectory, or `None` if there was no log. The log must not be open.
 ///
-/// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the rest of the
-/// log is complete or counts as damaged, and another call moves it.
+/// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the
+/// rest of the log is complete or counts as damaged, and another call moves it.
 ///
 /// # Errors
 /// A call to the operating system failed.
@@ -133,8 +133,8 @@ fn is_left_by_log(file: &Path) -> io::Result<bool> {
     Ok(first_data.is_none() || begin == MARK_MAGIC)
 }
 
-/// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its newest
-/// segments could look intact.
+/// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its
+/// newest segments could look intact.
 fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {

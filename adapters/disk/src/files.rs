@@ -15,8 +15,8 @@ use crate::{names, space};
 /// Growth of a small file until a full disk matters.
 const SPARE_BYTES: usize = 1 << 10;
 
-/// Bytes of a large file to write between two syncs. The disk writes them before the next record of the log, so a single
-/// sync at the end of the file would delay the log by hundreds of milliseconds.
+/// Bytes of a large file to write between two syncs. The disk writes them before the next record of the log,
+/// so a single sync at the end of the file would delay the log by hundreds of milliseconds.
 pub(crate) const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// A directory. Tests use one in memory that crashes and fails.

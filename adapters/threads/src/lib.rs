@@ -49,8 +49,9 @@
 //! connections. The driver makes no protocol decisions. A cloneable [`Handle`] sends requests and blocks.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are fixed. With
-//! [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost their data.
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are
+//! fixed. With [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost
+//! their data.
 //!
 //! Guarantees:
 //!
@@ -63,7 +64,8 @@
 //!    whose entries cannot be decoded stops the node.
 //! 5. All files and connections of a node are closed, and their threads have ended, when [`Handle::stopped`]
 //!    returns.
-//! 6. Threads sleep until they have work. That of the machine also wakes four times a second, for its cluster.
+//! 6. Threads sleep until they have work. That of the machine also wakes four times a second, for its
+//!    cluster.
 //!
 //! The wire protocol is that of `quorate-tokio`, so a cluster can have nodes of both.
 #![forbid(unsafe_code)]

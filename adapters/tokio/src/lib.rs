@@ -50,8 +50,9 @@
 //! connections to and from each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are fixed. With
-//! [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost their data.
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are
+//! fixed. With [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost
+//! their data.
 //!
 //! Guarantees:
 //!

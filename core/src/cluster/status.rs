@@ -24,8 +24,8 @@ pub struct Status {
     pub admitted: Vec<NodeId>,
     /// The state of this node's disk.
     pub disk: DiskState,
-    /// A disk is almost full, and the running voters with space are no majority. The application should refuse
-    /// commands that add data.
+    /// A disk is almost full, and the running voters with space are no majority. The application should
+    /// refuse commands that add data.
     pub refuses_data: bool,
     /// What needs the attention of a person.
     pub problems: Vec<Problem>,
@@ -185,9 +185,10 @@ impl fmt::Display for Problem {
 /// Why a [`Cluster`](super::Cluster) has stopped. The driver drops it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The node has a new identity. The driver deletes the file of identity unless that is `Empty`, moves the log
-    /// aside if there is one, creates an empty log for a member, and writes the new file. Each step is durable
-    /// before the next, so no crash leaves an earlier ID without its log. Then it starts the node again.
+    /// The node has a new identity. The driver deletes the file of identity unless that is `Empty`, moves the
+    /// log aside if there is one, creates an empty log for a member, and writes the new file. Each step is
+    /// durable before the next, so no crash leaves an earlier ID without its log. Then it starts the node
+    /// again.
     Restart(IdentityFile),
     /// The data of the node are unusable. If its members are managed, it asks for a new ID at its next start.
     Lost(Loss),

@@ -1,7 +1,8 @@
 //! Files of backups: an LZ4 frame with a checksum, encrypted if there is a key.
 //!
-//! An encrypted file begins with [`MAGIC`] and a random nonce. Segments of 64 KiB follow, each with its tag, in the STREAM
-//! construction with XChaCha20-Poly1305. It detects segments that are altered, moved or missing.
+//! An encrypted file begins with [`MAGIC`] and a random nonce. Segments of 64 KiB follow, each with its tag,
+//! in the STREAM construction with XChaCha20-Poly1305. It detects segments that are altered, moved or
+//! missing.
 
 use super::{BLOCK_BYTES, BlockReader};
 use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};

@@ -15,8 +15,8 @@ pub const IDENTITY_FILE: &str = "identity.json";
 
 /// Storage in a data directory. `Builder::start_in` of each driver opens it.
 ///
-/// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID, the data of
-/// its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
+/// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID,
+/// the data of its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
 pub struct DiskStorage {
     directory: PathBuf,
     options: Options,
@@ -51,8 +51,8 @@ impl DiskStorage {
         Ok(Self { directory: directory.into(), options, state })
     }
 
-    /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if it does not
-    /// exist, and a log once the node has an ID.
+    /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if
+    /// it does not exist, and a log once the node has an ID.
     ///
     /// # Errors
     /// The directory is in use, has another version, or cannot be read.
