@@ -318,16 +318,31 @@ fn subscriber_stays_when_its_user_gains_a_permission() {
     assert_eq!(ann.next_reply(), "closed");
 }
 
+struct WithoutMachine;
+
+impl Host for WithoutMachine {
+    fn wake(&self) {}
+
+    fn run(&self, _: Job) {}
+}
+
+/// Otherwise the commands of the transaction would run one by one once the node has its majority again.
+#[test]
+fn transaction_begins_on_a_node_that_does_not_know_the_users() {
+    let (front, mut time) = (Front::new(Arc::new(WithoutMachine), Config::new(1), &[0; 32]), Time::default());
+    let (mut connection, mut context) = (front.connect(time, None, None), Context::from_waker(Waker::noop()));
+    assert!(connection.poll(time, &mut context).is_pending());
+    connection.input().expect("it has room").extend(b"MULTI\r\n");
+    connection.on_received(time.now);
+    for _ in 0..20 {
+        assert!(connection.poll(time, &mut context).is_pending());
+        time.now = time.now.after(std::time::Duration::from_secs(1));
+    }
+    assert_eq!(connection.output(), b"+OK\r\n");
+}
+
 #[test]
 fn node_that_does_not_know_the_users_shows_no_clients_or_settings() {
-    struct WithoutMachine;
-
-    impl Host for WithoutMachine {
-        fn wake(&self) {}
-
-        fn run(&self, _: Job) {}
-    }
-
     let (front, time) = (Front::new(Arc::new(WithoutMachine), Config::new(1), &[0; 32]), Time::default());
     for (request, is_served) in
         [("PING", true), ("CLIENT ID", true), ("CLIENT LIST", false), ("CONFIG GET databases", false)]
