@@ -21,7 +21,7 @@ static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
 
 bind_interrupts!(struct Irqs { RADIO => radio::InterruptHandler<RADIO>; });
 
-/// What the task of a voter or a client takes.
+/// The radio and the flash region of this chip. The task of a voter or a client owns them.
 pub type Board = quorate_embassy::Board<Ieee802154<'static>, Blocking<Nvmc<'static>>, RECORDS, 0x10_0000>;
 
 /// The parts of a board.
