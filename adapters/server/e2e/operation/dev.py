@@ -15,9 +15,9 @@ import time
 
 import redis
 
-
-from claims import equal, until
+from claims import equal, eventually, until
 from cluster import GROUPS, HOST, TIMEOUT
+
 ROWS, COLUMNS = 32, 80
 # Time in which groups become quiescent.
 IDLE_SECONDS = 3
@@ -25,17 +25,28 @@ NODES = 3
 # A row of the table: group, node, role, term, leader, commit, applied, address.
 ROW = re.compile(r" +(\d+) +(\d+)  ([a-z-]+) +(\d+) +(\d+|-) +(\d+) +(\d+)  ([\d.:]+)$")
 CONTROL = re.compile(r"\x1b\[([\d;?]*)([A-Za-z])|(.)", re.DOTALL)
+# The beginning of a control sequence, at the end of what was read.
+INCOMPLETE = re.compile(r"(\x1b(\[[\d;?]*)?)?\Z")
 
 
 class Screen:
-    """The text on a terminal, as far as `quorate dev` uses its control sequences."""
+    """The text on a terminal, as far as `quorate dev` uses its control sequences.
+
+    `lines` are erased and drawn again all the time. `frame` has them as they were when last complete.
+    """
 
     def __init__(self):
         self.lines, self.row, self.column = [""] * ROWS, 0, 0
+        self.frame, self.drawn, self.unread = (), False, ""
 
     def feed(self, text):
-        for number, control, char in CONTROL.findall(text):
+        text = self.unread + text
+        end = INCOMPLETE.search(text).start()
+        self.unread = text[end:]
+        for number, control, char in CONTROL.findall(text, 0, end):
             if control == "A":
+                if self.drawn:  # the cursor moves up to erase a frame
+                    self.frame, self.drawn = tuple(line.rstrip() for line in self.lines), False
                 self.row = max(0, self.row - int(number or 1))
             elif control == "B":
                 self.row = min(ROWS - 1, self.row + int(number or 1))
@@ -54,7 +65,7 @@ class Screen:
             self.line_feed()
         line = self.lines[self.row].ljust(self.column)
         self.lines[self.row] = line[: self.column] + char + line[self.column + 1 :]
-        self.column += 1
+        self.column, self.drawn = self.column + 1, True
 
     def line_feed(self):
         self.row += 1
@@ -78,7 +89,6 @@ class Dev:
         threading.Thread(target=self.read, daemon=True).start()
 
     def read(self):
-        text = b""
         while True:
             try:
                 text = os.read(self.master, 4096)
@@ -99,11 +109,11 @@ class Dev:
         os.write(self.master, key.encode())
 
     def text(self):
-        return "\n".join(line.rstrip() for line in self.screen.lines)
+        return "\n".join(self.screen.frame)
 
     def table(self):
         """Role, term and leader of each node in each group."""
-        rows = [found.groups() for line in self.screen.lines if (found := ROW.match(line.rstrip()))]
+        rows = [found.groups() for line in self.screen.frame if (found := ROW.match(line))]
         return {(int(group), int(node)): (role, int(term), leader) for group, node, role, term, leader, *_ in rows}
 
     def led(self):
@@ -129,6 +139,12 @@ def refuses(port):
 
 def client(port):
     return redis.Redis(HOST, port, socket_timeout=TIMEOUT)
+
+
+def slot_owners(port, node):
+    """The nodes to which `node` sends clients of Redis Cluster."""
+    slots = client(port + node - 1).execute_command("CLUSTER SLOTS")
+    return [owner[1] - port + 1 for _, _, owner, *_ in slots]
 
 
 def dev(claims, binary, directory):
@@ -159,11 +175,10 @@ def dev(claims, binary, directory):
 
             after = until("the others lead all groups", elected, TIMEOUT)
             note(f"new leaders after {time.monotonic() - start:.2f} s")
-            assert after[0, others[0]][1] > before[0, others[0]][1], "the term did not rise"
-            assert refuses(port + killed - 1)
+            assert max(after[0, other][1] for other in others) > before[0, killed][1], "the term did not rise"
+            until("its port is closed", lambda: refuses(port + killed - 1), TIMEOUT)
             for other in others:
-                slots = client(port + other - 1).execute_command("CLUSTER SLOTS")
-                equal([served_by[1] for _, _, served_by, *_ in slots], [port + node - 1 for node in others])
+                eventually("the others serve all slots", lambda: equal(slot_owners(port, other), others), TIMEOUT)
             assert client(port + others[0] - 1).set("dev", "written")
             equal(client(port + others[1] - 1).get("dev"), b"written")
         with claims.claim("the same key restarts the node on the same port, with all writes"):
