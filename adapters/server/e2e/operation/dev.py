@@ -116,6 +116,9 @@ class Dev:
         rows = [found.groups() for line in self.screen.frame if (found := ROW.match(line))]
         return {(int(group), int(node)): (role, int(term), leader) for group, node, role, term, leader, *_ in rows}
 
+    def roles(self):
+        return {role for role, *_ in self.table().values()}
+
     def led(self):
         """The table, once it is complete and each group has a leader; `None` before."""
         table = self.table()
@@ -185,13 +188,12 @@ def dev(claims, binary, directory):
             cluster.press(str(killed))
             until("its port is open", lambda: not refuses(port + killed - 1), TIMEOUT)
             equal(client(port + killed - 1).get("dev"), b"written")
-            until("the node runs", lambda: cluster.led() and "killed" not in cluster.text(), TIMEOUT)
+            until("the node runs", lambda: cluster.led() and "killed" not in cluster.roles(), TIMEOUT)
         with claims.claim("after two nodes are killed, the last one leads no group, although all were idle"):
             time.sleep(IDLE_SECONDS)
             for other in others:
                 cluster.press(str(other))
-            roles = lambda: {role for role, *_ in cluster.table().values()}
-            until("no group has a leader", lambda: "killed" in roles() and "leader" not in roles(), TIMEOUT)
+            until("no group has a leader", lambda: cluster.roles() & {"killed", "leader"} == {"killed"}, TIMEOUT)
             until("they run again", lambda: restart_killed(cluster), TIMEOUT)
             until("each group has a leader", cluster.led, TIMEOUT)
         ends(claims, cluster, "q", lambda: cluster.press("q"))
