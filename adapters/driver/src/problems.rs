@@ -13,7 +13,8 @@ pub(crate) fn log_problem(problem: &Problem) {
         | Problem::NoCluster
         | Problem::Unanswered
         | Problem::AwaitsMajority
-        | Problem::ListsDiffer { .. } => warn!(code = "Q108", "{problem}"),
+        | Problem::ListsDiffer { .. }
+        | Problem::Unlisted { .. } => warn!(code = "Q108", "{problem}"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
 
-use super::message::{Answer, ApplicantGreeting, Sender};
+use super::message::{Answer, ApplicantGreeting, MemberGreeting, Sender};
 use super::peers::{Peer, Peers};
 use super::settings::{Config, Founder, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
@@ -54,6 +54,7 @@ impl Applicant {
             nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
             // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
             knows_cluster: self.has_met_data || self.peers.members().next().is_some(),
+            list: self.config.list_hash(),
         }
     }
 
@@ -68,14 +69,14 @@ impl Applicant {
         if self.last_met_at() == now {
             self.peers.greet(|peer| peer.as_applicant().is_some() && peer.heard_at < now);
         }
-        let clusters = self.clusters();
-        let members = || self.peers.members().map(|(_, it)| it).filter(|it| clusters.contains(&it.cluster));
-        self.has_met_data |= members().any(|member| member.condition.has_entries);
-        let mut answers = members().map(|member| &member.answer);
+        let (own, clusters) = (self.greeting(), self.clusters());
+        let members = || self.peers.members().map(|(_, member)| member);
+        self.has_met_data |= members().any(|it| own.may_join(it.cluster) && it.condition.has_entries);
+        let mut answers = members().filter(|it| clusters.contains(&it.cluster)).map(|it| &it.answer);
         let answer = answers.find_map(|answer| match answer {
             Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
-            Some(Answer::Removed) | None => None,
+            Some(Answer::Removed | Answer::Pending | Answer::Stranger) | None => None,
         });
         // Any other loss was reported by a peer. An old copy may not know its address, but will be dialled.
         let is_own_finding =
@@ -95,7 +96,9 @@ impl Applicant {
         // Rule cluster.join.listed: If a cluster with entries answers at a listed address, no other one
         // counts. That one may have had a member at the address of this node.
         let takes_any = !members().any(|(peer, member)| is_listed(peer) && member.condition.has_entries);
-        members().filter(|(peer, _)| takes_any || is_listed(peer)).map(|(_, member)| member.cluster).collect()
+        let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Stranger) | None);
+        let chosen = members().filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member));
+        chosen.map(|(_, member)| member.cluster).collect()
     }
 
     /// The listed node with the lowest ID begins the cluster. It then invites the others, like any first
@@ -167,9 +170,14 @@ impl Applicant {
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
+        let is_late = now >= self.started_at.after(PATIENCE);
         for (_, peer) in self.peers.iter() {
             let address = peer.address.clone();
             match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
+                // This may be the right cluster, whose listed nodes are slow or gone.
+                Some(Sender::Member(member)) if clusters.is_empty() && own.may_join(member.cluster) => {
+                    problems.extend(is_late.then_some(Problem::Unlisted { address }));
+                }
                 Some(Sender::Member(member)) if !clusters.contains(&member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
@@ -180,7 +188,6 @@ impl Applicant {
                 Some(Sender::Member(_) | Sender::Applicant(_)) | None => {}
             }
         }
-        let is_late = now >= self.started_at.after(PATIENCE);
         let wait = match (&self.directory, &own.start) {
             (Directory::Unusable(_, loss), _) => Some(Problem::AwaitsId(*loss)),
             _ if !is_late => None,

@@ -83,6 +83,10 @@ impl Controller {
         self.group.as_ref()
     }
 
+    pub(super) fn list_hash(&self) -> Option<u64> {
+        self.config.list_hash()
+    }
+
     /// Looks at the table's group.
     pub(super) fn look(&mut self) -> GroupStatus {
         self.group = self.table.group_status();
@@ -134,7 +138,8 @@ impl Controller {
             if is_overdue || condition.is_none() && row.replaces.iter().any(is_back) {
                 commands.push(Command::Remove(row.id, Removal::Withdrawn));
             }
-            // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the data.
+            // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
+            // data.
             if row.joining.is_some() && condition.is_some_and(|condition| condition.is_ready) {
                 commands.push(Command::Activate(row.id));
             }
@@ -142,14 +147,29 @@ impl Controller {
         let applicants = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
         commands.extend(applicants.filter_map(Result::ok));
         commands.extend(self.replacement(node));
+        let lists =
+            node.live_members().filter_map(|(_, peer)| peer.as_member()?.list).chain(self.list_hash());
+        commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands
+    }
+
+    /// Returns true if a peer is an applicant that wants to join this cluster.
+    fn is_meant_by(&self, node: &Node, peer: &Peer) -> bool {
+        let (Some(greeting), Some(theirs)) = (&peer.greeting, peer.as_applicant()) else { return false };
+        if let Some(cluster) = theirs.cluster() {
+            return cluster == node.record.identity.cluster;
+        }
+        // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
+        // empty node has to dial this cluster, or to list the same nodes as a member once did.
+        let knows_list = theirs.list.is_none_or(|hash| self.table().lists.contains(&hash));
+        knows_list || peer.caller == Some(greeting.run)
     }
 
     /// The command for a running applicant that has no invitation yet.
     fn application(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Result<Command, Rejection>> {
         let (greeting, theirs) = (peer.greeting.as_ref()?, peer.as_applicant()?);
         let is_waiting = peer.is_live(node.now) && self.invitation(node, peer).is_none();
-        if !is_waiting || !theirs.may_join(node.record.identity.cluster) {
+        if !is_waiting || !self.is_meant_by(node, peer) {
             return None;
         }
         let previous = theirs.previous.map(|(_, id)| id);
@@ -190,13 +210,15 @@ impl Controller {
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        // Only a leader with a table that needs no correction rejects an applicant.
-        let decides = self.table.status().role == raft::Role::Leader && self.is_current();
-        if !decides || self.proposal.is_some() || self.table().rows.is_empty() {
-            return None;
+        if !self.is_meant_by(node, peer) {
+            return peer.as_applicant().map(|_| Answer::Stranger);
         }
-        let command = self.application(node, route, peer)?;
-        command.and_then(|command| self.table().after(&command)).err().map(Answer::Rejected)
+        // Only a leader with a table that needs no correction rejects an applicant.
+        let is_leader = self.table.status().role == raft::Role::Leader && self.is_current();
+        let decides = is_leader && self.proposal.is_none() && !self.table().rows.is_empty();
+        let command = self.application(node, route, peer).filter(|_| decides);
+        let rejection = command.and_then(|command| command.and_then(|it| self.table().after(&it)).err());
+        Some(rejection.map_or(Answer::Pending, Answer::Rejected))
     }
 
     /// The identity that was granted to an applicant: as a first voter, or by the table.
@@ -229,8 +251,8 @@ impl Controller {
             Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
             Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
             Operation::Upgrade(version) => {
-                // Rule cluster.version.all: The version rises only while all nodes run and can run it. One that is down
-                // may return with an earlier release.
+                // Rule cluster.version.all: The version rises only while all nodes run and can run it. One
+                // that is down may return with an earlier release.
                 let can_run = |id| Self::info_of(node, id).is_some_and(|info| info.version >= version);
                 let mut present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
                 if let Some(row) =

@@ -163,8 +163,8 @@ impl Member {
         }
     }
 
-    /// Schedules the periodic greetings. Fixed members that have admitted each other have nothing to say while all
-    /// are well.
+    /// Schedules the periodic greetings. Fixed members that have admitted each other have nothing to say
+    /// while all are well.
     pub(super) fn greet(&mut self) {
         let is_alarming = self.node.condition.is_alarming()
             || self.node.peers.members().any(|(_, theirs)| theirs.condition.is_alarming());
@@ -225,6 +225,7 @@ impl Member {
             condition: node.condition,
             contacts: live.map(|(_, peer)| peer.address.clone()).collect(),
             answer: controller.as_ref().and_then(|controller| controller.answer(node, to, peer)),
+            list: controller.as_ref().and_then(Controller::list_hash),
         })
     }
 
@@ -286,7 +287,7 @@ impl Node {
         match &theirs.answer {
             Some(Answer::Removed) => return self.lose(Loss::Removed),
             Some(Answer::Rejected(rejection)) => return self.stop(Stop::Rejected(rejection.clone())),
-            Some(Answer::Invitation(_)) | None => {}
+            Some(Answer::Invitation(_) | Answer::Pending | Answer::Stranger) | None => {}
         }
         self.follow_version(theirs.version);
         let Some(claim) = theirs.claim_for(self.id()) else { return };
@@ -297,8 +298,8 @@ impl Node {
         }
     }
 
-    /// Notes a version that the cluster has committed. One that this node cannot run is not stored, so that a forged
-    /// one does not keep it from starting.
+    /// Notes a version that the cluster has committed. One that this node cannot run is not stored, so that a
+    /// forged one does not keep it from starting.
     pub(super) fn follow_version(&mut self, version: u8) {
         if version <= self.record.identity.version {
             return;
@@ -311,8 +312,8 @@ impl Node {
         self.save_identity();
     }
 
-    /// The node that begins a cluster may lose its disk at once, and begin another one. A node that was invited to the
-    /// one without a majority has nothing to lose, and starts over.
+    /// The node that begins a cluster may lose its disk at once, and begin another one. A node that was
+    /// invited to the one without a majority has nothing to lose, and starts over.
     fn abandon_if_overtaken(&mut self) {
         let identity = &self.record.identity;
         let is_implicit = identity.founders.iter().any(|founder| founder.nonce.is_some());

@@ -10,8 +10,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A message between nodes. `session` is derived from the incarnations of both, so a message of an earlier run, or
-/// for an earlier node at the same address, is dropped.
+/// A message between nodes. `session` is derived from the incarnations of both, so a message of an earlier
+/// run, or for an earlier node at the same address, is dropped.
 #[derive(Debug)]
 pub enum Message<'a, V> {
     /// The only message that needs no session.
@@ -71,13 +71,20 @@ pub(super) struct ApplicantGreeting {
     pub(super) nonce: Option<u64>,
     /// It has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,
+    /// The hash of the list of addresses in its settings.
+    pub(super) list: Option<u64>,
 }
 
 impl ApplicantGreeting {
     /// Returns true unless the applicant belongs to another cluster, or wants to.
     pub(super) fn may_join(&self, cluster: ClusterId) -> bool {
+        self.cluster().is_none_or(|own| own == cluster)
+    }
+
+    /// The cluster of its data, or else the one that it was told to join.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
         let wanted = if let Start::Join { cluster, .. } = self.start { cluster } else { None };
-        self.previous.map(|(cluster, _)| cluster).or(wanted).is_none_or(|own| own == cluster)
+        self.previous.map(|(cluster, _)| cluster).or(wanted)
     }
 }
 
@@ -94,6 +101,8 @@ pub(super) struct MemberGreeting {
     /// Addresses of the members that the sender hears.
     pub(super) contacts: Vec<String>,
     pub(super) answer: Option<Answer>,
+    /// The hash of the list of addresses in its settings.
+    pub(super) list: Option<u64>,
 }
 
 impl MemberGreeting {
@@ -135,4 +144,8 @@ pub(super) enum Answer {
     Removed,
     /// The node has to stop.
     Rejected(Rejection),
+    /// The applicant means this cluster, which has not decided yet.
+    Pending,
+    /// Nothing shows that the applicant means this cluster.
+    Stranger,
 }

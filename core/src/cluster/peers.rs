@@ -3,6 +3,7 @@
 use super::message::{ApplicantGreeting, Greeting, MemberGreeting, Sender};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
+use crate::rng::mix;
 use crate::{Instant, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -25,6 +26,11 @@ pub fn route(address: &str) -> NodeId {
     NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
 }
 
+/// A hash of addresses, in whichever order they are.
+pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 {
+    addresses.map(|address| mix(route(address).get())).fold(0, u64::wrapping_add)
+}
+
 /// Whoever runs at an address.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -33,6 +39,8 @@ pub(super) struct Peer {
     is_wanted: bool,
     /// The process that has greeted last, and when.
     seen: Option<(u64, Instant)>,
+    /// The process that has last dialled this node of its own accord, under whichever address.
+    pub(super) caller: Option<u64>,
     /// The latest greeting that answers this process.
     pub(super) greeting: Option<Greeting>,
     /// The times of the first and of the latest such greeting of that process.
@@ -150,9 +158,12 @@ impl Peers {
         };
         let Some(peer) = peer else { return false };
         let is_new_run = peer.seen.replace((greeting.run, now)).is_none_or(|(run, _)| run != greeting.run);
+        if greeting.asks {
+            peer.caller = Some(greeting.run);
+        }
         let earlier = peer.greeting.as_ref().filter(|earlier| earlier.run == greeting.run);
-        // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has run since
-        // this one began, and is reachable at its address.
+        // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has
+        // run since this one began, and is reachable at its address.
         let counts = greeting.heard_run == Some(own_run)
             && earlier.is_none_or(|earlier| earlier.sequence < greeting.sequence);
         let is_news = counts && earlier.is_none_or(|earlier| earlier.sender != greeting.sender);
@@ -168,8 +179,8 @@ impl Peers {
         is_news
     }
 
-    /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects. Strangers only
-    /// get answers, so two of them do not keep each other busy.
+    /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects.
+    /// Strangers only get answers, so two of them do not keep each other busy.
     pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
         for peer in self.by_route.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
             (peer.due, self.has_due) = (Some(true), true);
@@ -189,7 +200,8 @@ impl Peers {
         let peer = self.by_route.get_mut(&to);
         let heard_run = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
         let answered_run = peer.as_ref().and_then(|peer| Some(peer.greeting.as_ref()?.run));
-        // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its address.
+        // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
+        // address.
         if let Sender::Member(member) = &mut sender
             && heard_run != answered_run
         {

@@ -1,6 +1,6 @@
 //! How a node is started, and what it stores about itself.
 
-use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS};
+use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS, hash_list};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
 use crate::{ClusterId, DurableMachine, NodeId, RestoreError, Space, multi_raft, raft, replicated};
 use alloc::collections::BTreeMap;
@@ -16,14 +16,15 @@ pub struct Settings<M: DurableMachine> {
     pub members: Members,
     /// The content of the file of identity, if there is one that can be read.
     pub identity: Option<IdentityFile>,
-    /// The store cannot read its log, or lacks the log that the file of identity names. It passes no records then.
+    /// The store cannot read its log, or lacks the log that the file of identity names. It passes no records
+    /// then.
     pub is_log_damaged: bool,
     /// The settings of the machine, before `configure`.
     pub machine: M::Settings,
     /// Adapts these to the ID of this node and to the first voters.
     pub configure: fn(&M::Settings, &Identity) -> M::Settings,
-    /// Returns the first version of the application that knows a request. The node refuses the request until the
-    /// cluster uses that version.
+    /// Returns the first version of the application that knows a request. The node refuses the request until
+    /// the cluster uses that version.
     pub version_of: fn(&M::Request) -> u8,
 }
 
@@ -66,8 +67,8 @@ impl<M: DurableMachine> Clone for Settings<M> {
 /// Who the other nodes are.
 #[derive(Clone, Debug)]
 pub enum Members {
-    /// The nodes never change, so any machine can run on them. There is no table and no file of identity. A node with
-    /// new storage waits until all its peers have answered.
+    /// The nodes never change, so any machine can run on them. There is no table and no file of identity. A
+    /// node with new storage waits until all its peers have answered.
     Fixed {
         /// The same on all nodes.
         cluster: ClusterId,
@@ -101,8 +102,8 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// The number of groups of a cluster that begins here. Nodes that join learn it.
     pub groups: u64,
-    /// The number of members beyond which no node joins, except to replace one. At most 15, and at most half the
-    /// [`Space::PEERS`] of the machine if all may be replaced at once.
+    /// The number of members beyond which no node joins, except to replace one. At most 15, and at most half
+    /// the [`Space::PEERS`] of the machine if all may be replaced at once.
     pub max_members: usize,
     /// A spare replaces a voter that has been silent for this long.
     pub replace_after: Duration,
@@ -130,6 +131,18 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
+    /// A hash of the listed nodes, or else of the seeds, by which a cluster knows its empty nodes. `None` if
+    /// neither names another node.
+    pub(super) fn list_hash(&self) -> Option<u64> {
+        match &self.start {
+            Start::Listed { nodes, .. } if nodes.len() > 1 => Some(hash_list(nodes.values())),
+            Start::Listed { .. } | Start::Wait | Start::Join { .. } => {
+                let has_others = self.seeds.iter().any(|seed| *seed != self.node.address);
+                has_others.then(|| hash_list(self.seeds.iter()))
+            }
+        }
+    }
+
     fn problem(&self) -> Option<&'static str> {
         let mut addresses = self.first_contacts().chain([&self.node.address]);
         if addresses.any(|address| !(1..=MAX_ADDRESS_BYTES).contains(&address.len())) || !self.node.fits() {
@@ -148,7 +161,7 @@ impl Config {
     }
 }
 
-/// What a node does without data. In any case, it replaces the member that the table has at its address.
+/// What a node does without data. In any case, it replaces the member that its cluster has at its address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Start {
     /// It waits for the cluster that knows its address.
@@ -212,8 +225,8 @@ pub struct Founder {
 }
 
 impl Identity {
-    /// Begins a cluster by an explicit act. Store the result once, in a new directory, for each of `nodes`. Choose a
-    /// random `cluster`.
+    /// Begins a cluster by an explicit act. Store the result once, in a new directory, for each of `nodes`.
+    /// Choose a random `cluster`.
     pub fn first(
         cluster: ClusterId,
         id: NodeId,

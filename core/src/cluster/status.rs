@@ -118,6 +118,12 @@ pub enum Problem {
         /// Its address.
         address: String,
     },
+    /// This node is empty, and no listed node answers. Another one calls it, whose cluster does not know the
+    /// list.
+    Unlisted {
+        /// Its address.
+        address: String,
+    },
     /// A node of another cluster exchanges greetings with this one.
     OtherCluster {
         /// Its address.
@@ -159,6 +165,11 @@ impl fmt::Display for Problem {
             Self::ListsDiffer { address } => write!(
                 f,
                 "the node at {address} lists other IDs or has another number of groups: start all with the same"
+            ),
+            Self::Unlisted { address } => write!(
+                f,
+                "the node at {address} calls this one, but is not listed: list it to join its cluster, or remove the \
+                 member at this address from that cluster"
             ),
             Self::OtherCluster { address, cluster } => write!(
                 f,

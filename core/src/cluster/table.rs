@@ -1,6 +1,6 @@
 //! The table of nodes: the replicated state of a cluster, apart from that of its application.
 
-use super::peers::MAX_ADDRESS_BYTES;
+use super::peers::{MAX_ADDRESS_BYTES, hash_list};
 use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use crate::{Application, EntryMeta, NodeId, Timestamp};
@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps.
 const MAX_REMOVED: usize = 32;
+/// The number of lists that the table keeps.
+const MAX_LISTS: usize = 128;
 
 /// What a node says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -139,6 +141,8 @@ pub enum Command {
     SetLeadership(NodeId, Leadership),
     /// Raises the version of the cluster.
     Upgrade(u8),
+    /// A member was started with the list of addresses that has this hash.
+    AddList(u64),
 }
 
 /// Why the table was not changed, or a node is not taken in.
@@ -221,6 +225,8 @@ pub struct Table {
     pub(super) last_id: NodeId,
     /// Sorted by ID.
     pub(super) rows: Vec<Row>,
+    /// The hashes of the lists with which members were started, the oldest one first.
+    pub(super) lists: Vec<u64>,
 }
 
 impl Table {
@@ -262,6 +268,7 @@ impl Table {
             Command::Found(ref founders, version) => {
                 self.rows = founders.iter().map(|founder| Row::of_founder(founder, version)).collect();
                 self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
+                self.lists.push(hash_list(founders.iter().map(|founder| &founder.address)));
                 self.version = version;
             }
             Command::Join(ref join) => self.join(join)?,
@@ -300,6 +307,10 @@ impl Table {
                     return Err(Rejection::Outdated(row.id));
                 }
                 self.version = self.version.max(version);
+            }
+            Command::AddList(hash) => {
+                self.lists.push(hash);
+                self.lists.drain(..self.lists.len().saturating_sub(MAX_LISTS));
             }
         }
         Ok(())

@@ -74,6 +74,33 @@ fn healed_node_moves_and_heals_again() {
 }
 
 #[test]
+fn emptied_node_is_known_by_its_first_list_after_all_listed_peers_were_replaced() {
+    let mut hosts = Hosts::three();
+    for (host, replaced, voters) in [(4, 1, [2, 3, 4]), (5, 2, [3, 4, 5])] {
+        hosts.start(host, joining(host, 3, Role::Voter, Some(replaced)));
+        hosts.settle(3, &voters);
+        hosts.kill(replaced);
+    }
+    hosts.start(3, joining(3, 4, Role::Voter, None));
+    hosts.settle(3, &[3, 4, 5]);
+    hosts.host(3).disk = Disk::default();
+    hosts.start(3, listed(3, &[1, 2, 3]));
+    hosts.settle(4, &[4, 5, 6]);
+}
+
+#[test]
+fn emptied_node_is_known_by_its_seed_after_that_was_replaced() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.settle(2, &[1, 2, 3, 4]);
+    hosts.start(5, joining(5, 2, Role::Voter, Some(1)));
+    hosts.settle(2, &[2, 3, 4, 5]);
+    hosts.kill(1);
+    hosts.swap_disk(4, Disk::default());
+    hosts.settle(2, &[2, 3, 5, 6]);
+}
+
+#[test]
 fn moved_node_finds_members_that_joined_while_it_was_down() {
     let mut hosts = Hosts::three();
     hosts.kill(3);

@@ -137,6 +137,23 @@ fn empty_node_joins_the_cluster_that_it_lists_and_not_one_that_had_its_address()
 }
 
 #[test]
+fn empty_node_waits_for_its_silent_list_although_another_cluster_had_its_address() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.host(3).disk = Disk::default();
+    hosts.init(4, 7);
+    hosts.run(1);
+    hosts.kill(4);
+    hosts.start(3, joining(3, 4, Role::Voter, None));
+    hosts.run(10);
+    assert_eq!((hosts.id(3), hosts.node(1).status().nodes.len()), (None, 3));
+    assert!(hosts.problems(3).contains(&Problem::Unlisted { address: address(1) }));
+    hosts.restart(4);
+    hosts.settle(4, &[1, 2]);
+    assert_eq!(hosts.node(3).status().member, Some((ClusterId::new(7), id(2))));
+}
+
+#[test]
 fn node_that_nobody_can_reach_gets_no_row() {
     let mut hosts = Hosts::three();
     hosts.cuts = THREE.map(|host| (host, 4)).into();

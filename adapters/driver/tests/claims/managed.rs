@@ -158,7 +158,7 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     let hello = LocalNode::new(&members, limits_without_timeouts()).hello(ONE, Lane::Urgent);
     // The tag, the node, its run and sequence, no run that it has heard, no question, and an applicant that waits.
     let mut greeting = Vec::new();
-    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0], [0_u8, 0, 1, 0, 0, 0]), &mut greeting)
+    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)
         .expect("it fits");
     let header = FrameHeader { cluster: ClusterId::new(0), from: route(address), to: NodeId::default() };
     let mut stream = connect(&host.config.node.address);

@@ -144,7 +144,8 @@ fn format_status(
             | Problem::Unanswered
             | Problem::AwaitsMajority
             | Problem::AwaitsId(_)
-            | Problem::ListsDiffer { .. } => {}
+            | Problem::ListsDiffer { .. }
+            | Problem::Unlisted { .. } => {}
         }
     }
     Value::map([
