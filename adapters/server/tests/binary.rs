@@ -359,7 +359,8 @@ fn write_for_an_interval(address: &str) {
     std::thread::scope(|scope| (0..CLIENTS).for_each(|_| _ = scope.spawn(write)));
 }
 
-/// Replaces a value in the log of a node that does not run. The checksums are right, as if the node's memory had failed.
+/// Replaces a value in the log of a node that does not run. The checksums are right, as if the node's memory
+/// had failed.
 fn change_log(directory: &Path, from: &[u8], to: &[u8]) {
     let identity = quorate_disk::owner(directory).expect("a directory").expect("a log");
     let reader = LogReader::open(directory, identity).expect("a log");
@@ -506,6 +507,22 @@ fn nodes_with_other_group_counts_reject_each_other() {
     let refused = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("another number of groups")));
     let refused = refused.expect("it was refused").expect("text");
     assert!(refused.contains("start all with the same"), "{refused}");
+}
+
+#[test]
+fn files_of_another_program_are_kept() {
+    let [peer, listen] = [(); 2].map(|()| free_address());
+    for name in ["identity.json", "node.json"] {
+        let (data, cluster) = (TempDir::new().expect("a directory"), format!("1={peer}"));
+        let file = data.path().join(name);
+        std::fs::write(&file, "precious").expect("there is space");
+        let init = ["init", "--data", data.path().to_str().expect("a plain name")];
+        for command in [&init[..], &serve("1", &cluster, &listen, data.path())] {
+            let said = run_failing(command);
+            assert!(said.contains(&format!("{name} is not a file of quorate")), "{said}");
+        }
+        assert_eq!(std::fs::read(&file).expect("it is kept"), b"precious");
+    }
 }
 
 #[test]

@@ -5,12 +5,12 @@ use crate::cli::BoxError;
 use crate::cli::arguments::{InitArgs, JoinArgs};
 use crate::cli::client::{send_request, text};
 use crate::cli::endpoint::is_loopback;
-use crate::cli::node::settings::{JoinSettings, NodeSettings};
+use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use quorate::cluster::{Identity, IdentityFile};
 use quorate::{ClusterId, NodeId};
 use quorate_front::SeedNodes;
 use quorate_server::create_node;
-use quorate_tokio::read_identity;
+use quorate_tokio::{IDENTITY_FILE, read_identity};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -95,6 +95,7 @@ pub(crate) fn stored_identity(data: &Path) -> Result<Option<Identity>, BoxError>
 
 /// Refuses a directory with the data of a node.
 pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
+    check_no_foreign_file(data)?;
     let owner = match stored_identity(data)? {
         Some(identity) => Some(identity.id.get()),
         None if data.is_dir() => quorate_disk::owner(data)?.map(|owner| owner.node),
@@ -104,6 +105,22 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
     let data = data.display();
     Err(format!("{data} has the data of node {owner}; start it with `quorate serve --data {data}`, or choose another --data")
         .into())
+}
+
+/// Refuses a directory in which a node would overwrite a file of another program. Beside a log, a file that
+/// cannot be parsed is a damaged one of the node.
+pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), BoxError> {
+    if !matches!(quorate_disk::owner(data), Ok(None)) {
+        return Ok(());
+    }
+    let files = [
+        (IDENTITY_FILE, matches!(read_identity(data), Ok(None))),
+        (SETTINGS_FILE, NodeSettings::read(data).is_err()),
+    ];
+    let mut unparsed =
+        files.into_iter().filter(|(_, is_unparsed)| *is_unparsed).map(|(name, _)| data.join(name));
+    let foreign = unparsed.find(|file| file.metadata().is_ok_and(|file| file.len() > 0));
+    foreign.map_or(Ok(()), |file| Err(quorate_disk::Error::ForeignFile { file }.into()))
 }
 
 /// A random number. The standard library takes the keys of its hashers from the operating system.

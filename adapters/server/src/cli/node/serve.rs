@@ -3,7 +3,7 @@
 use crate::cli::BoxError;
 use crate::cli::arguments::{DEFAULT_GROUPS, JoinOptions, ServeArgs};
 use crate::cli::node::open_files;
-use crate::cli::node::prepare::{look_up, stored_identity};
+use crate::cli::node::prepare::{check_no_foreign_file, look_up, stored_identity};
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
 use crate::cli::security;
@@ -82,6 +82,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
 
 impl Process {
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
+        check_no_foreign_file(&arguments.data)?;
         let (settings, identity) = (NodeSettings::of(&arguments)?, stored_identity(&arguments.data)?);
         identity.iter().try_for_each(|identity| check_identity(&arguments, identity))?;
         let NodeSettings { security, insecure, .. } = &settings;

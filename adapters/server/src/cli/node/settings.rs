@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// File in the data directory.
-const SETTINGS_FILE: &str = "node.json";
+pub(super) const SETTINGS_FILE: &str = "node.json";
 
 /// The options that a node keeps from one start to the next. `quorate serve --help` explains them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
