@@ -2,7 +2,7 @@
 
 use super::support::*;
 use quorate::multi_raft::{Message, QuiescentGroup, Settings};
-use quorate::raft::Role;
+use quorate::raft::{Role, WantedMember, WantedRole};
 use quorate::replicated::{self, Outcome};
 use quorate::{Batch, DurableMachine, Index, Input, Machine, NodeId, Position, Term};
 use std::time::Duration;
@@ -736,4 +736,57 @@ fn snapshot_chunk_for_a_crashed_node_wakes_nobody() {
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
     assert_eq!(cluster.node(dead).get(group(number)).map(|member| member.application().total), Some(40));
+}
+
+/// A cluster in which a short loss of messages causes no election, and makes no node silent.
+fn patient(id: NodeId) -> Settings<replicated::Settings<Space>> {
+    let mut settings = Settings { liveness_timeout: 2 * SECOND, ..settings(id, 1) };
+    settings.groups.iter_mut().for_each(|(_, settings)| settings.raft.election_timeout = SECOND);
+    settings
+}
+
+fn has_entries(envelope: &Envelope) -> bool {
+    let Message::Group { message: replicated::Message::Raft(message), .. } = envelope.message() else {
+        return false;
+    };
+    matches!(message, quorate::raft::Message::AppendEntries { .. })
+}
+
+#[test]
+fn leader_stays_active_while_a_follower_answers_but_lacks_an_entry() {
+    let mut cluster = Cluster::quiescent(patient);
+    let (leader, behind) = (cluster.leader(0), cluster.followers(0)[0]);
+    cluster.request(leader, 0, add(1));
+    cluster.advance_dropping(SECOND, &|envelope| envelope.to == behind && has_entries(envelope));
+    assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
+    cluster.advance(5 * SECOND);
+    cluster.assert_quiescent();
+}
+
+#[test]
+fn leader_stays_active_while_a_reply_is_on_its_way() {
+    let mut cluster = Cluster::quiescent(patient);
+    let (leader, slow) = (cluster.leader(0), cluster.followers(0)[0]);
+    cluster.request(leader, 0, add(1));
+    cluster.advance(SECOND / 10);
+    cluster.advance_dropping(SECOND, &|envelope| envelope.from == slow && envelope.is_of(0));
+    assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
+    cluster.advance(5 * SECOND);
+    cluster.assert_quiescent();
+}
+
+#[test]
+fn leader_stays_active_until_a_removed_node_knows_of_its_removal() {
+    let mut cluster = Cluster::quiescent(patient);
+    let (leader, removed, now) = (cluster.leader(0), cluster.followers(0)[0], cluster.now);
+    let role = |id| if id == removed { WantedRole::Removed } else { WantedRole::Voter };
+    cluster
+        .host(leader)
+        .node
+        .set_wanted_members(now, NODES.map(|id| WantedMember { id, role: role(id) }).into());
+    cluster.advance_dropping(SECOND, &|envelope| envelope.to == removed && has_entries(envelope));
+    assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
+    cluster.advance(5 * SECOND);
+    assert!(cluster.node(leader).is_quiescent(group(0)));
+    assert_eq!(cluster.status(removed, 0).last, cluster.status(leader, 0).last);
 }
