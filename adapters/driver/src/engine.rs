@@ -1,5 +1,15 @@
 //! Runs a machine in steps: passes the inputs to it, polls it, and carries out its outputs.
 
+pub(crate) mod clock;
+pub(crate) mod companion;
+pub(crate) mod control;
+pub(crate) mod outputs;
+pub(crate) mod reason;
+pub(crate) mod request;
+pub(crate) mod setup;
+pub(crate) mod snapshots;
+pub(crate) mod write_batch;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
@@ -10,19 +20,19 @@ use quorate::cluster::{
 use quorate::{DurableMachine, Input, Instant, Machine, SnapshotResult};
 use tracing::warn;
 
-use crate::companion::Host;
-use crate::control::{ClusterReply, Control};
+use crate::engine::companion::Host;
+use crate::engine::control::{ClusterReply, Control};
+use crate::engine::outputs::Outputs;
+use crate::engine::reason::StopReason;
+use crate::engine::request::{Driven, QueuedRequest, ReplySink, RequestError};
+use crate::engine::setup::{Setup, restore};
+use crate::engine::snapshots::SnapshotTasks;
+use crate::engine::write_batch::WriteBatch;
 use crate::frames::{FrameBatch, deliver_frames};
-use crate::link::{Dial, LinkTable, Peers};
-use crate::local_node::LocalNode;
-use crate::outputs::Outputs;
-use crate::reason::StopReason;
-use crate::request::{Driven, QueuedRequest, ReplySink, RequestError};
-use crate::setup::{Setup, restore};
-use crate::snapshots::SnapshotTasks;
+use crate::network::link::{Dial, LinkTable, Peers};
+use crate::network::local_node::LocalNode;
 use crate::storage::thread::{Completion, StorageQueue};
 use crate::sync::{self, Arc};
-use crate::write_batch::WriteBatch;
 
 /// Inputs of each kind in one step.
 const MAX_BATCH: usize = 1024;

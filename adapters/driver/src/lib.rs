@@ -23,73 +23,53 @@
 #![cfg_attr(loom, allow(dead_code, reason = "loom explores no replica"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod backoff;
 #[cfg(all(unix, feature = "backup"))]
 pub mod backup;
-mod clock;
-mod companion;
-mod compression;
-mod connections;
-mod control;
+mod channel;
 #[cfg(not(loom))]
 mod endpoint;
 mod engine;
-pub mod frames;
-pub mod handshake;
-mod histogram;
-mod lane;
 mod limits;
-mod link;
-mod local_node;
-mod mailbox;
-mod metrics;
-mod notify;
-mod oneshot;
-mod outputs;
-mod problems;
-#[cfg(feature = "prometheus")]
-pub mod prometheus;
-mod reason;
+mod monitoring;
+mod network;
 #[cfg(all(unix, not(loom)))]
 pub mod replica;
-mod request;
 mod resource;
-mod setup;
-mod snapshots;
-mod stop;
 mod storage;
 #[doc(hidden)]
 pub mod sync;
-#[cfg(all(unix, feature = "tls"))]
-pub mod tls;
-mod write_batch;
 
-pub use backoff::Backoff;
-pub use clock::{Clock, random_seed};
-pub use companion::{Companion, Host};
-pub use connections::Connections;
-pub use control::{ClusterReply, Control};
+pub use channel::mailbox::{Receiver, Sender, TrySendError, mailbox};
+pub use channel::notify::Notify;
+pub use channel::oneshot::{OneshotReceiver, OneshotSender, oneshot};
+pub use channel::stop::StopSignal;
 #[cfg(not(loom))]
 pub use endpoint::{Endpoint, Packet};
+pub use engine::clock::{Clock, random_seed};
+pub use engine::companion::{Companion, Host};
+pub use engine::control::{ClusterReply, Control};
+pub use engine::reason::{StartError, StopReason};
+pub use engine::request::{Driven, QueuedRequest, ReplySink, RequestError, RequestResult};
+pub use engine::setup::{Observer, OpenStorage, Setup};
+pub use engine::snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
+pub use engine::write_batch::WriteBatch;
 pub use engine::{Budget, Drained, Engine, Inputs};
-pub use handshake::Credential;
-pub use histogram::{BUCKETS, Durations, Histogram, OperationTimer};
-pub use lane::{Lane, PerLane};
 pub use limits::Limits;
-pub use link::{Dial, Flush, Link, LinkTable};
-pub use local_node::LocalNode;
-pub use mailbox::{Receiver, Sender, TrySendError, mailbox};
-pub use metrics::{Counter, Counters, Metrics};
-pub use notify::Notify;
-pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
-pub use reason::{StartError, StopReason};
-pub use request::{Driven, QueuedRequest, ReplySink, RequestError, RequestResult};
+pub use monitoring::histogram::{BUCKETS, Durations, Histogram, OperationTimer};
+pub use monitoring::metrics::{Counter, Counters, Metrics};
+#[cfg(feature = "prometheus")]
+pub use monitoring::prometheus;
+pub use network::backoff::Backoff;
+pub use network::connections::Connections;
+pub use network::handshake::Credential;
+pub use network::lane::{Lane, PerLane};
+pub use network::link::{Dial, Flush, Link, LinkTable};
+pub use network::local_node::LocalNode;
+#[cfg(all(unix, feature = "tls"))]
+pub use network::tls;
+pub use network::{frames, handshake};
 pub use resource::{Resource, ResourceError};
-pub use setup::{Observer, OpenStorage, Setup};
-pub use snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
-pub use stop::StopSignal;
 pub use storage::thread as storage_thread;
 pub use storage::{Contents, MemoryDisk, SnapshotWriter, Storage, StorageError, check_storage};
 #[cfg(unix)]
 pub use storage::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
-pub use write_batch::WriteBatch;

@@ -10,6 +10,7 @@ use quorate::{GroupId, Position, SnapshotId};
 
 pub(crate) mod body;
 mod check;
+pub(crate) mod compression;
 #[cfg(unix)]
 mod disk;
 mod memory;
@@ -26,17 +27,20 @@ pub use memory::MemoryDisk;
 /// returns. After an error, the driver stops the node and calls no further method, because the state of the
 /// storage is unknown.
 ///
-/// There are two exceptions. A write that failed with [`StorageError::full`] had no effect, and the driver repeats it
-/// until there is space. After a read that failed with [`StorageError::damaged`], the node notes its loss in the log.
+/// There are two exceptions. A write that failed with [`StorageError::full`] had no effect, and the driver
+/// repeats it until there is space. After a read that failed with [`StorageError::damaged`], the node notes
+/// its loss in the log.
 ///
 /// [`check_storage`] tests an implementation.
 ///
 /// [`sync`]: Storage::sync
 pub trait Storage: Send + 'static {
-    /// Reads everything that is durable. Called before the first write, and when the node changes its identity.
+    /// Reads everything that is durable. Called before the first write, and when the node changes its
+    /// identity.
     ///
     /// # Errors
-    /// The device failed. Damage is no error, because other nodes may have the data: see [`Contents::damage`].
+    /// The device failed. Damage is no error, because other nodes may have the data: see
+    /// [`Contents::damage`].
     fn load(&mut self) -> Result<Contents, StorageError>;
 
     /// Appends a record of a group.
@@ -68,8 +72,8 @@ pub trait Storage: Send + 'static {
         Vec::new()
     }
 
-    /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated. A chunk at offset 0
-    /// starts an incomplete snapshot again: its stored bytes are dropped.
+    /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated. A chunk at
+    /// offset 0 starts an incomplete snapshot again: its stored bytes are dropped.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -112,8 +116,8 @@ pub trait Storage: Send + 'static {
     /// The file may have the old or the new content. The node goes on, because its log has a copy.
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
 
-    /// Gives the storage a new identity, in the order that [`Stop::Restart`](quorate::cluster::Stop::Restart) describes.
-    /// Afterwards it has no records and no snapshots.
+    /// Gives the storage a new identity, in the order that [`Stop::Restart`](quorate::cluster::Stop::Restart)
+    /// describes. Afterwards it has no records and no snapshots.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -157,7 +161,8 @@ pub trait SnapshotWriter: Send {
 pub struct Contents {
     /// The file of identity, unless it is missing, cannot be read, or belongs to another log.
     pub identity: Option<IdentityFile>,
-    /// Why the log cannot be read, or that the file of identity names one that is missing. There are no records then.
+    /// Why the log cannot be read, or that the file of identity names one that is missing. There are no
+    /// records then.
     pub damage: Option<StorageError>,
     /// Records of each group since its last checkpoint, including it, in the order in which they were
     /// written.

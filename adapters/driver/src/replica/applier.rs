@@ -17,7 +17,7 @@ use super::log::Encoded;
 use super::shared::{Input, Shared};
 use super::state_directory::{OpenState, set_aside_others};
 use super::{Change, Error, StateError, StateMachine};
-use crate::reason::panic_message;
+use crate::engine::reason::panic_message;
 use crate::storage::body::{self, Body};
 use crate::storage::thread::SnapshotSource;
 use crate::sync::{lock, wait_timeout};

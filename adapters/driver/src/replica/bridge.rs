@@ -18,7 +18,7 @@ use super::log::{Delivery, Log};
 use super::shared::{Input, Request, Shared};
 use super::state_directory::state_directory;
 use super::{Error, ErrorKind, StateMachine, Status};
-use crate::companion::Companion;
+use crate::engine::companion::Companion;
 use crate::storage::body::Body;
 use crate::storage::thread::SnapshotSource;
 use crate::sync::lock;

@@ -15,7 +15,7 @@ use super::log::{Encoded, MAX_COMMAND_BYTES};
 use super::shared::{Input, Request, Shared};
 use super::{Change, Error, ErrorKind, StateMachine, Status, Updates};
 use crate::Control;
-use crate::reason::panic_message;
+use crate::engine::reason::panic_message;
 use crate::sync::lock;
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to

@@ -9,7 +9,7 @@ use lz4_flex::frame::{FrameDecoder, FrameEncoder};
 use quorate::SnapshotId;
 
 use super::{SnapshotWriter, StorageError};
-use crate::compression::{frame_info, unpack};
+use crate::storage::compression::{frame_info, unpack};
 
 /// The encoding of a state begins with its version, a smaller number, and an LZ4 frame begins otherwise too.
 const MAGIC: &[u8; 4] = b"qbdy";

@@ -15,14 +15,14 @@ use tracing::{info, warn};
 
 use super::body::{self, Body};
 use super::{Contents, Storage, StorageError};
-use crate::compression::compress;
-use crate::metrics::Metrics;
-use crate::oneshot::{OneshotSender, oneshot};
-use crate::reason::{StartError, StopReason};
-use crate::snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
+use crate::channel::oneshot::{OneshotSender, oneshot};
+use crate::engine::reason::{StartError, StopReason};
+use crate::engine::snapshots::{FinishedTask, SnapshotOperation, SnapshotTask, TaskResult};
+use crate::engine::write_batch::WriteBatch;
+use crate::monitoring::metrics::Metrics;
+use crate::storage::compression::compress;
 use crate::sync::thread::{Builder, JoinHandle};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, lock, wait, wait_timeout};
-use crate::write_batch::WriteBatch;
 
 /// Capacity for results that wait for the machine. Storage blocks while it is used up.
 pub const MAX_COMPLETIONS: usize = 128;
@@ -517,7 +517,7 @@ fn snapshot_panicked(panic: &(dyn Any + Send)) -> Completion {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::write_batch::tests::batch;
+    use crate::engine::write_batch::tests::batch;
 
     fn load(size: u64) -> SnapshotTask {
         let operation = SnapshotOperation::Load { of: SnapshotId::new(quorate::Position::ORIGIN, size) };

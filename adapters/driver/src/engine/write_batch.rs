@@ -7,7 +7,7 @@ use quorate::codec::BufferFull;
 use quorate::{DurableMachine, GroupId, Pending, Receipt, RecordKind, SnapshotId, Write};
 use tracing::warn;
 
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
 use crate::storage::{Storage, StorageError};
 
 /// Duration of a sync that is logged.

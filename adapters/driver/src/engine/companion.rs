@@ -3,11 +3,11 @@
 use quorate::cluster::{Cluster, Event};
 use quorate::{Instant, SnapshotId};
 
-use crate::control::Control;
 use crate::engine::Drained;
-use crate::local_node::LocalNode;
-use crate::reason::StopReason;
-use crate::request::Driven;
+use crate::engine::control::Control;
+use crate::engine::reason::StopReason;
+use crate::engine::request::Driven;
+use crate::network::local_node::LocalNode;
 use crate::storage::body::Body;
 use crate::storage::thread::SnapshotSource;
 use crate::sync::Arc;

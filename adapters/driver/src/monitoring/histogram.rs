@@ -38,8 +38,8 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// The longest duration of a bucket: 100 µs in the first one, and twice as much in each further one. The last one has
-    /// no limit.
+    /// The longest duration of a bucket: 100 µs in the first one, and twice as much in each further one. The
+    /// last one has no limit.
     #[must_use]
     pub fn limit(bucket: usize) -> Option<Duration> {
         (bucket + 1 < BUCKETS).then(|| Duration::from_micros(FIRST_LIMIT_MICROS << bucket))

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use crate::notify::Notify;
+use crate::channel::notify::Notify;
 use crate::sync::{Arc, Condvar, Mutex, lock, wait};
 
 /// Creates a mailbox for `capacity` messages. Each message wakes `notify`, which several mailboxes may share.

@@ -8,21 +8,22 @@ use quorate::cluster::{Members, route};
 use quorate::{ClusterId, NodeId};
 use tracing::{debug, warn};
 
-use crate::backoff::Backoff;
 use crate::handshake::HandshakeError;
 use crate::limits::Limits;
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
+use crate::network::backoff::Backoff;
 use crate::sync::{Arc, Mutex, lock};
 
-/// Time for which an accepted connection that fails like an earlier one is not logged again, and the number of errors that a
-/// node remembers for it.
+/// Time for which an accepted connection that fails like an earlier one is not logged again, and the number
+/// of errors that a node remembers for it.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_REPORTED: usize = 64;
 
 /// A node, as its own connections see it.
 #[derive(Debug)]
 pub struct LocalNode {
-    /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its address.
+    /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its
+    /// address.
     pub route: NodeId,
     /// Its address for peers. May be empty if the members are fixed.
     pub address: String,
@@ -39,7 +40,8 @@ pub struct LocalNode {
     dial_errors: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
-/// The latest errors of accepted connections, with their hosts. A peer that keeps trying does not fill the log.
+/// The latest errors of accepted connections, with their hosts. A peer that keeps trying does not fill the
+/// log.
 #[derive(Debug, Default)]
 struct ReportedErrors(Mutex<VecDeque<(Instant, IpAddr, String)>>);
 
@@ -84,14 +86,16 @@ impl LocalNode {
         }
     }
 
-    /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its address.
+    /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its
+    /// address.
     #[must_use]
     pub fn name(&self) -> String {
         if self.fixed_peers.is_some() { self.route.to_string() } else { self.address.clone() }
     }
 
     /// Returns `true` if a peer that does not answer at its address may be dialled [where it connects
-    /// from](crate::Connections::address_of). Otherwise a node could join under an address that nobody can reach.
+    /// from](crate::Connections::address_of). Otherwise a node could join under an address that nobody can
+    /// reach.
     #[must_use]
     pub const fn may_bypass_address(&self, backoff: &Backoff) -> bool {
         self.fixed_peers.is_some() || backoff.has_connected

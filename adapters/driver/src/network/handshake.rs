@@ -1,7 +1,7 @@
 //! The handshake: the dialling node says who it is and whom it wants, and the other one accepts or refuses.
 //!
-//! It only names the ends of a connection. Whether they belong to one cluster, and whether one has lost data, is up to the
-//! greetings of their [machines](quorate::cluster). `docs/wire.md` describes the bytes.
+//! It only names the ends of a connection. Whether they belong to one cluster, and whether one has lost data,
+//! is up to the greetings of their [machines](quorate::cluster). `docs/wire.md` describes the bytes.
 
 mod error;
 
@@ -13,8 +13,8 @@ use quorate::cluster::route;
 use quorate::codec::FrameHeader;
 use quorate::{ClusterId, NodeId};
 
-use crate::lane::Lane;
-use crate::local_node::LocalNode;
+use crate::network::lane::Lane;
+use crate::network::local_node::LocalNode;
 
 const MAGIC: &[u8; 7] = b"quorate";
 
@@ -83,7 +83,8 @@ impl LocalNode {
         bytes
     }
 
-    /// Checks a hello, and returns the reply. That is sent even after an error, so that the caller can log the cause.
+    /// Checks a hello, and returns the reply. That is sent even after an error, so that the caller can log
+    /// the cause.
     ///
     /// `credential` is `None` if the transport does not authenticate.
     pub fn answer(
@@ -143,7 +144,8 @@ impl LocalNode {
 
     /// The header of the frames from this node to another one.
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
-        // A managed node may be dialled under another name than its own. Its messages name their receiver themselves.
+        // A managed node may be dialled under another name than its own. Its messages name their receiver
+        // themselves.
         let to = if self.fixed_peers.is_some() { to } else { NodeId::default() };
         FrameHeader { cluster: self.cluster, from: self.route, to }
     }

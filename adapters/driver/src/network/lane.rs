@@ -2,8 +2,8 @@
 
 use std::ops::{Index, IndexMut};
 
-/// A class of messages with its own buffer and its own connection to each peer. Messages keep their order within a
-/// lane, and do not wait for those of the other.
+/// A class of messages with its own buffer and its own connection to each peer. Messages keep their order
+/// within a lane, and do not wait for those of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Lane {

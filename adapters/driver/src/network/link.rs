@@ -8,10 +8,10 @@ use quorate::codec::{self, BufferFull, FrameHeader};
 use tracing::error;
 
 use crate::frames::LENGTH_BYTES;
-use crate::lane::{Lane, PerLane};
 use crate::limits::Limits;
-use crate::local_node::LocalNode;
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
+use crate::network::lane::{Lane, PerLane};
+use crate::network::local_node::LocalNode;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{Arc, Mutex, lock};
 
@@ -124,7 +124,8 @@ pub trait Flush: Sized + Send + Sync + 'static {
     fn flush(&self, link: &Link<Self>);
 }
 
-/// Outgoing buffers of one peer. The machine adds frames, the connection of a lane takes all of its frames at once.
+/// Outgoing buffers of one peer. The machine adds frames, the connection of a lane takes all of its frames at
+/// once.
 #[derive(Debug)]
 pub struct Link<D> {
     header: FrameHeader,
@@ -164,8 +165,8 @@ impl<D: Flush> Link<D> {
     /// Encodes a message into the buffer of its lane.
     ///
     /// Drops and counts the message if the peer is not connected or cut off, if the buffer is full, or if the
-    /// message is too long. Machines tolerate lost messages and repeat those that still matter. A message that is
-    /// too long fails each time, so it is also logged: the first one, and then ever fewer.
+    /// message is too long. Machines tolerate lost messages and repeat those that still matter. A message
+    /// that is too long fails each time, so it is also logged: the first one, and then ever fewer.
     ///
     /// The latest greeting waits for the connection, so that two nodes meet as soon as they can.
     pub fn enqueue(
@@ -229,7 +230,8 @@ impl<D: Flush> Link<D> {
         self.flusher.flush(self);
     }
 
-    /// Replaces the content of `buffer` with all buffered frames of a lane. Returns `false` if there are none.
+    /// Replaces the content of `buffer` with all buffered frames of a lane. Returns `false` if there are
+    /// none.
     pub fn take_frames(&self, lane: Lane, buffer: &mut Vec<u8>, metrics: &Metrics) -> bool {
         buffer.clear();
         buffer.shrink_to(MAX_RETAINED_BYTES);

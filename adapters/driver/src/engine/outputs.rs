@@ -6,19 +6,19 @@ use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, Ticket};
 use quorate::{DurableMachine, NodeId, Output, OutputOf, SnapshotRequest};
 use tracing::error;
 
-use crate::companion::Companion;
-use crate::control::ClusterReply;
-use crate::lane::Lane;
-use crate::link::{Dial, Peers};
-use crate::local_node::LocalNode;
-use crate::problems::{log_changes, log_problem};
-use crate::reason::StopReason;
-use crate::request::{Driven, ReplySink, RequestError};
-use crate::setup::Observer;
-use crate::snapshots::SnapshotTasks;
+use crate::engine::companion::Companion;
+use crate::engine::control::ClusterReply;
+use crate::engine::reason::StopReason;
+use crate::engine::request::{Driven, ReplySink, RequestError};
+use crate::engine::setup::Observer;
+use crate::engine::snapshots::SnapshotTasks;
+use crate::engine::write_batch::WriteBatch;
+use crate::monitoring::problems::{log_changes, log_problem};
+use crate::network::lane::Lane;
+use crate::network::link::{Dial, Peers};
+use crate::network::local_node::LocalNode;
 use crate::storage::thread::StorageQueue;
 use crate::sync::Arc;
-use crate::write_batch::WriteBatch;
 
 /// The destinations of the outputs.
 pub(crate) struct Outputs<M: Driven, R, D: Dial> {

@@ -6,7 +6,7 @@ use std::fmt;
 use quorate::DurableMachine;
 use quorate::cluster::Reason;
 
-use crate::reason::StopReason;
+use crate::engine::reason::StopReason;
 
 /// A machine that a driver can run: it replies to requests and can move between threads.
 pub trait Driven:
@@ -58,11 +58,13 @@ pub enum RequestError<M: Driven> {
     Refused(M::Refusal),
     /// The mailbox is full. Only `Handle::try_request` returns this error.
     Full(M::Request),
-    /// The cluster does not use the version of the application that the request needs. The request has no effect.
+    /// The cluster does not use the version of the application that the request needs. The request has no
+    /// effect.
     Version {
         /// The request.
         request: M::Request,
-        /// The version. [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use it.
+        /// The version. [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use
+        /// it.
         version: u8,
     },
     /// The node has stopped or has no ID, so the machine did not see the request. The request has no effect.
@@ -72,8 +74,8 @@ pub enum RequestError<M: Driven> {
         /// Reason why the node stopped.
         reason: StopReason,
     },
-    /// The node stopped or lost its data while the machine may have been working on the request. The request may
-    /// have an effect.
+    /// The node stopped or lost its data while the machine may have been working on the request. The request
+    /// may have an effect.
     Stopped(StopReason),
 }
 

@@ -2,7 +2,7 @@
 
 use quorate::codec::Malformed;
 
-use crate::histogram::OperationTimer;
+use crate::monitoring::histogram::OperationTimer;
 
 use crate::sync::atomic::{AtomicU64, Ordering};
 

@@ -5,7 +5,7 @@ use std::{fmt, io};
 use quorate::{ClusterId, NodeId};
 
 use super::VERSION;
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
 
 /// A failed handshake.
 #[derive(Debug)]

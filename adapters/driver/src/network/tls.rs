@@ -1,11 +1,12 @@
 //! Mutual TLS for the connections of a node to its peers and clients.
 //!
-//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory. Kubernetes uses these names too. They are read again
-//! when they change. A connection keeps the certificates with which it was opened.
+//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory. Kubernetes uses these names too. They
+//! are read again when they change. A connection keeps the certificates with which it was opened.
 //!
-//! The certificate of a node names its hosts and its cluster. A node accepts as peers only nodes of its cluster, and only
-//! at the addresses for which their certificates are valid. A client may present the certificate of a user, and is then
-//! logged in. An [`Authority`] makes such certificates, and so does `quorate certificates`.
+//! The certificate of a node names its hosts and its cluster. A node accepts as peers only nodes of its
+//! cluster, and only at the addresses for which their certificates are valid. A client may present the
+//! certificate of a user, and is then logged in. An [`Authority`] makes such certificates, and so does
+//! `quorate certificates`.
 
 mod authority;
 mod certificate;
@@ -83,14 +84,15 @@ impl fmt::Debug for NodeTls {
     }
 }
 
-/// The cryptography of `ring`, which builds in seconds. It is deprecated because a quantum computer could decrypt recorded
-/// connections. The alternative builds for minutes.
+/// The cryptography of `ring`, which builds in seconds. It is deprecated because a quantum computer could
+/// decrypt recorded connections. The alternative builds for minutes.
 #[expect(deprecated, reason = "see above")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Settings of a client that trusts the authorities in a directory. If it has a certificate there, it presents that.
+/// Settings of a client that trusts the authorities in a directory. If it has a certificate there, it
+/// presents that.
 ///
 /// # Errors
 /// A file is missing or damaged.
@@ -107,7 +109,8 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| invalid(format!("'{host}' is not the name of a host")))
 }
 
-/// Says what a refused certificate means. The text stays the same while the cause lasts, so that it is logged once.
+/// Says what a refused certificate means. The text stays the same while the cause lasts, so that it is logged
+/// once.
 #[must_use]
 pub fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());

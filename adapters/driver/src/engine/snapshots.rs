@@ -8,7 +8,7 @@ use quorate::{
     FrozenSnapshot, GroupId, NodeId, Position, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult,
 };
 
-use crate::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
 use crate::storage::body::Body;
 
 /// Reads in progress. Further ones are dropped, because the machine repeats its request.
@@ -50,8 +50,8 @@ pub struct SnapshotTask {
     pub bytes: Vec<u8>,
     /// State to encode and write, in the place of `bytes`.
     pub frozen: Option<FrozenSnapshot>,
-    /// The ID of `bytes`, if the thread that encoded them has computed it. That takes too long for the thread of
-    /// the log if the state is large.
+    /// The ID of `bytes`, if the thread that encoded them has computed it. That takes too long for the thread
+    /// of the log if the state is large.
     pub written_as: Option<SnapshotId>,
     /// The state that follows `bytes`, if it lives outside the machine.
     pub(crate) body: Option<Body>,

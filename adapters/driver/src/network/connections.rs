@@ -11,8 +11,8 @@ use crate::sync::{Arc, Mutex, lock};
 /// Two lanes, under two names, from each of the 128 peers that a machine can know.
 const MAX_CONNECTIONS: usize = 512;
 
-/// The newest connection of each [`Caller`], with the host that it comes from. A peer that dials again has lost its
-/// older connection.
+/// The newest connection of each [`Caller`], with the host that it comes from. A peer that dials again has
+/// lost its older connection.
 #[derive(Debug)]
 pub struct Connections<C>(Mutex<BTreeMap<Caller, (IpAddr, Arc<C>)>>);
 
@@ -23,8 +23,8 @@ impl<C> Default for Connections<C> {
 }
 
 impl<C> Connections<C> {
-    /// Adds a connection. Returns one that has to be closed: the previous one of its caller, or else, if there are too
-    /// many, one from a route that is no peer of the machine, or else the new one itself.
+    /// Adds a connection. Returns one that has to be closed: the previous one of its caller, or else, if
+    /// there are too many, one from a route that is no peer of the machine, or else the new one itself.
     #[must_use = "the returned connection must be closed"]
     pub fn add(
         &self,
@@ -60,8 +60,8 @@ impl<C> Connections<C> {
         theirs.map(|(_, (_, connection))| Arc::clone(connection)).collect()
     }
 
-    /// The address of a peer according to a connection from it. When a node comes back in another container, its name
-    /// leads to the previous address until the entry in the DNS expires.
+    /// The address of a peer according to a connection from it. When a node comes back in another container,
+    /// its name leads to the previous address until the entry in the DNS expires.
     pub fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
         let current = lock(&self.0);
         let (caller, (host, _)) = current.iter().find(|(caller, _)| caller.route == peer)?;

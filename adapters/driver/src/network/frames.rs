@@ -6,7 +6,7 @@ use quorate::cluster::Cluster;
 use quorate::codec::{self, Malformed};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId};
 
-use crate::local_node::LocalNode;
+use crate::network::local_node::LocalNode;
 
 /// Size of the length before each frame.
 pub const LENGTH_BYTES: usize = 4;

@@ -6,12 +6,12 @@ use quorate::cluster::{self, Cluster, Members, Stop};
 use quorate::{ClusterId, DurableMachine, Instant, RestoreError, StoredState};
 use tracing::warn;
 
-use crate::clock::random_seed;
-use crate::companion::Companion;
+use crate::engine::clock::random_seed;
+use crate::engine::companion::Companion;
+use crate::engine::reason::StartError;
+use crate::engine::request::Driven;
 use crate::limits::Limits;
-use crate::local_node::LocalNode;
-use crate::reason::StartError;
-use crate::request::Driven;
+use crate::network::local_node::LocalNode;
 use crate::storage::{Contents, Storage, StorageError};
 
 /// Callback for the events of a machine that are neither snapshot requests nor outcomes.

@@ -31,7 +31,8 @@ impl Backoff {
         self.last_error.clear();
     }
 
-    /// Handles a failed attempt. Returns `true` if the error deserves a warning, because it differs from the last one.
+    /// Handles a failed attempt. Returns `true` if the error deserves a warning, because it differs from the
+    /// last one.
     pub fn on_failure(&mut self, error: &HandshakeError) -> bool {
         std::mem::replace(&mut self.last_error, error.to_string()) != self.last_error
     }

@@ -24,8 +24,8 @@ pub enum StopReason {
     Storage(StorageError),
     /// The machine could not use its records or a snapshot.
     Restore(RestoreError),
-    /// The data of the node are unusable. With fixed members, it has stopped and must not vote. Otherwise it applies for
-    /// a new ID, and only the requests that were in flight get this reason.
+    /// The data of the node are unusable. With fixed members, it has stopped and must not vote. Otherwise it
+    /// applies for a new ID, and only the requests that were in flight get this reason.
     DataLost(Loss),
     /// The cluster does not take the node, for example because it was removed. Its data are unchanged.
     Rejected(Rejection),

@@ -1,0 +1,11 @@
+//! All that connections between nodes need, except sockets.
+
+pub(crate) mod backoff;
+pub(crate) mod connections;
+pub mod frames;
+pub mod handshake;
+pub(crate) mod lane;
+pub(crate) mod link;
+pub(crate) mod local_node;
+#[cfg(all(unix, feature = "tls"))]
+pub mod tls;
