@@ -378,12 +378,16 @@ impl Controller {
             return false;
         };
         let peer = node.peers.get(super::route(&row.node.address));
-        let applicant = peer.filter(|peer| peer.is_live(node.now) && self.invitation(node, peer).is_none());
+        // The table of this node may lack the row of a successor.
+        let is_newcomer = |peer: &Peer| match node.fellow(peer) {
+            Some(theirs) => theirs.id > self.table().last_id,
+            None => peer.as_applicant().is_some() && self.invitation(node, peer).is_none(),
+        };
         // A new ID ends no problem: a group without a majority never takes the successor in.
         let is_successor = |new: &Row| {
             new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
         };
-        applicant.is_some_and(|peer| peer.as_applicant().is_some())
+        peer.is_some_and(|peer| peer.is_live(node.now) && is_newcomer(peer))
             || self.table().members().any(is_successor)
     }
 

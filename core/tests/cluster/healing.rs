@@ -45,6 +45,20 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
     hosts.until(|hosts| hosts.problems(1).is_empty());
 }
 
+/// Seed 10389 of `cluster`: the others may have lost the row of the successor.
+#[test]
+fn loss_is_reported_by_a_node_whose_table_lacks_the_successor() {
+    let mut hosts = Hosts::three();
+    [4, 5].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    hosts.settle(1, &[1, 2, 3, 4, 5]);
+    hosts.swap_disk(3, Disk::default());
+    for _ in 0..500 {
+        hosts.in_flight.retain(|packet| packet.to != 1 || !packet.is_of_table() && !packet.is_of_machine());
+        hosts.step();
+    }
+    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(6), &[Problem::LostData(id(3))][..]));
+}
+
 #[test]
 fn loss_of_a_removed_node_is_reported_while_a_group_counts_on_it() {
     let run_without_the_machine = |hosts: &mut Hosts| {
