@@ -61,6 +61,13 @@ impl Limit {
         self.removed.contains(&id)
     }
 
+    /// Returns true if no other voter is sure to have a vote in all groups.
+    pub(super) fn may_be_only_voter(&self, id: NodeId) -> bool {
+        self.voters
+            .iter()
+            .all(|other| *other == id || self.leaving.contains(other) || self.removed.contains(other))
+    }
+
     /// Returns true if the other voters that are sure to stay outnumber the IDs without data.
     fn holds(&self, without: NodeId, loses_data: bool) -> bool {
         let is_doubtful = |id| [&self.leaving, &self.lost, &self.removed].iter().any(|ids| ids.contains(id));

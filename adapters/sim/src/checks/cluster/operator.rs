@@ -300,9 +300,8 @@ impl<M: Shape> Site<M> {
     }
 
     fn put_back_copy(&mut self, node: NodeId, disk: &mut Disk) {
-        let Some(record) = self.host(node).backup.as_ref().and_then(|(copy, _)| copy.record.clone()) else {
-            return;
-        };
+        let copy = self.host(node).backup.as_ref().map(|(copy, _)| copy.clone());
+        let Some(Directory { record: Some(record), was_alone, .. }) = copy else { return };
         let (id, copied) = (record.identity.id, record.lineage.incarnation().get());
         let others =
             (0..self.hosts.len()).filter(|index| *index != node_index(node)).map(|index| &self.hosts[index]);
@@ -321,7 +320,7 @@ impl<M: Shape> Site<M> {
         }
         // A first voter that has not got its ID yet remembers nothing.
         let are_all_members = self.hosts.iter().all(|host| !host.is_in_use || host.directory.id().is_some());
-        let is_harmless = is_noticed && are_all_members || self.limit.is_removed(id);
+        let is_harmless = !was_alone && (is_noticed && are_all_members || self.limit.is_removed(id));
         if !(is_harmless || self.exceed_limit(node)) || !self.try_lose(node) {
             return;
         }
@@ -343,8 +342,8 @@ impl<M: Shape> Site<M> {
             || self.exceed_limit(node)
     }
 
-    /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then, because
-    /// listed nodes that are all empty cannot know of their cluster.
+    /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then,
+    /// because listed nodes that are all empty cannot know of their cluster.
     fn exceed_limit(&mut self, node: NodeId) -> bool {
         let is_possible =
             |keeper| keeper != node && self.hosts[node_index(keeper)].directory.record.is_some();

@@ -172,8 +172,8 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    /// Listed nodes without an operator. They start from these files of identity, and have no entries yet. `lost` has
-    /// the files of the disks that were lost before.
+    /// Listed nodes without an operator. They start from these files of identity, and have no entries yet.
+    /// `lost` has the files of the disks that were lost before.
     pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self
     where
         M: Shape<Guest = Nothing>,
@@ -496,9 +496,10 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
-        let host = self.host(node);
-        if host.directory.record.is_some() {
-            host.backup = Some((host.directory.clone(), copy));
+        let host = &mut self.hosts[node_index(node)];
+        if let Some(record) = &host.directory.record {
+            let was_alone = self.limit.may_be_only_voter(record.identity.id);
+            host.backup = Some((Directory { was_alone, ..host.directory.clone() }, copy));
         }
     }
 
