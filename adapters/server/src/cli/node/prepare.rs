@@ -11,6 +11,7 @@ use quorate::{ClusterId, NodeId};
 use quorate_front::SeedNodes;
 use quorate_server::create_node;
 use quorate_tokio::{IDENTITY_FILE, read_identity};
+use serde::de::DeserializeOwned;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -107,20 +108,21 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
         .into())
 }
 
-/// Refuses a directory in which a node would overwrite a file of another program. Beside a log, a file that
-/// cannot be parsed is a damaged one of the node.
-pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), BoxError> {
-    if !matches!(quorate_disk::owner(data), Ok(None)) {
-        return Ok(());
-    }
-    let files = [
-        (IDENTITY_FILE, matches!(read_identity(data), Ok(None))),
-        (SETTINGS_FILE, NodeSettings::read(data).is_err()),
-    ];
-    let mut unparsed =
-        files.into_iter().filter(|(_, is_unparsed)| *is_unparsed).map(|(name, _)| data.join(name));
-    let foreign = unparsed.find(|file| file.metadata().is_ok_and(|file| file.len() > 0));
-    foreign.map_or(Ok(()), |file| Err(quorate_disk::Error::ForeignFile { file }.into()))
+/// Refuses a directory in which a node would overwrite a file of another program.
+pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), quorate_disk::Error> {
+    check_own::<IdentityFile>(data, IDENTITY_FILE)?;
+    check_own::<NodeSettings>(data, SETTINGS_FILE)
+}
+
+/// A file that is no `T` is a damaged one of the node if a log is beside it, or the spare file that
+/// [`quorate_disk::replace_file`] leaves.
+fn check_own<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate_disk::Error> {
+    let file = data.join(name);
+    let is_other = |bytes: Vec<u8>| !bytes.is_empty() && serde_json::from_slice::<T>(&bytes).is_err();
+    let is_foreign = std::fs::read(&file).is_ok_and(is_other)
+        && !data.join(format!("{name}.new")).exists()
+        && matches!(quorate_disk::owner(data), Ok(None));
+    if is_foreign { Err(quorate_disk::Error::ForeignFile { file }) } else { Ok(()) }
 }
 
 /// A random number. The standard library takes the keys of its hashers from the operating system.

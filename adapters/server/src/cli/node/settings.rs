@@ -148,6 +148,7 @@ mod tests {
         let first = ["quorate", "serve", "--data", data.to_str().expect("a plain name")];
         let arguments = first.into_iter().chain(options.split_whitespace());
         let Command::Serve(arguments) = Arguments::parse_from(arguments).command else { unreachable!() };
+        crate::cli::node::prepare::check_no_foreign_file(data).expect("all files are those of the node");
         let settings = NodeSettings::of(&arguments).expect("valid settings");
         settings.store(data).expect("the directory is there");
         settings
