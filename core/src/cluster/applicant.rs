@@ -26,20 +26,28 @@ pub(super) enum Directory {
     Unusable(Option<Identity>, Loss),
 }
 
+/// A member with entries that this process has met, and which may have lost them since.
+#[derive(Debug, PartialEq, Eq)]
+enum Met {
+    /// It runs at this address, and nothing shows that its cluster is the right one.
+    Unlisted(String),
+    /// This node would join its cluster.
+    Cluster,
+}
+
 #[derive(Debug)]
 pub(super) struct Applicant {
     pub(super) peers: Peers,
     config: Config,
     directory: Directory,
     started_at: Instant,
-    /// This process has met a member that had entries, which may have lost them since.
-    has_met_data: bool,
+    met: Option<Met>,
 }
 
 impl Applicant {
     pub(super) fn new(config: Config, directory: Directory, run: u64, now: Instant) -> Self {
         let peers = Peers::new(config.node.clone(), run);
-        Self { peers, config, directory, started_at: now, has_met_data: false }
+        Self { peers, config, directory, started_at: now, met: None }
     }
 
     pub(super) fn greeting(&self) -> ApplicantGreeting {
@@ -53,7 +61,7 @@ impl Applicant {
             // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
             nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
             // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
-            knows_cluster: self.has_met_data || self.peers.members().next().is_some(),
+            knows_cluster: self.met.is_some() || self.peers.members().next().is_some(),
             list: self.config.list_hash(),
         }
     }
@@ -70,9 +78,15 @@ impl Applicant {
             self.peers.greet(|peer| peer.as_applicant().is_some() && peer.heard_at < now);
         }
         let (own, clusters) = (self.greeting(), self.clusters());
-        let members = || self.peers.members().map(|(_, member)| member);
-        self.has_met_data |= members().any(|it| own.may_join(it.cluster) && it.condition.has_entries);
-        let mut answers = members().filter(|it| clusters.contains(&it.cluster)).map(|it| &it.answer);
+        for (peer, member) in self.peers.members().filter(|(_, member)| member.condition.has_entries) {
+            if clusters.contains(&member.cluster) {
+                self.met = Some(Met::Cluster);
+            } else if own.may_join(member.cluster) {
+                self.met.get_or_insert_with(|| Met::Unlisted(peer.address.clone()));
+            }
+        }
+        let members = self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster));
+        let mut answers = members.map(|(_, member)| &member.answer);
         let answer = answers.find_map(|answer| match answer {
             Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
@@ -170,14 +184,11 @@ impl Applicant {
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
-        let is_late = now >= self.started_at.after(PATIENCE);
         for (_, peer) in self.peers.iter() {
             let address = peer.address.clone();
             match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
                 // This may be the right cluster, whose listed nodes are slow or gone.
-                Some(Sender::Member(member)) if clusters.is_empty() && own.may_join(member.cluster) => {
-                    problems.extend(is_late.then_some(Problem::Unlisted { address }));
-                }
+                Some(Sender::Member(member)) if clusters.is_empty() && own.may_join(member.cluster) => {}
                 Some(Sender::Member(member)) if !clusters.contains(&member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
@@ -188,11 +199,16 @@ impl Applicant {
                 Some(Sender::Member(_) | Sender::Applicant(_)) | None => {}
             }
         }
+        let (is_late, has_met_data) =
+            (now >= self.started_at.after(PATIENCE), self.met == Some(Met::Cluster));
+        if is_late && let Some(Met::Unlisted(address)) = &self.met {
+            problems.push(Problem::Unlisted { address: address.clone() });
+        }
         let wait = match (&self.directory, &own.start) {
             (Directory::Unusable(_, loss), _) => Some(Problem::AwaitsId(*loss)),
             _ if !is_late => None,
-            (Directory::Empty(_), Start::Join { .. }) if self.has_met_data => Some(Problem::AwaitsMajority),
-            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if self.has_met_data => {
+            (Directory::Empty(_), Start::Join { .. }) if has_met_data => Some(Problem::AwaitsMajority),
+            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if has_met_data => {
                 Some(Problem::AwaitsId(Loss::Empty))
             }
             (Directory::Empty(_), Start::Listed { id, nodes }) if nodes.len() >= MIN_FOUNDERS => {

@@ -381,7 +381,7 @@ impl Controller {
         // The table of this node may lack the row of a successor.
         let is_newcomer = |peer: &Peer| match node.fellow(peer) {
             Some(theirs) => theirs.id > self.table().last_id,
-            None => peer.as_applicant().is_some() && self.invitation(node, peer).is_none(),
+            None => self.is_meant_by(node, peer) && self.invitation(node, peer).is_none(),
         };
         // A new ID ends no problem: a group without a majority never takes the successor in.
         let is_successor = |new: &Row| {

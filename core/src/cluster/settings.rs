@@ -100,6 +100,9 @@ pub struct Config {
     pub start: Start,
     /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
     pub seeds: Vec<String>,
+    /// The places at which the application looks up the seeds, if it does. The node does not dial them, but
+    /// its cluster knows it by them while it is empty and they do not answer.
+    pub lookups: Vec<String>,
     /// The number of groups of a cluster that begins here. Nodes that join learn it.
     pub groups: u64,
     /// The number of members beyond which no node joins, except to replace one. At most 15, and at most half
@@ -118,6 +121,7 @@ impl Config {
             node: NodeInfo { address: address.into(), client_address: String::new(), version: 1 },
             start,
             seeds: Vec::new(),
+            lookups: Vec::new(),
             groups: 1,
             max_members: 9,
             replace_after: Duration::from_secs(600),
@@ -131,14 +135,14 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
-    /// A hash of the listed nodes, or else of the seeds, by which a cluster knows its empty nodes. `None` if
-    /// neither names another node.
+    /// A hash by which a cluster knows its empty nodes: of the listed nodes, or else of the lookups, or else
+    /// of the seeds. `None` if none of these names another node.
     pub(super) fn list_hash(&self) -> Option<u64> {
         match &self.start {
             Start::Listed { nodes, .. } if nodes.len() > 1 => Some(hash_list(nodes.values())),
             Start::Listed { .. } | Start::Wait | Start::Join { .. } => {
-                let has_others = self.seeds.iter().any(|seed| *seed != self.node.address);
-                has_others.then(|| hash_list(self.seeds.iter()))
+                let names_others = |list: &&Vec<String>| list.iter().any(|other| *other != self.node.address);
+                [&self.lookups, &self.seeds].into_iter().find(names_others).map(|list| hash_list(list.iter()))
             }
         }
     }

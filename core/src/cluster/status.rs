@@ -168,8 +168,8 @@ impl fmt::Display for Problem {
             ),
             Self::Unlisted { address } => write!(
                 f,
-                "the node at {address} calls this one, but is not listed: list it to join its cluster, or remove the \
-                 member at this address from that cluster"
+                "the node at {address} has called this one, but is not listed: list it to join its cluster, or else remove \
+                 the member at this address from that cluster; then restart this node"
             ),
             Self::OtherCluster { address, cluster } => write!(
                 f,

@@ -147,10 +147,30 @@ fn empty_node_waits_for_its_silent_list_although_another_cluster_had_its_address
     hosts.start(3, joining(3, 4, Role::Voter, None));
     hosts.run(10);
     assert_eq!((hosts.id(3), hosts.node(1).status().nodes.len()), (None, 3));
-    assert!(hosts.problems(3).contains(&Problem::Unlisted { address: address(1) }));
+    assert!(matches!(hosts.problems(3), [Problem::Unlisted { .. }, Problem::Unanswered]));
+    assert_eq!(hosts.problems(1), [], "its member is down, and has lost nothing");
     hosts.restart(4);
     hosts.settle(4, &[1, 2]);
     assert_eq!(hosts.node(3).status().member, Some((ClusterId::new(7), id(2))));
+}
+
+#[test]
+fn empty_node_without_seeds_is_known_by_its_lookups() {
+    let looking_up = |place: &str| Config {
+        seeds: Vec::new(),
+        lookups: vec![place.into()],
+        ..joining(4, 1, Role::Voter, None)
+    };
+    let mut hosts = Hosts::three();
+    hosts.start(4, Config { seeds: vec![address(1)], ..looking_up("ours") });
+    hosts.settle(1, &[1, 2, 3, 4]);
+    hosts.kill(4);
+    hosts.host(4).disk = Disk::default();
+    hosts.start(4, looking_up("theirs"));
+    hosts.run(5);
+    assert_eq!(hosts.id(4), None);
+    hosts.start(4, looking_up("ours"));
+    hosts.settle(1, &[1, 2, 3, 5]);
 }
 
 #[test]

@@ -36,7 +36,7 @@ const NAME_FILE: &str = "application";
 /// | lacks its own address | joins the cluster of these nodes |
 /// | is not given | has to be [`alone`](Self::alone), or needs [`init`](Self::init) once |
 ///
-/// In any case, it takes the place of the member that a running cluster has at its address. So the same
+/// In any case, it takes the place of the member that its cluster has at its address. So the same
 /// settings start a node for the first time, after a restart, and after the loss of its disk, and never make
 /// a second cluster.
 #[must_use = "a builder does nothing until it is started"]

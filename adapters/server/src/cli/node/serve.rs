@@ -155,6 +155,7 @@ impl Process {
         config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
         config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
         config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
+        config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
         let identity = stored_identity(data)?;
         config.groups =
             identity.as_ref().map(|identity| identity.groups).or(*groups).unwrap_or(DEFAULT_GROUPS);
@@ -169,7 +170,7 @@ impl Process {
                 );
             }
         } else if let Some(join) = settings.join.as_ref().filter(|_| identity.is_none()) {
-            // Without an answer, the node still heals if the cluster knows its address.
+            // Without an answer, the node still heals if the cluster knows its address and these contacts.
             let found = look_up(join, settings).await?;
             let found =
                 found.inspect_err(|error| tracing::warn!(code = "Q108", "cannot join yet: {error}")).ok();
