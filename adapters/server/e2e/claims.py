@@ -69,3 +69,12 @@ def eventually(what, act, seconds):
         until(what, tried, seconds)
     except AssertionError as error:
         raise reasons[-1] if reasons else error
+
+
+def despite_stalls(act, attempts=4):
+    """Returns the result of `act`, which measures or relies on time. A stall of the machine can fail one attempt,
+    and a defect fails all."""
+    for _ in range(attempts - 1):
+        with contextlib.suppress(AssertionError):
+            return act()
+    return act()

@@ -20,6 +20,8 @@ HOST = "127.0.0.1"
 TIMEOUT = 60
 # More than the default, so that the claims cover transactions and sessions over several groups.
 GROUPS = 4
+# A port looks free until its node starts, and while that is down.
+TAKEN_PORTS = set()
 
 
 def free_ports(count):
@@ -28,7 +30,8 @@ def free_ports(count):
     for _ in range(1000):
         port = random.randrange(15_000, 32_000)
         with socket.socket() as tried:
-            if port not in ports and tried.connect_ex((HOST, port)) != 0:
+            if port not in TAKEN_PORTS and tried.connect_ex((HOST, port)) != 0:
+                TAKEN_PORTS.add(port)
                 ports.append(port)
         if len(ports) == count:
             return ports

@@ -55,7 +55,7 @@ from uses.recipes import recipes
 from uses.replies import replies
 from uses.sagas import barrier, sagas
 from uses.stores import stores
-# Time limit of the whole run.
+# Time limit of each part.
 LIMIT_SECONDS = 900
 # Part of the log that is printed of each node after a failure.
 LOG_BYTES = 6_000
@@ -301,7 +301,7 @@ def groups(claims, one, two):
         equal(two.exists(*keys), 40)
     with claims.claim("keys with the same {tag} are in one group: a script may take several of them inside MULTI"):
         with one.pipeline(transaction=True) as pipe:
-            pipe.evalsha(CREATE_ALL, 2, "{tag}a", "{tag}b", "mine", 1000)
+            pipe.evalsha(CREATE_ALL, 2, "{tag}a", "{tag}b", "mine", 1000 * LONG)
             equal(pipe.set("elsewhere", 1).execute(), [2, True])
     with claims.claim("a script takes locks of all groups or none, and inside MULTI is refused with what to do"):
         equal(two.evalsha(CREATE_ALL, 40, *(f"lock:{key}" for key in keys), "mine", 60_000), 40)
@@ -839,14 +839,14 @@ def main():
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):
-        raise SystemExit(f"e2e: stopped after the time limit of {LIMIT_SECONDS} s for each repetition")
+        raise SystemExit(f"e2e: stopped after the time limit of {LIMIT_SECONDS} s for each part")
 
     signal.signal(signal.SIGALRM, too_long)
     signal.signal(signal.SIGTERM, too_long)
-    signal.alarm(LIMIT_SECONDS * arguments.repeat)
     print(f"redis-py {redis.__version__}, {binary}")
     claims = Claims()
     for name in names * arguments.repeat:
+        signal.alarm(LIMIT_SECONDS)
         failed = claims.failed
         with tempfile.TemporaryDirectory(prefix="quorate-e2e-") as directory:
             try:

@@ -185,7 +185,7 @@ def dev(claims, binary, directory):
             assert client(port + others[0] - 1).set("dev", "written")
             equal(client(port + others[1] - 1).get("dev"), b"written")
         with claims.claim("the same key restarts the node on the same port, with all writes"):
-            cluster.press(str(killed))
+            until("it runs again", lambda: restart_killed(cluster), TIMEOUT)
             until("its port is open", lambda: not refuses(port + killed - 1), TIMEOUT)
             equal(client(port + killed - 1).get("dev"), b"written")
             until("the node runs", lambda: cluster.led() and "killed" not in cluster.roles(), TIMEOUT)

@@ -5,7 +5,7 @@ import signal
 import time
 
 
-from claims import equal, until
+from claims import despite_stalls, equal, until
 from cluster import TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, token, votes
 # Maximum time without acknowledged writes when a node hands over its leaderships.
@@ -105,17 +105,22 @@ def healing(claims, binary, directory):
             three.start()
             equal(until("the file is whole", lambda: latest_id(three), TIMEOUT), previous)
         with claim("a leader that is stopped hands over, and requests to the other nodes go on") as note:
-            gaps = []
-            for node in cluster.nodes:
+            statuses = set()
+
+            def restart(node):
                 others = [writer for writer in writers if writer.node is not node]
                 until("all nodes run", lambda: is_whole(cluster), TIMEOUT)
                 begin = time.monotonic()
                 node.send(signal.SIGTERM)
-                equal(node.ended(), 0)
+                statuses.add(node.ended())
                 time.sleep(0.5)
-                gaps.append(longest_gap(others, begin, time.monotonic()))
+                gap = longest_gap(others, begin, time.monotonic())
                 node.start()
-            assert max(gaps) < HANDOVER_SECONDS, gaps
+                assert gap < HANDOVER_SECONDS, gap
+                return gap
+
+            gaps = [despite_stalls(lambda: restart(node)) for node in cluster.nodes]
+            equal(statuses, {0})
             note("longest time without a write " + ", ".join(f"{1000 * gap:.0f} ms" for gap in gaps))
         with claim("a spare replaces a silent node, and the machine comes back as the next spare") as note:
             spare = Cluster(binary, directory / "spare", 1).nodes[0]

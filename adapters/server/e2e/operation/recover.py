@@ -9,7 +9,7 @@ import threading
 import redis
 
 
-from claims import equal, until
+from claims import equal, eventually, until
 from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, pings, run, token, votes
 # Milliseconds until a lock expires; longer than all claims take.
@@ -123,8 +123,12 @@ def recover(claims, binary, directory):
             cluster.nodes.append(left)
             left.start()
             until("both log it", lambda: all("Q404" in node.log.read_text() for node in (left, two)), TIMEOUT)
-            shown = cluster.status(first)
-            assert shown.returncode == 1 and f"{left.peer_port} belongs to another cluster" in shown.stdout, shown
+
+            def is_reported():
+                shown = cluster.status(first)
+                assert shown.returncode == 1 and f"{left.peer_port} belongs to another cluster" in shown.stdout, shown
+
+            eventually("status reports it", is_reported, TIMEOUT)
             assert client.set("after", "recovery")
             with contextlib.suppress(redis.exceptions.RedisError):
                 raise AssertionError(left.client(retries=0).get("after"))

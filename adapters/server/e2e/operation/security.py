@@ -11,7 +11,7 @@ import redis
 from redis.exceptions import NoPermissionError
 
 
-from claims import equal, until
+from claims import equal, eventually, until
 from cluster import HOST, TIMEOUT, Cluster
 PASSWORD = "correct horse"
 # A node looks at its certificates every second.
@@ -86,8 +86,12 @@ def everything(claims, cluster):
     with claims.claim("a command takes the password from the environment if a URL has none"):
         url = f"rediss://{HOST}:{cluster.nodes[0].port}"
         command = [cluster.binary, "status", "--connect", url, "--tls", str(cluster.certificates)]
-        shown = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
-        equal((shown.returncode, shown.stderr), (0, ""))
+
+        def is_healthy():
+            shown = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+            equal((shown.returncode, shown.stderr), (0, ""))
+
+        eventually("all groups have leaders", is_healthy, TIMEOUT)
     with claims.claim("a client without TLS gets no reply"):
         try:
             with cluster.nodes[0].client(retries=0, socket_timeout=5) as client:

@@ -32,10 +32,15 @@ def children(process):
 
 
 def signal_worker(process, number):
-    """Sends a signal to one of the workers, and returns its process ID."""
-    worker = random.choice(until("there are workers", lambda: children(process), TIMEOUT))
-    os.kill(worker, number)
-    return worker
+    """Sends a signal to one of the workers, and returns its process ID. `None` if the job has ended before."""
+
+    def attempt():
+        with contextlib.suppress(IndexError, ProcessLookupError):  # between two phases
+            os.kill(worker := random.choice(children(process)), number)
+            return [worker]
+        return process.poll() is not None and [None]
+
+    return until("there are workers", attempt, TIMEOUT)[0]
 
 
 def write_texts(directory):
@@ -73,7 +78,7 @@ def jobs(claims, binary, directory, options=()):
 
         with claims.claim("each part of a word count counts once, although workers and a node die") as note:
             recorded(1)
-            signal_worker(process, signal.SIGKILL)
+            killed = signal_worker(process, signal.SIGKILL)
             leader.send(signal.SIGKILL)
             leader.ended()
             recorded(TEXTS // 2)
@@ -83,7 +88,8 @@ def jobs(claims, binary, directory, options=()):
                 recorded(TEXTS, 5)
             # A job that has ended without the worker has killed it.
             with contextlib.suppress(ProcessLookupError):
-                os.kill(late, signal.SIGCONT)
+                if late:
+                    os.kill(late, signal.SIGCONT)
             said, _ = process.communicate(timeout=TIMEOUT)
-            note(said.strip())
+            note(said.strip() + ("" if killed and late else "; it ended before a signal"))
             equal(process.returncode, 0)

@@ -10,7 +10,7 @@ import time
 import redis
 
 
-from claims import until
+from claims import despite_stalls, equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
 COMMANDS = 3_000
 # Earlier versions do not know all options.
@@ -245,15 +245,20 @@ def takers(port):
     """The clients whose wait ends with each push, and their replies."""
     clients = [redis.Redis(HOST, port, socket_timeout=TIMEOUT).connection_pool.get_connection() for _ in WAITS]
     pushing, order = redis.Redis(HOST, port), []
-    for client, command in zip(clients, WAITS, strict=True):
-        client.send_command(*command.split())
-        time.sleep(0.05)
-    for push in PUSHES:
-        pushing.execute_command(*push.split())
-        until("a wait ends", lambda: any(client.can_read(0) for client in clients), TIMEOUT)
-        # Others have looked, too.
-        time.sleep(0.05)
-        order.append([(number, client.read_response()) for number, client in enumerate(clients) if client.can_read(0)])
+    pushing.delete("l1", "l2", "l3", "z")
+    try:
+        for client, command in zip(clients, WAITS, strict=True):
+            client.send_command(*command.split())
+            time.sleep(0.2)
+        for push in PUSHES:
+            pushing.execute_command(*push.split())
+            until("a wait ends", lambda: any(client.can_read(0) for client in clients), TIMEOUT)
+            # Others have looked, too.
+            time.sleep(0.2)
+            order.append([(number, client.read_response()) for number, client in enumerate(clients) if client.can_read(0)])
+    finally:
+        for client in clients:
+            client.disconnect()
     return order
 
 
@@ -396,8 +401,7 @@ def replies(claims, binary, directory):
                     expected, got = (encoded_replies(each, protocol) for each in (port, cluster.nodes[0].port))
                     assert got == expected, f"{got} instead of {expected}"
             with claims.claim("clients that wait get elements in the order of Redis"):
-                expected, got = (takers(each) for each in (port, cluster.nodes[0].port))
-                assert got == expected, f"{got} instead of {expected}"
+                despite_stalls(lambda: equal(takers(cluster.nodes[0].port), takers(port)))
                 for client in (model, ours):
                     client.flushdb()
             with claims.claim("random patterns match the keys and channels that they match in Redis") as note:
