@@ -156,7 +156,8 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     let node = host.start(&MemoryDisk::default());
     let members = quorate::cluster::Members::Managed(Config::new(address, Start::Wait));
     let hello = LocalNode::new(&members, limits_without_timeouts()).hello(ONE, Lane::Urgent);
-    // The tag, the node, its run and sequence, no run that it has heard, no question, and an applicant that waits.
+    // The tag, the node, its run and sequence, no run that it has heard, no question, and an applicant that
+    // waits.
     let mut greeting = Vec::new();
     codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)
         .expect("it fits");
@@ -197,7 +198,8 @@ impl Trio {
         trio
     }
 
-    /// Waits until the third node votes under this ID, and the others know its incarnation. Checks that it has the data.
+    /// Waits until the third node votes under this ID, and the others know its incarnation. Checks that it
+    /// has the data.
     fn serve_and_kill(&mut self, node: Node<Store>, id: NodeId) {
         wait_for_members(node.handle(), &[ONE, TWO, id]);
         wait_until("the others know the node", || node.handle().status().admitted.len() == 2);

@@ -205,12 +205,13 @@ async fn workers_at_all_nodes_share_the_entries_of_a_stream() {
     let nodes = cluster(3, &data).await;
     let mut adding = TestClient::connect(&nodes[0].1).await;
     adding.assert_replies(&[("XGROUP CREATE jobs workers $ MKSTREAM", "OK")]).await;
-    let mut workers = tokio::task::JoinSet::new();
+    let (mut workers, all_added) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(false));
     for (number, (_, server)) in nodes.iter().cycle().take(6).enumerate() {
-        let mut client = TestClient::connect(server).await;
+        let (mut client, all_added) = (TestClient::connect(server).await, all_added.subscribe());
         workers.spawn(async move {
             let mut received = Vec::new();
             loop {
+                let is_last = *all_added.borrow();
                 client
                     .send_words(&format!(
                         "XREADGROUP GROUP workers w{number} COUNT 1 BLOCK 2000 STREAMS jobs >"
@@ -219,7 +220,10 @@ async fn workers_at_all_nodes_share_the_entries_of_a_stream() {
                 let reply = client.next_reply().await;
                 let Some((_, id)) = reply.split_once("[[\"jobs\" [[\"") else {
                     assert_eq!(reply, "nil");
-                    return received;
+                    if is_last {
+                        return received;
+                    }
+                    continue;
                 };
                 let id = id.split('"').next().expect("an ID").to_owned();
                 client.assert_replies(&[(&format!("XACK jobs workers {id}"), "1")]).await;
@@ -230,6 +234,7 @@ async fn workers_at_all_nodes_share_the_entries_of_a_stream() {
     for number in 1..=ENTRIES {
         adding.assert_replies(&[(&format!("XADD jobs {number}-0 f v"), &format!("\"{number}-0\""))]).await;
     }
+    all_added.send_replace(true);
     let mut received: Vec<String> = workers.join_all().await.into_iter().flatten().collect();
     received.sort_by_key(|id| id.split('-').next().and_then(|number| number.parse::<usize>().ok()));
     assert!(received.into_iter().eq((1..=ENTRIES).map(|number| format!("{number}-0"))));

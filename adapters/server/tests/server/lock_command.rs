@@ -247,7 +247,7 @@ async fn waiter_fails_over_when_its_node_stops() {
 #[tokio::test]
 async fn killed_lock_command_takes_its_process_group_with_it() {
     let nodes = TestCluster::start(1).await;
-    let mut killed = LockProcess::start(nodes.lock("--ttl 1s", "sleep 1000 & echo $!; echo $$; wait"));
+    let mut killed = LockProcess::start(nodes.lock("--ttl 4s", "sleep 1000 & echo $!; echo $$; wait"));
     let (one, other) = (killed.line().await, killed.line().await);
     killed.signal("-KILL").await;
     killed.end().await;
@@ -282,7 +282,7 @@ async fn command_ends_with_its_lock_also_in_another_process_group_or_session() {
     for starter in ["exec timeout 60", "timeout 60", "setsid"] {
         for signal in ["-TERM", "-KILL", "-STOP"] {
             let script = format!("{starter} sh -c 'echo $$; exec sleep 1000'; true");
-            let mut lock = LockProcess::start(nodes.lock("--ttl 1s", &script));
+            let mut lock = LockProcess::start(nodes.lock("--shared --ttl 4s", &script));
             let started_by_command = lock.line().await.parse().expect("a number");
             lock.signal(signal).await;
             wait_until_gone(started_by_command).await;
@@ -293,8 +293,9 @@ async fn command_ends_with_its_lock_also_in_another_process_group_or_session() {
 #[tokio::test]
 async fn command_under_two_locks_gets_a_signal_once() {
     let nodes = TestCluster::start(1).await;
-    let inner =
-        nodes.lock("", "trap 'echo signal' INT; echo up; for i in 1 2 3 4 5; do sleep 0.1; done; echo done");
+    let script =
+        "trap 'echo signal; got=1' INT; echo up; until [ $got ]; do sleep 0.02; done; sleep 0.5; echo done";
+    let inner = nodes.lock("", script);
     let mut outer = lock(&format!("outer --connect {}", nodes.addresses()), &[]);
     outer.arg(inner.as_std().get_program()).args(inner.as_std().get_args());
     let mut outer = LockProcess::start(outer);
@@ -307,9 +308,9 @@ async fn command_under_two_locks_gets_a_signal_once() {
 async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
     let nodes = TestCluster::start(1).await;
     for option in ["", "--on-lost continue"] {
-        let slow = "trap 'sleep 3; exit' TERM; echo up; while :; do sleep 0.02; done";
+        let slow = "trap 'sleep 6; exit' TERM; echo up; while :; do sleep 0.02; done";
         let mut lock = LockProcess::start(
-            nodes.lock(&format!("--ttl 2s {option}"), &format!("sh -c \"{slow}\" & echo $! $$; wait")),
+            nodes.lock(&format!("--ttl 5s {option}"), &format!("sh -c \"{slow}\" & echo $! $$; wait")),
         );
         let mut lines = [lock.line().await, lock.line().await];
         lines.sort();
@@ -362,7 +363,7 @@ async fn command_is_stopped_before_its_lease_ends() {
 #[tokio::test]
 async fn child_from_before_the_command_survives_the_loss_of_the_lock() {
     let mut nodes = TestCluster::start(1).await;
-    let lock = nodes.lock("--ttl 1s", "echo up; sleep 1000");
+    let lock = nodes.lock("--ttl 4s", "echo up; sleep 1000");
     // As bash does for `quorate lock ... 2> >(logger)`.
     let mut shell = Command::new("sh");
     shell.args(["-c", "sleep 1000 & echo $!; exec \"$0\" \"$@\""]).arg(lock.as_std().get_program());
@@ -427,10 +428,10 @@ async fn command_ends_if_its_guard_is_killed() {
 #[tokio::test]
 async fn command_goes_on_if_its_guard_is_paused_while_the_lock_is_renewed() {
     let nodes = TestCluster::start(1).await;
-    let mut guarded = LockProcess::start(nodes.lock("--ttl 1s", "echo $PPID; sleep 3; echo done; exit 7"));
+    let mut guarded = LockProcess::start(nodes.lock("--ttl 5s", "echo $PPID; sleep 7; echo done; exit 7"));
     let guard = guarded.line().await.parse().expect("a number");
     assert!(send_signal("-STOP", guard).await);
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
     assert!(send_signal("-CONT", guard).await);
     assert_eq!(guarded.line().await, "done");
     assert_eq!(guarded.end().await.code(), Some(7));

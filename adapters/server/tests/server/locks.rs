@@ -232,7 +232,7 @@ async fn claims_find_the_steps_of_all_groups() {
     }
     let mut claimed = BTreeSet::new();
     for _ in 0..20 {
-        let (saga, _, token) = claim(&mut other, "SAGA.CLAIM tasks w 60000").await;
+        let (saga, _, token) = claim(&mut other, "SAGA.CLAIM tasks w 60000 30000").await;
         assert_eq!(other.request(&format!("SAGA.DONE {saga} {token}")).await, "1");
         claimed.insert(saga);
     }

@@ -260,11 +260,11 @@ mod tests {
         let ((hanging, first), (listener, second)) = (listen().await, listen().await);
         let _hanging = tokio::spawn(serve(hanging, "LOCK.RENEW", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
-        let session = open(vec![first, second.clone(), second], TTL).await;
+        let session = open(vec![first, second.clone(), second], 8 * TTL).await;
         let mut lease = session.lease.clone();
         tokio::select! {
             biased;
-            error = session.jeopardy(TTL / 2) => panic!("{error}"),
+            error = session.jeopardy(4 * TTL) => panic!("{error}"),
             renewed = lease.changed() => renewed.expect("it is renewed"),
         }
     }

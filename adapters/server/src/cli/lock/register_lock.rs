@@ -205,8 +205,9 @@ mod tests {
     }
 
     async fn open(stores: &[Endpoint], ttl_millis: u64, seed: u64) -> RegisterLock {
-        let lock = RegisterLock::open(stores, "printer", Duration::from_millis(ttl_millis), seed).await;
-        lock.expect("the stores run")
+        let lock = RegisterLock::open(stores, "printer", Duration::from_secs(60), seed).await;
+        // A short lease would also shorten the time in which the stores have to answer.
+        RegisterLock { ttl: Duration::from_millis(ttl_millis), ..lock.expect("the stores run") }
     }
 
     fn far() -> Duration {
