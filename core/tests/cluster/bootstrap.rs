@@ -121,6 +121,9 @@ fn node_does_not_join_another_cluster_than_the_one_named() {
 #[test]
 fn empty_node_joins_the_cluster_that_it_lists_and_not_one_that_had_its_address() {
     let mut hosts = Hosts::three();
+    // The other cluster even knows the list.
+    hosts.start(3, joining(3, 4, Role::Voter, None));
+    hosts.run(2);
     hosts.kill(3);
     hosts.host(3).disk = Disk::default();
     hosts.init(4, 7);

@@ -777,14 +777,15 @@ fn leader_stays_active_while_a_reply_is_on_its_way() {
 
 #[test]
 fn leader_stays_active_until_a_removed_node_knows_of_its_removal() {
-    let mut cluster = Cluster::quiescent(patient);
+    // The node counts as absent long before its group gives up on it.
+    let mut cluster = Cluster::quiescent(|id| Settings { liveness_timeout: SECOND * 3 / 10, ..patient(id) });
     let (leader, removed, now) = (cluster.leader(0), cluster.followers(0)[0], cluster.now);
     let role = |id| if id == removed { WantedRole::Removed } else { WantedRole::Voter };
     cluster
         .host(leader)
         .node
         .set_wanted_members(now, NODES.map(|id| WantedMember { id, role: role(id) }).into());
-    cluster.advance_dropping(SECOND, &|envelope| envelope.to == removed && has_entries(envelope));
+    cluster.advance_dropping(SECOND * 9 / 10, &|envelope| envelope.is_between(leader, removed));
     assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
     cluster.advance(5 * SECOND);
     assert!(cluster.node(leader).is_quiescent(group(0)));

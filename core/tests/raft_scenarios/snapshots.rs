@@ -91,7 +91,8 @@ fn begin_transfer(cluster: &mut Cluster) {
     assert_eq!(cluster.host(3).disk.snapshots.values().map(Vec::len).sum::<usize>(), 64);
 }
 
-/// Runs until node 3 has caught up. Returns the bytes of its snapshot, and whether it was sent the second chunk.
+/// Runs until node 3 has caught up. Returns the bytes of its snapshot, and whether it was sent the second
+/// chunk.
 fn finish_transfer(cluster: &mut Cluster) -> (Vec<u8>, bool) {
     let is_repeated = Cell::new(false);
     cluster.advance_dropping(Duration::from_secs(5), |envelope| {
@@ -102,6 +103,16 @@ fn finish_transfer(cluster: &mut Cluster) -> (Vec<u8>, bool) {
     assert_eq!(cluster.values(3), [31]);
     let snapshot = cluster.raft(3).snapshot().expect("the snapshot is installed");
     (cluster.host(3).disk.snapshots[&support::key(snapshot)].clone(), is_repeated.get())
+}
+
+#[test]
+fn transfer_ends_when_its_snapshot_is_withheld() {
+    let mut cluster = cluster_with_lagging_follower();
+    begin_transfer(&mut cluster);
+    cluster.host(1).raft.withhold_snapshot();
+    cluster.advance(Duration::from_secs(5));
+    assert_eq!(cluster.raft(3).snapshot(), None);
+    assert!(cluster.raft(1).awaits_snapshot());
 }
 
 /// hashicorp#212: the leader changed during a transfer.

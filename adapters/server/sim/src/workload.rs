@@ -110,7 +110,7 @@ impl Clients {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0x5E4F);
         let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
-        roles.push(Role::Subscriber);
+        roles.extend([100, 3].map(|steps| Role::Subscriber { steps }));
         roles.extend((rng.below(16) == 0).then_some(Role::Hostile));
         let coverage = Coverage::of(Path::NAMES);
         Self {

@@ -20,17 +20,13 @@ const HEALED_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) enum Role {
     /// With a bit for each kind of pipeline that it sends, and its longest pause. Runs with few kinds go
     /// deeper.
-    Worker {
-        kinds: u64,
-        max_pause_micros: u64,
-    },
-    Subscriber,
+    Worker { kinds: u64, max_pause_micros: u64 },
+    /// With the mean number of its steps on one connection. Only a new one can meet a node that is behind.
+    Subscriber { steps: u64 },
     /// Floods, does not read, and runs scripts without an end.
     Hostile,
     /// Reads this round next.
-    Auditor {
-        round: usize,
-    },
+    Auditor { round: usize },
 }
 
 impl Role {
@@ -96,7 +92,7 @@ impl Client {
             1 + rng.below(match self.role {
                 Role::Worker { max_pause_micros, .. } => max_pause_micros,
                 Role::Auditor { .. } => 10_000,
-                Role::Subscriber => 100_000,
+                Role::Subscriber { .. } => 100_000,
                 Role::Hostile => 2_000_000,
             }),
         )
@@ -113,7 +109,8 @@ impl Client {
         };
         let (node, socket, is_waiting) =
             (connection.node, connection.socket, !connection.expected.is_empty());
-        if is_waiting && now >= connection.ends_at || !world.is_healed && context.rng.below(100) == 0 {
+        let steps = if let Role::Subscriber { steps } = self.role { steps } else { 100 };
+        if is_waiting && now >= connection.ends_at || !world.is_healed && context.rng.below(steps) == 0 {
             // The node may not notice.
             if let Some(end) =
                 context.rng.choose(&[Some(Request::Close as fn(u64) -> Request), Some(Request::Reset), None])
@@ -149,7 +146,7 @@ impl Client {
             ends_at: now.after(HEALED_TIMEOUT),
             messages,
         });
-        if let Role::Subscriber = self.role {
+        if let Role::Subscriber { .. } = self.role {
             connection.push(&["SUBSCRIBE", "news"], Expected::Any);
             self.send_piece(now, context);
         }
@@ -178,7 +175,7 @@ impl Client {
     fn begin_pipeline(&mut self, world: &mut World, context: &mut Context) {
         let Some(connection) = &mut self.connection else { return };
         let (round, operations) = match (self.role, self.session) {
-            (Role::Subscriber, _) => return,
+            (Role::Subscriber { .. }, _) => return,
             (Role::Hostile, _) => return connection.attack(world, context),
             (Role::Auditor { round }, _) => (round, final_reads()),
             (Role::Worker { kinds, .. }, None) if kinds >> 8 & 0b111 != 0 && context.rng.below(2) == 0 => {
