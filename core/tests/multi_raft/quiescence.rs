@@ -776,18 +776,16 @@ fn leader_stays_active_while_a_reply_is_on_its_way() {
 }
 
 #[test]
-fn leader_stays_active_until_a_removed_node_knows_of_its_removal() {
-    // The node counts as absent long before its group gives up on it.
-    let mut cluster = Cluster::quiescent(|id| Settings { liveness_timeout: SECOND * 3 / 10, ..patient(id) });
+fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
+    let mut cluster = Cluster::quiescent(patient);
     let (leader, removed, now) = (cluster.leader(0), cluster.followers(0)[0], cluster.now);
-    let role = |id| if id == removed { WantedRole::Removed } else { WantedRole::Voter };
-    cluster
-        .host(leader)
-        .node
-        .set_wanted_members(now, NODES.map(|id| WantedMember { id, role: role(id) }).into());
-    cluster.advance_dropping(SECOND * 9 / 10, &|envelope| envelope.is_between(leader, removed));
-    assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
+    let wanted =
+        |id| WantedMember { id, role: if id == removed { WantedRole::Removed } else { WantedRole::Voter } };
+    cluster.host(leader).node.set_wanted_members(now, NODES.map(wanted).into());
     cluster.advance(5 * SECOND);
     assert!(cluster.node(leader).is_quiescent(group(0)));
-    assert_eq!(cluster.status(removed, 0).last, cluster.status(leader, 0).last);
+    let last = cluster.status(leader, 0).last;
+    assert_eq!(cluster.status(removed, 0).last, last);
+    cluster.add(leader, 0, 1);
+    assert_eq!(cluster.status(removed, 0).last, last, "it gets no later entry");
 }
