@@ -184,6 +184,14 @@ def dev(claims, binary, directory):
                 eventually("the others serve all slots", lambda: equal(slot_owners(port, other), others), TIMEOUT)
             assert client(port + others[0] - 1).set("dev", "written")
             equal(client(port + others[1] - 1).get("dev"), b"written")
+        with claims.claim("meanwhile quorate status prints only its table, and warns on standard error"):
+
+            def warns():
+                command = [binary, "status", "--connect", f"{HOST}:{port + others[0] - 1}"]
+                shown = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+                assert "2 of 3 voters run" in shown.stderr and "\n\n" not in shown.stdout, shown
+
+            eventually("it warns", warns, TIMEOUT)
         with claims.claim("the same key restarts the node on the same port, with all writes"):
             until("it runs again", lambda: restart_killed(cluster), TIMEOUT)
             until("its port is open", lambda: not refuses(port + killed - 1), TIMEOUT)

@@ -94,16 +94,29 @@ struct GroupLeader {
     leader: Option<u64>,
 }
 
+/// The status as it is printed.
+struct Report {
+    text: String,
+    /// The cluster works, but some voters are down. For standard error, so that scripts get the table alone.
+    warning: Option<String>,
+    /// Tells if all groups can be used.
+    exit_code: ExitCode,
+}
+
 /// Prints the status of all nodes that the connected one lists, once or until the command is stopped.
 pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
     if !arguments.watch {
-        let (text, exit_code) = report(&arguments.status).await?;
+        let Report { text, warning, exit_code } = report(&arguments.status).await?;
         println!("{text}");
+        warning.iter().for_each(|warning| eprintln!("{warning}"));
         return Ok(exit_code);
     }
     let screen = LiveText::open();
     loop {
-        let text = report(&arguments.status).await.map_or_else(|error| error.to_string(), |(text, _)| text);
+        let text = match report(&arguments.status).await {
+            Ok(Report { text, warning, .. }) => Vec::from_iter([text].into_iter().chain(warning)).join("\n"),
+            Err(error) => error.to_string(),
+        };
         match &screen {
             Some(screen) => screen.show(&[text]),
             None => writeln!(io::stdout(), "{text}")?,
@@ -112,8 +125,7 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
     }
 }
 
-/// The status as text, and the exit status that tells if all groups can be used.
-async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> {
+async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let StatusArgs { contact, output } = arguments;
     let node = contact.node()?;
     let members = fetch_members(&node).await?;
@@ -147,20 +159,18 @@ async fn report(arguments: &StatusArgs) -> Result<(String, ExitCode), BoxError> 
         true if has_two_histories => ExitCode::FAILURE,
         true => ExitCode::SUCCESS,
     };
+    let warning =
+        redundancy.filter(|_| output.is_none() && leaderless.is_empty()).and_then(Redundancy::warning);
     let lines = match output {
         Some(Output::Json) => {
             vec![serde_json::to_string(&ClusterStatus { groups, nodes, redundancy, findings })?]
         }
         None => {
-            let problems = redundancy
-                .filter(|_| leaderless.is_empty())
-                .and_then(Redundancy::warning)
-                .into_iter()
-                .chain(problems(&nodes, &leaderless, &findings));
+            let problems = problems(&nodes, &leaderless, &findings);
             [table_heading()].into_iter().chain(status_rows(&nodes)).chain(problems).collect()
         }
     };
-    Ok((lines.join("\n"), exit_code))
+    Ok(Report { text: lines.join("\n"), warning, exit_code })
 }
 
 /// What an operator should know, and what to do about it.
