@@ -154,7 +154,11 @@ async fn fred(library: &str, server: ServerConfig) -> Result<()> {
     subscriber.init().await?;
     let mut messages = subscriber.message_rx();
     subscriber.subscribe(library).await?;
-    () = client.publish(library, "hello").await?;
+    // That does not wait for the confirmation, before which the subscription has not begun.
+    while messages.is_empty() {
+        () = client.publish(library, "hello").await?;
+        sleep(SHORT).await;
+    }
     assert_eq!(messages.recv().await?.value, "hello".into());
 
     hold(async || held(client.eval(EXTEND, library, vec!["mine".to_owned(), LEASE_MS.to_string()]).await?))
