@@ -1,4 +1,4 @@
-//! What a node counts, measures and logs.
+//! The metrics and the log messages of a node.
 
 pub(crate) mod histogram;
 pub(crate) mod metrics;

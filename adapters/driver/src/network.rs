@@ -1,4 +1,4 @@
-//! All that connections between nodes need, except sockets.
+//! Connections between nodes, without their sockets: handshake, frames, buffers and TLS.
 
 pub(crate) mod backoff;
 pub(crate) mod connections;
