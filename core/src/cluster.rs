@@ -43,8 +43,6 @@ mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;
 #[cfg(feature = "alloc")]
-mod groups;
-#[cfg(feature = "alloc")]
 mod health;
 #[cfg(feature = "alloc")]
 mod machine;
@@ -66,7 +64,6 @@ mod table;
 #[cfg(feature = "alloc")]
 pub use {
     durable_machine::{NODE_GROUP, StoredRecord, TABLE_GROUP},
-    groups::{GroupStatus, Groups},
     health::{Digest, DiskSpace, DiskState},
     machine::Cluster,
     member::NodeRecord,

@@ -156,7 +156,7 @@ use machine::{application, bounded, cluster_config, durable_machine, state};
 #[doc(inline)]
 pub use {
     base::{codec, quorum, space},
-    machine::durable,
+    machine::{durable, groups},
     swim::failure_detector,
     textbook::{election, three_phase},
 };

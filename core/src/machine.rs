@@ -5,6 +5,7 @@ pub(crate) mod bounded;
 pub(crate) mod cluster_config;
 pub mod durable;
 pub(crate) mod durable_machine;
+pub mod groups;
 pub(crate) mod state;
 
 use crate::{Instant, NodeId, Receipt, Write};

@@ -72,16 +72,13 @@ pub use group_machine::GroupMachine;
 pub use output::{Message, WithGroup};
 pub use quiescence::QuiescentGroup;
 
-use crate::raft::{Member, WantedMember, WantedRole};
+use crate::raft::Member;
 use crate::{GroupId, Input, Instant, Machine, NodeId, Output, Receipt, SplitPoll};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use durable_machine::Timing;
 use peer::Peer;
 use quiescence::Quiescence;
-
-/// The pause between two steps of a membership change in a group.
-const MEMBER_STEP_MICROS: u64 = 100_000;
 
 /// A request to a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,8 +134,6 @@ pub struct MultiRaft<M> {
     /// Sorted by ID.
     peers: Vec<Peer>,
     quiescent_count: usize,
-    /// The members that all groups should have.
-    wanted_members: Vec<WantedMember>,
     /// The time of the next heartbeats.
     heartbeat_at: Instant,
     /// True if a peer may be due a message.
@@ -170,8 +165,8 @@ struct Group<M> {
     quiesce_pending: u64,
     /// One bit for each peer that was absent, or no member, when the group became quiescent.
     absent_voters: u64,
-    /// On the leader, the time of the next step towards the wanted members.
-    next_member_step_at: Option<Instant>,
+    /// The members are being changed, so the group stays awake and keeps its leader until this time.
+    steered_until: Instant,
 }
 
 impl<M: GroupMachine> Group<M> {
@@ -188,7 +183,7 @@ impl<M: GroupMachine> Group<M> {
             awaiting_reply: 0,
             quiesce_pending: 0,
             absent_voters: 0,
-            next_member_step_at: None,
+            steered_until: Instant::default(),
         }
     }
 
@@ -201,7 +196,7 @@ impl<M: GroupMachine> Group<M> {
                 self.transfer_target(self.absent_voters).filter(|_| state.leader == self.machine.node());
             return target.map(|_| self.next_transfer_at);
         }
-        [self.machine.deadline(), self.next_member_step_at].into_iter().flatten().min()
+        self.machine.deadline()
     }
 
     /// The preferred leader, if it is another node and not in `absent_voters`.
@@ -274,34 +269,6 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.counters
     }
 
-    /// Sets the members that all groups should have. The leader of each group on this node changes its members, one
-    /// step at a time. Call this on all nodes.
-    pub fn set_wanted_members(&mut self, now: Instant, wanted: Vec<WantedMember>) {
-        self.advance_clock(now);
-        if self.wanted_members == wanted {
-            return;
-        }
-        let mut voters: Vec<_> =
-            wanted.iter().filter(|wanted| wanted.role == WantedRole::Voter).map(|wanted| wanted.id).collect();
-        voters.sort_unstable();
-        self.spread_leaders(&voters);
-        self.wanted_members = wanted;
-        for at in 0..self.groups.len() {
-            self.wake_and_queue(at);
-        }
-        self.assert_invariants();
-    }
-
-    /// Spreads the preferred leaders of the groups that have one over these nodes. All nodes pass the same list.
-    pub(crate) fn spread_leaders(&mut self, nodes: &[NodeId]) {
-        for (at, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
-            let preferred = self.groups.get_mut(at).and_then(|group| group.preferred_leader.as_mut());
-            if preferred.is_some_and(|preferred| core::mem::replace(preferred, leader) != leader) {
-                self.wake_and_queue(at);
-            }
-        }
-    }
-
     /// Transfers the leadership of all groups that this node leads to `to`, or to any other node. Groups for which `to`
     /// is not ready keep their leader. Without `to`, this node [resigns](crate::Raft::resign) in all groups.
     pub fn transfer_leaderships(&mut self, now: Instant, to: Option<NodeId>) {
@@ -318,22 +285,6 @@ impl<M: GroupMachine> MultiRaft<M> {
             }
         }
         self.assert_invariants();
-    }
-
-    /// Takes the next step towards the wanted members in a group that this node leads. Returns whether steps are left.
-    fn try_change_members(&mut self, at: usize) -> bool {
-        let (now, wanted) = (self.now, &self.wanted_members);
-        let Some(group) = self.groups.get_mut(at) else { return false };
-        let is_due = group.next_member_step_at.is_none_or(|due| due <= now);
-        if wanted.is_empty() || !is_due {
-            return group.next_member_step_at.is_some();
-        }
-        let steps_left = group.machine.change_towards(now, wanted);
-        group.next_member_step_at = steps_left.then(|| now.after_micros(MEMBER_STEP_MICROS));
-        if steps_left {
-            self.enqueue(at);
-        }
-        steps_left
     }
 
     fn index_of(&self, group: GroupId) -> Option<usize> {
@@ -367,7 +318,8 @@ impl<M: GroupMachine> MultiRaft<M> {
             group.is_queued = false;
             group.note_leader(self.now);
         }
-        if !self.try_change_members(at) && !self.try_transfer(at) {
+        let is_steered = self.groups.get(at).is_some_and(|group| self.now < group.steered_until);
+        if !is_steered && !self.try_transfer(at) {
             self.try_quiesce(at);
         }
         self.assert_group_invariants(at);

@@ -54,11 +54,10 @@ mod snapshot;
 mod timing;
 mod transfer;
 
+pub use crate::groups::{Member, MemberRole, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
 pub(crate) use member::TooManyMembers;
-pub use member::{
-    ChangeRefusal, LoggedChange, Member, MemberRole, MembershipChange, WantedMember, WantedRole,
-};
+pub use member::{ChangeRefusal, LoggedChange, MembershipChange};
 pub use message::{Campaign, Content, Entry, Message, Round};
 pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;

@@ -25,6 +25,8 @@ mod clock;
 mod detached;
 mod durable_machine;
 mod forward;
+#[cfg(feature = "alloc")]
+mod groups;
 mod operation;
 pub(crate) mod output;
 mod pending;

@@ -24,9 +24,6 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("machine", &[]),
 ];
 
-/// The interface through which a cluster steers the groups inside it.
-const EXCEPTIONS: [&str; 2] = ["cluster::Groups", "cluster::GroupStatus"];
-
 /// The code of a file or a folder, without comments and unit tests.
 fn code(path: &Path) -> String {
     if let Ok(entries) = fs::read_dir(path) {
@@ -58,7 +55,7 @@ fn rooms_import_only_what_is_below_them() {
             assert_eq!(room, "lib", "it is in no room");
             continue;
         };
-        let code = EXCEPTIONS.iter().fold(code(&path), |code, exception| code.replace(exception, ""));
+        let code = code(&path);
         for used in imports(&code).filter(|used| ROOMS.iter().any(|(name, _)| name == used)) {
             assert!(
                 [room, "base", "machine"].iter().chain(*allowed).any(|name| *name == used),

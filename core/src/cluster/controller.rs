@@ -1,6 +1,5 @@
 //! Keeps the table in line with the greetings, and the groups in line with the table.
 
-use super::groups::{GroupStatus, Groups};
 use super::member::{Node, Rival};
 use super::message::{Answer, ApplicantGreeting};
 use super::peers::{MAX_PEERS, Peer};
@@ -8,10 +7,10 @@ use super::request::{Operation, Reason};
 use super::settings::{Config, Configure, Identity, Start};
 use super::status::{NodeState, NodeStatus};
 use super::table::{Command, Join, MAX_MEMBERS, NodeInfo, Rejection, Removal, Role, Row, Table};
-use crate::multi_raft::GroupMachine;
+use crate::groups::{GroupStatus, Groups};
 use crate::raft::{self, MemberRole, WantedMember, WantedRole};
 use crate::space::Heap;
-use crate::{Instant, Machine, NodeId, Replicated, replicated};
+use crate::{GroupId, Instant, Machine, NodeId, Replicated, Term, replicated};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -30,6 +29,17 @@ pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32
 pub(super) type TableGroup = Replicated<Table, TableSpace, 32, 16>;
 pub(super) type TableEvent<'a> = replicated::Event<'a, Table, TableSpace, 32, 16>;
 
+/// The terms in which this node leads groups whose members differ from the table.
+type Leaderships = Vec<(GroupId, Term)>;
+
+/// An earlier leader of a group may have followed a later table than this node has. So this node steers a group only
+/// after a linearizable read of the table that began in its own term.
+#[derive(Debug)]
+enum Steering {
+    Reading(replicated::Ticket, Leaderships),
+    Allowed(Leaderships),
+}
+
 #[derive(Debug)]
 pub(super) struct Controller {
     config: Config,
@@ -38,6 +48,9 @@ pub(super) struct Controller {
     pub(super) is_table_ready: bool,
     /// The table's group at the last look.
     group: Option<GroupStatus>,
+    /// The progress of its log at that time.
+    pub(super) progress: Option<raft::Status>,
+    steering: Steering,
     /// The correction of the table that this node waits for.
     pub(super) proposal: Option<replicated::Ticket>,
     /// On the table's leader: when each member was last heard, or when this node began to listen for it.
@@ -62,6 +75,8 @@ impl Controller {
             table,
             is_table_ready: true,
             group: None,
+            progress: None,
+            steering: Steering::Allowed(Vec::new()),
             proposal: None,
             heard_at: BTreeMap::new(),
             led_at: None,
@@ -89,9 +104,29 @@ impl Controller {
 
     /// Looks at the table's group.
     pub(super) fn look(&mut self) -> GroupStatus {
-        self.group = self.table.group_status();
-        let Some(group) = self.group.clone() else { unreachable!("a replicated application has a status") };
-        group
+        self.progress = Some(self.table.status());
+        self.group.insert(self.table.group_status()).clone()
+    }
+
+    /// Processes the outcome of a request to the table. Returns it if an operator has made the request.
+    pub(super) fn on_outcome(
+        &mut self,
+        ticket: replicated::Ticket,
+        outcome: replicated::Outcome<Table>,
+    ) -> Option<Result<(), Rejection>> {
+        // The next look follows at once.
+        self.progress = None;
+        if let Steering::Reading(read, leaderships) = &mut self.steering
+            && *read == ticket
+        {
+            let is_read = matches!(outcome, replicated::Outcome::Queried(()));
+            self.steering =
+                Steering::Allowed(if is_read { core::mem::take(leaderships) } else { Vec::new() });
+            return None;
+        }
+        let is_correction = self.proposal.take_if(|proposal| *proposal == ticket).is_some();
+        let reply = if let replicated::Outcome::Applied { reply, .. } = outcome { Some(reply) } else { None };
+        (!is_correction).then(|| reply.unwrap_or(Err(Rejection::Unconfirmed)))
     }
 
     pub(super) fn tick(&mut self, node: &mut Node, groups: &mut dyn Groups) {
@@ -101,9 +136,9 @@ impl Controller {
             self.led_at = Some(now);
         }
         self.update_contacts(node);
-        // A replica that replays old entries does not steer the groups back.
         if self.is_current() && !self.table().rows.is_empty() {
-            self.steer(node, groups);
+            self.steer_members(node, groups);
+            self.steer_leaders(node, groups);
         }
         if self.table.status().role != raft::Role::Leader {
             return self.heard_at.clear();
@@ -270,25 +305,28 @@ impl Controller {
         self.table_mut().request(now, replicated::Request::Command(command)).ok()
     }
 
-    /// Passes the members that the table wants to all groups, and hands over to a leader that is wanted more.
-    fn steer(&mut self, node: &Node, groups: &mut dyn Groups) {
+    /// Takes the next steps towards the members of the table, in the groups that this node leads.
+    fn steer_members(&mut self, node: &Node, groups: &mut dyn Groups) {
         let (now, table) = (node.now, self.table());
-        let mut wanted: BTreeMap<_, _> = table.rows.iter().map(|row| (row.id, wanted_role(row))).collect();
         let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
-        for member in members.filter(|member| member.role.is_member() && member.id <= table.last_id) {
-            wanted.entry(member.id).or_insert(WantedRole::Removed);
-        }
+        let forgotten = members.map(|member| member.id).filter(|id| *id <= table.last_id);
+        let mut wanted: BTreeMap<_, _> = forgotten.map(|id| (id, WantedRole::Removed)).collect();
+        wanted.extend(table.rows.iter().map(|row| (row.id, wanted_role(row))));
         let mut wanted: Vec<_> = wanted.into_iter().map(|(id, role)| WantedMember { id, role }).collect();
-        let voters = table.members().filter(|row| row.is_active(Role::Voter));
-        let best = voters.clone().map(|row| row.leadership).max();
-        let leaders: Vec<_> =
-            voters.clone().filter(|row| Some(row.leadership) == best).map(|row| row.id).collect();
-        groups.steer(now, &wanted, &leaders);
 
-        let own = table.row(node.id()).map(|row| row.leadership);
-        let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
-        let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
-        let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
+        let differs = |group: &&GroupStatus| wanted.iter().any(|one| !has_role(group, one.id, one.role));
+        let led = node.led_groups().filter(differs);
+        let led: Leaderships = led.map(|group| (group.group, group.term)).collect();
+        match &self.steering {
+            Steering::Reading(..) => {}
+            // Rule cluster.steer.read: A leader does not undo a change that its table lacks.
+            Steering::Allowed(allowed) if !led.iter().all(|one| allowed.contains(one)) => {
+                if let Ok(ticket) = self.table_mut().request(now, replicated::Request::Query(())) {
+                    self.steering = Steering::Reading(ticket, led);
+                }
+            }
+            Steering::Allowed(_) => led.iter().for_each(|(group, _)| groups.steer(now, *group, &wanted)),
+        }
         // A node follows the table until it has left all other groups, which it may lead.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
             if !self.has_left_groups(&node.groups, member.id) {
@@ -296,7 +334,21 @@ impl Controller {
             }
         }
         self.table_mut().change_towards(now, &wanted);
-        if better.is_none() || node.groups.iter().all(|group| group.raft.role != raft::Role::Leader) {
+    }
+
+    /// Spreads the leaders over the voters that are wanted most, and hands over to one that is wanted more.
+    fn steer_leaders(&mut self, node: &Node, groups: &mut dyn Groups) {
+        let (now, table) = (node.now, self.table());
+        let voters = table.members().filter(|row| row.is_active(Role::Voter));
+        let best = voters.clone().map(|row| row.leadership).max();
+        let leaders = voters.clone().filter(|row| Some(row.leadership) == best).map(|row| row.id);
+        groups.spread_leaders(&Vec::from_iter(leaders));
+
+        let own = table.row(node.id()).map(|row| row.leadership);
+        let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
+        let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
+        let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
+        if better.is_none() || node.led_groups().next().is_none() {
             self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
         } else if now >= self.transfer_at {
             groups.hand_over(now, better);
@@ -369,7 +421,12 @@ impl Controller {
     fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
         // A node that was still joining has no vote anywhere, and some groups may never have added it.
         let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
-        !may_vote || !groups.is_empty() && groups.iter().all(|group| group.has_left(id))
+        let has_left = |group: &GroupStatus| {
+            // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing of its
+            // removal.
+            group.members.iter().any(|member| member.id >= id) && !group.role_of(id).is_member()
+        };
+        !may_vote || !groups.is_empty() && groups.iter().all(has_left)
     }
 
     /// Returns true if an applicant or a successor has taken the address of a member.
@@ -423,10 +480,13 @@ fn wanted_role(row: &Row) -> WantedRole {
 
 /// Returns true if a node has the role in a group that it should have in the end.
 fn is_settled(group: &GroupStatus, row: &Row) -> bool {
-    let role = group.role_of(row.id);
-    match (row.removal, row.role) {
-        (Some(_), _) => !role.is_member(),
-        (None, Role::Voter) => role == MemberRole::Voter,
-        (None, Role::Spare | Role::Learner) => role == MemberRole::Learner,
+    has_role(group, row.id, wanted_role(&Row { joining: None, ..row.clone() }))
+}
+
+fn has_role(group: &GroupStatus, id: NodeId, wanted: WantedRole) -> bool {
+    match wanted {
+        WantedRole::Voter => group.role_of(id) == MemberRole::Voter,
+        WantedRole::Learner => group.role_of(id) == MemberRole::Learner,
+        WantedRole::Removed => !group.role_of(id).is_member(),
     }
 }

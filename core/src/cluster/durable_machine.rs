@@ -171,7 +171,7 @@ impl<M: DurableMachine> Settings<M> {
                 return apply(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
-        if machine.raft_groups().is_none() {
+        if machine.as_groups().is_none() {
             return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
         }
         let (peers, controller) =
@@ -201,9 +201,9 @@ impl<M: DurableMachine> Cluster<M> {
         else {
             return;
         };
-        let groups = machine.raft_groups().map(|groups| groups.statuses()).unwrap_or_default();
+        let groups = machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
         // Rule cluster.undecodable.leader: No other node than its leader makes a node stop.
-        let leads = |id: &NodeId| groups.iter().any(|group| group.raft.leader == Some(*id));
+        let leads = |id: &NodeId| groups.iter().any(|group| group.leader == Some(*id));
         if let Some(leader) = member.node.sender(from, u64::from_le_bytes(*session)).filter(leads) {
             member.node.stop(Stop::Rejected(Rejection::Undecodable(leader)));
         }

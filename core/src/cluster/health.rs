@@ -1,7 +1,6 @@
 //! Replicas that differ, and disks that fill up.
 
-use super::groups::GroupStatus;
-use crate::raft::MemberRole;
+use crate::groups::{GroupStatus, MemberRole};
 use crate::{GroupId, Index, NodeId};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
@@ -35,8 +34,8 @@ pub(super) struct Digests {
 
 impl Digests {
     /// Adds the digest of a member of `group`. Returns whether a majority of the voters agrees on another hash than
-    /// this node.
-    pub(super) fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) -> bool {
+    /// this node, `own`.
+    pub(super) fn add(&mut self, group: &GroupStatus, own: NodeId, from: NodeId, digest: Digest) -> bool {
         self.latest.retain(|&(of, node), _| of != group.group || group.role_of(node).is_member());
         let kept = self.latest.entry((group.group, from)).or_default();
         kept.truncate(KEPT_DIGESTS - 1);
@@ -45,7 +44,7 @@ impl Digests {
             let mut kept = self.latest.get(&(group.group, node))?.iter();
             kept.find(|kept| (kept.index, kept.scheme) == (digest.index, digest.scheme)).map(|kept| kept.hash)
         };
-        let Some(own) = hash_of(group.raft.id) else { return false };
+        let Some(own) = hash_of(own) else { return false };
         let others = group.members.iter().filter_map(|member| Some((member.id, hash_of(member.id)?)));
         let others = others.filter(|(_, hash)| *hash != own);
         self.differing.extend(others.clone().map(|(node, _)| (group.group, node)));

@@ -10,7 +10,7 @@ use super::settings::Settings;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
 use crate::multi_raft::GroupMachine;
-use crate::replicated::{self, output::ReplicatedPlan};
+use crate::replicated::output::ReplicatedPlan;
 use crate::{DurableMachine, Input, Instant, Machine, NodeId, Output, OutputOf, SplitPoll, Write};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -162,12 +162,12 @@ impl<M: DurableMachine> Cluster<M> {
             State::Member(member, _) if member.node.is_stopping() => return,
             State::Member(member, machine) => {
                 member.node.now = now;
-                member.tick(machine.raft_groups());
+                member.tick(machine.as_groups());
                 if is_greeting_due {
                     member.greet();
                 }
                 if let Some(HandOver::Until(until)) = self.hand_over {
-                    member.resign(machine.raft_groups());
+                    member.resign(machine.as_groups());
                     self.tick_at = self.tick_at.min(now.after(HAND_OVER_INTERVAL));
                     if now >= until || !member.all_groups().any(|group| group.has_successor) {
                         self.hand_over = Some(HandOver::Done);
@@ -306,22 +306,17 @@ impl<M: DurableMachine> Cluster<M> {
             let controller = controller.as_mut().filter(|controller| controller.is_table_ready)?;
             let Some(plan) = controller.table_mut().plan_output() else {
                 controller.is_table_ready = false;
-                if controller.group().is_some_and(|seen| seen.raft != controller.table_group().status()) {
+                if controller.progress != Some(controller.table_group().status()) {
                     self.tick();
                 }
                 continue;
             };
             let recipient = controller.table_group().recipient(&plan);
             match plan {
-                ReplicatedPlan::RequestCompleted { ticket, .. } if controller.proposal == Some(ticket) => {
-                    controller.proposal = None;
-                }
                 ReplicatedPlan::RequestCompleted { ticket, outcome } => {
-                    let result = match outcome {
-                        replicated::Outcome::Applied { reply, .. } => reply,
-                        _ => Err(Rejection::Unconfirmed),
-                    };
-                    return Some(Plan::Completed(Ticket::Operation(ticket), result));
+                    if let Some(result) = controller.on_outcome(ticket, outcome) {
+                        return Some(Plan::Completed(Ticket::Operation(ticket), result));
+                    }
                 }
                 _ if recipient.is_some_and(|to| node.sessions.iter().all(|session| session.id != to)) => {}
                 plan => return Some(Plan::Table(plan)),
@@ -403,7 +398,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 proposed.or_else(|reason| refuse(Request::Operation(operation), reason))
             }
             (Request::Transfer(to), Some((_, machine))) => {
-                machine.raft_groups().into_iter().for_each(|groups| groups.hand_over(now, Some(to)));
+                machine.as_groups().into_iter().for_each(|groups| groups.hand_over(now, Some(to)));
                 Ok(Ticket::Done)
             }
             (Request::HandOver, Some(_)) if is_handing_over => refuse(Request::HandOver, Reason::Busy),

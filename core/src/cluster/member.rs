@@ -2,7 +2,6 @@
 
 use super::applicant::PATIENCE;
 use super::controller::Controller;
-use super::groups::{GroupStatus, Groups};
 use super::health::{Digest, Digests, DiskState};
 use super::lineage::{Claim, Finding, Lineage};
 use super::message::{Answer, Condition, MemberGreeting};
@@ -11,8 +10,9 @@ use super::settings::{Identity, IdentityFile};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::Rejection;
 use crate::durable::{Gated, Ledger};
+use crate::groups::{GroupStatus, Groups};
 use crate::rng::mix;
-use crate::{Index, Instant, NodeId, Receipt, Write};
+use crate::{Instant, NodeId, Receipt, Write};
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -140,7 +140,7 @@ impl Member {
         }
         let all = || node.groups.iter().chain(table.as_ref());
         node.condition = Condition {
-            has_entries: all().any(|group| group.raft.last > Index::default()),
+            has_entries: all().any(|group| group.has_entries),
             is_ready: all().all(|group| group.role_of(node.id()).is_member()),
             has_diverged: all().any(|group| group.has_diverged),
             is_disk_almost_full: node.disk != DiskState::Ample,
@@ -279,6 +279,10 @@ impl Node {
         self.record.identity.id
     }
 
+    pub(super) fn led_groups(&self) -> impl Iterator<Item = &GroupStatus> {
+        self.groups.iter().filter(|group| group.leader == Some(self.id()))
+    }
+
     fn on_fellow(&mut self, from: NodeId, theirs: &MemberGreeting) {
         // Rule cluster.lineage.rival: A copy of a node has no say while the original runs.
         if self.rival(theirs.id, from).is_some() {
@@ -332,7 +336,7 @@ impl Node {
             self.digests_due.extend(self.sessions.iter().map(|session| (*session, digest)));
         }
         let Some(group) = self.groups.iter().find(|group| group.group == digest.group) else { return };
-        if self.digests.add(group, from, digest) {
+        if self.digests.add(group, self.record.identity.id, from, digest) {
             self.lose(Loss::Differs { group: digest.group, index: digest.index });
         }
     }

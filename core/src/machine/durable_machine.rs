@@ -425,10 +425,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         false
     }
 
-    /// The Raft groups of the machine, for a [`Cluster`](crate::cluster::Cluster) that changes their members or hands
-    /// over their leadership.
+    /// The replication groups of the machine, for a host that changes their members or moves their leaders.
     #[cfg(feature = "alloc")]
-    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+    fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
         None
     }
 

@@ -6,10 +6,10 @@
 
 use super::peer::Peer;
 use super::{Group, GroupMachine, Message, MultiRaft, WithGroup};
-use crate::cluster::Groups;
 use crate::codec::{
     BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_numbers, encode_batch, encode_numbers,
 };
+use crate::groups::Groups;
 use crate::rng::mix;
 use crate::{
     DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotRequest,
@@ -157,7 +157,6 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
             timers: BTreeSet::new(),
             peers: nodes.into_iter().filter(|&node| node != id).map(|node| Peer::new(node, now)).collect(),
             quiescent_count: 0,
-            wanted_members: Vec::new(),
             heartbeat_at: now,
             has_peer_messages: false,
             next_peer: 0,
@@ -307,7 +306,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         M::snapshot_request(&event.inner).map(|request| request.in_group(event.group))
     }
 
-    fn raft_groups(&mut self) -> Option<&mut dyn Groups> {
+    fn as_groups(&mut self) -> Option<&mut dyn Groups> {
         Some(self)
     }
 

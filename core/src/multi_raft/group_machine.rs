@@ -1,9 +1,14 @@
 //! The contract between a group and its node.
 
-use crate::cluster::GroupStatus;
+use super::MultiRaft;
+use crate::groups::{GroupStatus, Groups};
 use crate::raft::output::RaftPlan;
 use crate::raft::{Member, QuiescentState, WantedMember};
 use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
+use alloc::vec::Vec;
+
+/// A group stays awake for this long after it was steered. A leader changes the members only while it hears them.
+const STEERED_MICROS: u64 = 500_000;
 
 /// A machine that can be one of many groups on a node.
 pub trait GroupMachine: SplitPoll {
@@ -58,13 +63,11 @@ pub trait GroupMachine: SplitPoll {
     }
 
     /// Takes the next steps towards these members, as [`Raft::change_towards`](crate::Raft::change_towards).
-    /// Returns whether steps are left for this node.
-    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
+    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) {
         let _ = (now, wanted);
-        false
     }
 
-    /// The state of the group for a [`Cluster`](crate::cluster::Cluster), if it is a Raft group.
+    /// The state of the group, if its node can steer it through [`Groups`].
     fn group_status(&self) -> Option<GroupStatus> {
         None
     }
@@ -114,8 +117,8 @@ impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
         self.resign(now);
     }
 
-    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        self.change_towards(now, wanted)
+    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) {
+        self.change_towards(now, wanted);
     }
 
     fn shrink_to_fit(&mut self) {
@@ -166,23 +169,47 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.raft_at(now).resign(now);
     }
 
-    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        self.change_towards(now, wanted)
+    fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) {
+        self.change_towards(now, wanted);
     }
 
     fn group_status(&self) -> Option<GroupStatus> {
-        Some(GroupStatus {
-            group: GroupId::default(),
-            raft: self.status(),
-            members: self.applied_members().to_vec(),
-            outdated_followers: self.outdated_followers().collect(),
-            has_successor: self.has_successor(),
-            has_diverged: self.has_diverged(),
-            election_timeout: self.election_timeout(),
-        })
+        Some(self.group_status())
     }
 
     fn shrink_to_fit(&mut self) {
         self.shrink_to_fit();
+    }
+}
+
+impl<M: GroupMachine> Groups for MultiRaft<M> {
+    fn statuses(&self) -> Vec<GroupStatus> {
+        self.iter()
+            .filter_map(|(group, machine)| Some(GroupStatus { group, ..machine.group_status()? }))
+            .collect()
+    }
+
+    fn steer(&mut self, now: Instant, group: GroupId, wanted: &[WantedMember]) {
+        self.advance_clock(now);
+        let Some(at) = self.index_of(group) else { return };
+        self.wake_and_queue(at);
+        if let Some(group) = self.groups.get_mut(at) {
+            group.machine.change_towards(now, wanted);
+            group.steered_until = self.now.after_micros(STEERED_MICROS);
+        }
+        self.assert_invariants();
+    }
+
+    fn spread_leaders(&mut self, nodes: &[NodeId]) {
+        for (at, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
+            let preferred = self.groups.get_mut(at).and_then(|group| group.preferred_leader.as_mut());
+            if preferred.is_some_and(|preferred| core::mem::replace(preferred, leader) != leader) {
+                self.wake_and_queue(at);
+            }
+        }
+    }
+
+    fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
+        self.transfer_leaderships(now, to);
     }
 }

@@ -3,37 +3,10 @@
 use super::Content;
 use crate::NodeId;
 use crate::durable_machine::RestoreError;
+use crate::groups::{Member, MemberRole};
 use crate::quorum::{NodeSet, Quorum};
 use crate::space::{List, retain};
 use serde::{Deserialize, Serialize};
-
-/// A member of a cluster, and its role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// The node.
-    pub id: NodeId,
-    /// Its role.
-    pub role: MemberRole,
-}
-
-/// The role of a node in a configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MemberRole {
-    /// Receives the log, and neither votes nor leads.
-    Learner,
-    /// Votes.
-    Voter,
-    /// Becomes a voter: votes among the new voters.
-    Incoming,
-    /// Ceases to be a voter: votes among the old voters.
-    Outgoing,
-    /// Not a member any more. The list has the former member with the greatest ID, as IDs are not reused.
-    Former,
-    /// Not a member, but it has sent messages to this node.
-    Stranger,
-    /// Becomes a learner: votes among the old voters.
-    Demoting,
-}
 
 /// One step of a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -92,26 +65,6 @@ impl LoggedChange {
     }
 }
 
-/// The future of a node in its cluster, see [`Raft::change_towards`](crate::Raft::change_towards).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WantedMember {
-    /// The node.
-    pub id: NodeId,
-    /// Its role once all changes are made.
-    pub role: WantedRole,
-}
-
-/// The role that a node should have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WantedRole {
-    /// Votes.
-    Voter,
-    /// Receives the log and does not vote: a spare, which can replace a voter at once. A voter is demoted.
-    Learner,
-    /// Not a member.
-    Removed,
-}
-
 /// Why a membership change was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeRefusal {
@@ -143,11 +96,6 @@ pub enum ChangeRefusal {
 }
 
 impl MemberRole {
-    /// Returns true unless the node has left the cluster or never joined it.
-    pub const fn is_member(self) -> bool {
-        !matches!(self, Self::Former | Self::Stranger)
-    }
-
     /// The role after an entry, for the node that the entry names.
     pub(super) const fn after(self, change: MembershipChange) -> Self {
         match (change, self) {

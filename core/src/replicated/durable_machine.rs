@@ -262,7 +262,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     }
 
     #[cfg(feature = "alloc")]
-    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+    fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
         Some(self)
     }
 

@@ -143,7 +143,7 @@ where
         Groups::<A, S, SESSIONS, REPLIES>::record_group(record)
     }
 
-    fn raft_groups(&mut self) -> Option<&mut dyn crate::cluster::Groups> {
+    fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
         Some(&mut self.groups)
     }
 

@@ -1,6 +1,7 @@
 //! Quiescent groups, and the events that wake them.
 
 use super::support::*;
+use quorate::groups::Groups;
 use quorate::multi_raft::{Message, QuiescentGroup, Settings};
 use quorate::raft::{Role, WantedMember, WantedRole};
 use quorate::replicated::{self, Outcome};
@@ -778,10 +779,14 @@ fn leader_stays_active_while_a_reply_is_on_its_way() {
 #[test]
 fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
     let mut cluster = Cluster::quiescent(patient);
-    let (leader, removed, now) = (cluster.leader(0), cluster.followers(0)[0], cluster.now);
+    let (leader, removed) = (cluster.leader(0), cluster.followers(0)[0]);
     let wanted =
         |id| WantedMember { id, role: if id == removed { WantedRole::Removed } else { WantedRole::Voter } };
-    cluster.host(leader).node.set_wanted_members(now, NODES.map(wanted).into());
+    for _ in 0..4 {
+        let now = cluster.now;
+        cluster.host(leader).node.steer(now, group(0), &NODES.map(wanted));
+        cluster.advance(SECOND / 4);
+    }
     cluster.advance(5 * SECOND);
     assert!(cluster.node(leader).is_quiescent(group(0)));
     let last = cluster.status(leader, 0).last;

@@ -1,5 +1,6 @@
 //! Groups of Raft without an application.
 
+use quorate::groups::Groups;
 use quorate::multi_raft::{GroupMachine, Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{self, Config, Event, Role, WantedMember, WantedRole};
 use quorate::space::Heap;
@@ -221,12 +222,15 @@ fn leadership_transfer_needs_a_majority_that_includes_the_leader() {
     assert!(cluster.nodes[leader].is_quiescent(GROUP) && cluster.nodes[preferred_leader].is_quiescent(GROUP));
 }
 
+/// Steers the group for five seconds.
 fn remove(cluster: &mut Cluster, leader: usize, removed: NodeId) {
     let role = |id| if id == removed { WantedRole::Removed } else { WantedRole::Voter };
     let wanted = |id: NodeId| WantedMember { id, role: role(id) };
-    let now = cluster.now;
-    cluster.nodes[leader]
-        .set_wanted_members(now, NODES[..cluster.up.len()].iter().copied().map(wanted).collect());
+    let wanted: Vec<_> = NODES[..cluster.up.len()].iter().copied().map(wanted).collect();
+    for _ in 0..20 {
+        cluster.nodes[leader].steer(cluster.now, GROUP, &wanted);
+        cluster.advance_dropping(Duration::from_millis(250), &|_| false);
+    }
 }
 
 /// The change would need the absent node, which may never return.
@@ -246,11 +250,10 @@ fn leader_that_wakes_up_does_not_count_on_nodes_that_it_heard_before_it_quiesced
     cluster.up[absent] = false;
     cluster.advance_dropping(Duration::from_secs(20), &|_| false);
     remove(&mut cluster, leader, NODES[removed]);
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
     assert_eq!(cluster.leader(), leader);
 
     cluster.up[absent] = true;
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
+    remove(&mut cluster, leader, NODES[removed]);
     let members = cluster.nodes[leader].get(GROUP).expect("it has the group").members();
     assert_eq!(members.iter().filter(|member| member.role.is_member()).count(), 2);
 }

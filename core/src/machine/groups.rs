@@ -1,0 +1,116 @@
+//! Machines that consist of replication groups, each with a leader and with members that can change.
+//!
+//! A host observes and steers such a machine through `Groups` (feature `alloc`), whatever its protocol is.
+
+use crate::NodeId;
+use serde::{Deserialize, Serialize};
+#[cfg(feature = "alloc")]
+use {
+    crate::{GroupId, Instant, Term},
+    alloc::vec::Vec,
+    core::time::Duration,
+};
+
+/// The replication groups of a machine: one, or many.
+#[cfg(feature = "alloc")]
+pub trait Groups {
+    /// The state of each group on this node.
+    fn statuses(&self) -> Vec<GroupStatus>;
+
+    /// Takes the next steps towards these members, if this node leads the group. Nodes that `wanted` does not
+    /// list keep their role. Repeat the call a few times a second until the group has them.
+    fn steer(&mut self, now: Instant, group: GroupId, wanted: &[WantedMember]);
+
+    /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
+    fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
+
+    /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
+    /// take over for a while.
+    fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
+}
+
+/// One group, as this node sees it.
+#[cfg(feature = "alloc")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupStatus {
+    /// The group.
+    pub group: GroupId,
+    /// The latest term that this node knows.
+    pub term: Term,
+    /// The leader of that term, if this node knows it.
+    pub leader: Option<NodeId>,
+    /// The log of this node has had an entry.
+    pub has_entries: bool,
+    /// The members after the last applied entry. Empty while this node does not know them.
+    pub members: Vec<Member>,
+    /// On the leader: followers that have lost entries which they had acknowledged. They must not vote.
+    pub outdated_followers: Vec<NodeId>,
+    /// This node leads, and another voter would take over.
+    pub has_successor: bool,
+    /// A leader has contradicted an entry that this node knows to be committed.
+    pub has_diverged: bool,
+    /// The current election timeout.
+    pub election_timeout: Duration,
+}
+
+#[cfg(feature = "alloc")]
+impl GroupStatus {
+    pub(crate) fn role_of(&self, id: NodeId) -> MemberRole {
+        self.members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
+    }
+}
+
+/// A member of a cluster, and its role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The node.
+    pub id: NodeId,
+    /// Its role.
+    pub role: MemberRole,
+}
+
+/// The role of a node in a configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberRole {
+    /// Receives the log, and neither votes nor leads.
+    Learner,
+    /// Votes.
+    Voter,
+    /// Becomes a voter: votes among the new voters.
+    Incoming,
+    /// Ceases to be a voter: votes among the old voters.
+    Outgoing,
+    /// Not a member any more. The list has the former member with the greatest ID, as IDs are not reused.
+    Former,
+    /// Not a member, but it has sent messages to this node.
+    Stranger,
+    /// Becomes a learner: votes among the old voters.
+    Demoting,
+}
+
+impl MemberRole {
+    /// Returns true unless the node has left the cluster or never joined it.
+    pub const fn is_member(self) -> bool {
+        !matches!(self, Self::Former | Self::Stranger)
+    }
+}
+
+/// The role that a node should have in a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WantedMember {
+    /// The node.
+    pub id: NodeId,
+    /// Its role once all changes are made.
+    pub role: WantedRole,
+}
+
+/// The role that a node should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WantedRole {
+    /// Votes.
+    Voter,
+    /// Receives the log and does not vote: a spare, which can replace a voter at once. A voter is demoted.
+    Learner,
+    /// Not a member.
+    Removed,
+}

@@ -1,0 +1,44 @@
+//! A replicated application as a machine with one group.
+
+use super::Replicated;
+use crate::groups::{GroupStatus, Groups, WantedMember};
+use crate::{Application, GroupId, Index, Instant, NodeId, Space};
+use alloc::vec::Vec;
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
+{
+    pub(crate) fn group_status(&self) -> GroupStatus {
+        let status = self.status();
+        GroupStatus {
+            group: GroupId::default(),
+            term: status.term,
+            leader: status.leader,
+            has_entries: status.last > Index::default(),
+            members: self.applied_members().to_vec(),
+            outdated_followers: self.outdated_followers().collect(),
+            has_successor: self.has_successor(),
+            has_diverged: self.has_diverged(),
+            election_timeout: self.election_timeout(),
+        }
+    }
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Groups
+    for Replicated<A, S, SESSIONS, REPLIES>
+{
+    fn statuses(&self) -> Vec<GroupStatus> {
+        Vec::from([self.group_status()])
+    }
+
+    fn steer(&mut self, now: Instant, _: GroupId, wanted: &[WantedMember]) {
+        self.change_towards(now, wanted);
+    }
+
+    fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
+        match to {
+            Some(to) => _ = self.raft_at(now).transfer_leadership(now, to),
+            None => self.raft_at(now).resign(now),
+        }
+    }
+}
