@@ -15,7 +15,7 @@
 //!              all listed nodes meet empty, or an explicit act
 //!          +------------------------------------------------------+
 //!          |                                                      v
-//!      Applicant ---------------> Joining ---------------------> Active ---------> Leaving ----> Removed
+//!         Joiner ---------------> Joining ---------------------> Active ---------> Leaving ----> Removed
 //!        |   ^     invitation        |     has all snapshots      |     replaced            no group |
 //!        |   |                       |                            |     or removed          has it   |
 //!        |   +-----------------------+----------------------------+----------------------------------+
@@ -37,13 +37,13 @@ mod lineage;
 pub use lineage::{Claim, Finding, Incarnation, Lineage};
 
 #[cfg(feature = "alloc")]
-mod applicant;
-#[cfg(feature = "alloc")]
 mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;
 #[cfg(feature = "alloc")]
 mod health;
+#[cfg(feature = "alloc")]
+mod joiner;
 #[cfg(feature = "alloc")]
 mod machine;
 #[cfg(feature = "alloc")]

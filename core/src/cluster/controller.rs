@@ -1,7 +1,7 @@
 //! Keeps the table in line with the greetings, and the groups in line with the table.
 
 use super::member::{Node, Rival};
-use super::message::{Answer, ApplicantGreeting};
+use super::message::{Answer, JoinRequest};
 use super::peers::{MAX_PEERS, Peer};
 use super::request::{Operation, Reason};
 use super::settings::{Config, Configure, Identity, Start};
@@ -179,8 +179,8 @@ impl Controller {
                 commands.push(Command::Activate(row.id));
             }
         }
-        let applicants = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
-        commands.extend(applicants.filter_map(Result::ok));
+        let joiners = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
+        commands.extend(joiners.filter_map(Result::ok));
         commands.extend(self.replacement(node));
         let lists =
             node.live_members().filter_map(|(_, peer)| peer.as_member()?.list).chain(self.list_hash());
@@ -188,21 +188,21 @@ impl Controller {
         commands
     }
 
-    /// Returns true if a peer is an applicant that wants to join this cluster.
+    /// Returns true if a peer is a joiner that wants to join this cluster.
     fn is_meant_by(&self, node: &Node, peer: &Peer) -> bool {
-        let (Some(greeting), Some(theirs)) = (&peer.greeting, peer.as_applicant()) else { return false };
+        let (Some(greeting), Some(theirs)) = (&peer.greeting, peer.as_joiner()) else { return false };
         if let Some(cluster) = theirs.cluster() {
             return cluster == node.record.identity.cluster;
         }
         // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
         // empty node has to dial this cluster, or to list the same nodes as a member once did.
         let knows_list = theirs.list.is_none_or(|hash| self.table().lists.contains(&hash));
-        knows_list || peer.caller == Some(greeting.run)
+        knows_list || peer.caller == Some(greeting.process)
     }
 
-    /// The command for a running applicant that has no invitation yet.
+    /// The command for a running joiner that has no invitation yet.
     fn application(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Result<Command, Rejection>> {
-        let (greeting, theirs) = (peer.greeting.as_ref()?, peer.as_applicant()?);
+        let (greeting, theirs) = (peer.greeting.as_ref()?, peer.as_joiner()?);
         let is_waiting = peer.is_live(node.now) && self.invitation(node, peer).is_none();
         if !is_waiting || !self.is_meant_by(node, peer) {
             return None;
@@ -216,8 +216,8 @@ impl Controller {
         }
         let as_new =
             if let Start::Join { role, replaces, .. } = theirs.start { Some((role, replaces)) } else { None };
-        let (node, run, max_members) = (greeting.node.clone(), greeting.run, self.config.max_members);
-        Some(Ok(Command::Join(Join { node, run, previous, as_new, max_members })))
+        let (node, process, max_members) = (greeting.node.clone(), greeting.process, self.config.max_members);
+        Some(Ok(Command::Join(Join { node, process, previous, as_new, max_members })))
     }
 
     /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
@@ -246,9 +246,9 @@ impl Controller {
             return Some(Answer::Invitation(identity));
         }
         if !self.is_meant_by(node, peer) {
-            return peer.as_applicant().map(|_| Answer::Stranger);
+            return peer.as_joiner().map(|_| Answer::Unlisted);
         }
-        // Only a leader with a table that needs no correction rejects an applicant.
+        // Only a leader with a table that needs no correction rejects a joiner.
         let is_leader = self.table.status().role == raft::Role::Leader && self.is_current();
         let decides = is_leader && self.proposal.is_none() && !self.table().rows.is_empty();
         let command = self.application(node, route, peer).filter(|_| decides);
@@ -256,10 +256,10 @@ impl Controller {
         Some(rejection.map_or(Answer::Pending, Answer::Rejected))
     }
 
-    /// The identity that was granted to an applicant: as a first voter, or by the table.
+    /// The identity that was granted to a joiner: as a first voter, or by the table.
     fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
-        let (own, run) = (&node.record.identity, peer.greeting.as_ref()?.run);
-        let &ApplicantGreeting { nonce, .. } = peer.as_applicant()?;
+        let (own, process) = (&node.record.identity, peer.greeting.as_ref()?.process);
+        let &JoinRequest { nonce, .. } = peer.as_joiner()?;
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
@@ -269,8 +269,8 @@ impl Controller {
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
             return Some(Identity { id: founder.id, contacts, ..own.clone() });
         }
-        // Rule cluster.join.run: An ID goes only to the process that has asked for it.
-        let row = self.table().members().find(|row| row.joining == Some(run))?;
+        // Rule cluster.join.process: An ID goes only to the process that has asked for it.
+        let row = self.table().members().find(|row| row.joining == Some(process))?;
         Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
     }
 
@@ -429,7 +429,7 @@ impl Controller {
         !may_vote || !groups.is_empty() && groups.iter().all(has_left)
     }
 
-    /// Returns true if an applicant or a successor has taken the address of a member.
+    /// Returns true if a joiner or a successor has taken the address of a member.
     pub(super) fn is_lost(&self, node: &Node, id: NodeId) -> bool {
         let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
             return false;

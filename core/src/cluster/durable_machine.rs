@@ -3,8 +3,8 @@
 //! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is a tag
 //! and its content. `docs/wire.md` and `docs/storage.md` describe the formats.
 
-use super::applicant::{Applicant, Directory};
 use super::controller::{Controller, TableGroup};
+use super::joiner::{Directory, Joiner};
 use super::lineage::Lineage;
 use super::machine::{Cluster, State};
 use super::member::{Member, NodeRecord};
@@ -126,7 +126,7 @@ impl<M: DurableMachine> Settings<M> {
         if let Some(loss) = record.loss.or(self.is_log_damaged.then_some(Loss::Damaged)) {
             return Ok(State::Stopped(Some(Stop::Lost(loss))));
         }
-        let machine = contents.machine.restore(&self.machine, mix(peers.run ^ 1), now)?;
+        let machine = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
         Ok(State::Member(Box::new(Member::new(record, peers, None, now)), machine))
     }
 
@@ -135,10 +135,10 @@ impl<M: DurableMachine> Settings<M> {
         &self,
         config: &Config,
         (contents, read): (Contents, Result<(), RestoreError>),
-        run: u64,
+        process: u64,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
-        let apply = |directory| Ok(State::Applicant(Applicant::new(config.clone(), directory, run, now)));
+        let apply = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
         let (filed, nonce) = match &self.identity {
             Some(IdentityFile::Member(identity)) => (Some(identity), None),
             Some(IdentityFile::Empty { nonce }) => (None, Some(*nonce)),
@@ -161,9 +161,10 @@ impl<M: DurableMachine> Settings<M> {
         if let Some(loss) = record.loss.or(is_damaged.then_some(Loss::Damaged)) {
             return apply(Directory::Unusable(Some(identity), loss));
         }
-        let table = contents.table.restore(&Controller::table_settings(config, &identity), mix(run ^ 2), now);
+        let table =
+            contents.table.restore(&Controller::table_settings(config, &identity), mix(process ^ 2), now);
         let machine =
-            contents.machine.restore::<M>(&(self.configure)(&self.machine, &identity), mix(run ^ 1), now);
+            contents.machine.restore::<M>(&(self.configure)(&self.machine, &identity), mix(process ^ 1), now);
         let (table, mut machine): (TableGroup, M) = match (table, machine) {
             (Ok(table), Ok(machine)) => (table, machine),
             (Err(error), _) | (_, Err(error)) => {
@@ -175,7 +176,7 @@ impl<M: DurableMachine> Settings<M> {
             return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
         }
         let (peers, controller) =
-            (Peers::new(config.node.clone(), run), Controller::new(config.clone(), table));
+            (Peers::new(config.node.clone(), process), Controller::new(config.clone(), table));
         let mut member = Member::new(record, peers, Some(controller), now);
         member.node.is_file_due = filed != Some(&identity);
         Ok(State::Member(Box::new(member), machine))
@@ -236,21 +237,21 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
         let read = contents.read(stored);
         // The last incarnation separates runs even if the seed repeats.
         let last = contents.node.as_ref().map_or(0, |record| record.lineage.incarnation().get());
-        let run = mix(mix(mix(seed) ^ last) ^ self.now.as_micros());
+        let process = mix(mix(mix(seed) ^ last) ^ self.now.as_micros());
         self.state = match &settings.members {
             Members::Fixed { cluster, id, peers } => {
                 read?;
                 let identity = Identity::first(*cluster, *id, &BTreeMap::new(), 1, u8::MAX);
                 settings.start_fixed(
                     identity,
-                    Peers::fixed(*id, peers, mix(run ^ id.get())),
+                    Peers::fixed(*id, peers, mix(process ^ id.get())),
                     contents,
                     self.now,
                 )?
             }
             Members::Managed(config) => {
-                let run = mix(run ^ super::route(&config.node.address).get());
-                settings.start_managed(config, (contents, read), run, self.now)?
+                let process = mix(process ^ super::route(&config.node.address).get());
+                settings.start_managed(config, (contents, read), process, self.now)?
             }
         };
         self.tick();

@@ -1,7 +1,7 @@
-//! The machine that a driver runs: an applicant, or a member with the machine of the application.
+//! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
-use super::applicant::Applicant;
 use super::health::Digest;
+use super::joiner::Joiner;
 use super::member::{Member, Session};
 use super::message::{Greeting, Message, Sender};
 use super::peers::{INTERVAL, Peers};
@@ -70,7 +70,7 @@ pub struct Cluster<M: DurableMachine> {
 #[allow(clippy::large_enum_variant, reason = "a node has one, and is a member nearly always")]
 pub(super) enum State<M: DurableMachine> {
     Unrestored(Settings<M>),
-    Applicant(Applicant),
+    Joiner(Joiner),
     Member(Box<Member>, M),
     /// Holds the reason until it is reported.
     Stopped(Option<Stop>),
@@ -136,7 +136,7 @@ impl<M: DurableMachine> Cluster<M> {
 
     const fn peers(&mut self) -> Option<&mut Peers> {
         match &mut self.state {
-            State::Applicant(applicant) => Some(&mut applicant.peers),
+            State::Joiner(joiner) => Some(&mut joiner.peers),
             State::Member(member, _) => Some(&mut member.node.peers),
             State::Unrestored(_) | State::Stopped(_) => None,
         }
@@ -151,13 +151,13 @@ impl<M: DurableMachine> Cluster<M> {
         self.tick_at = self.greet_at;
         let status = match &mut self.state {
             State::Unrestored(_) | State::Stopped(_) => return,
-            State::Applicant(applicant) => {
-                if let Some(stop) = applicant.decide(now) {
+            State::Joiner(joiner) => {
+                if let Some(stop) = joiner.decide(now) {
                     self.state = State::Stopped(Some(stop));
                     return;
                 }
-                applicant.peers.greet(|_| is_greeting_due);
-                Status { problems: applicant.problems(now), ..Status::default() }
+                joiner.peers.greet(|_| is_greeting_due);
+                Status { problems: joiner.problems(now), ..Status::default() }
             }
             State::Member(member, _) if member.node.is_stopping() => return,
             State::Member(member, machine) => {
@@ -200,9 +200,9 @@ impl<M: DurableMachine> Cluster<M> {
     }
 
     fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
-        // An applicant may wait for a peer to repeat its greeting.
-        let (now, is_applicant) = (self.now, matches!(self.state, State::Applicant(_)));
-        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) || is_applicant {
+        // A joiner may wait for a peer to repeat its greeting.
+        let (now, is_joiner) = (self.now, matches!(self.state, State::Joiner(_)));
+        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) || is_joiner {
             self.tick();
         }
     }
@@ -255,7 +255,7 @@ impl<M: DurableMachine> Cluster<M> {
         match &mut self.state {
             State::Unrestored(_) => return None,
             State::Stopped(stop) => return stop.take().map(Plan::Stopped),
-            State::Applicant(_) => {}
+            State::Joiner(_) => {}
             State::Member(member, _) => {
                 if let Some(write) = member.node.plan_save() {
                     return Some(Plan::SaveNode(write));
@@ -292,7 +292,7 @@ impl<M: DurableMachine> Cluster<M> {
     fn plan_greeting(&mut self) -> Option<Plan<M::Ticket>> {
         let to = self.peers()?.next_due()?;
         let sender = match &self.state {
-            State::Applicant(applicant) => Sender::Applicant(applicant.greeting()),
+            State::Joiner(joiner) => Sender::Joiner(joiner.greeting()),
             State::Member(member, _) if member.node.may_greet() => Sender::Member(member.greeting(to)?),
             State::Member(..) | State::Unrestored(_) | State::Stopped(_) => return None,
         };
@@ -431,7 +431,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                     }
                     Some(_) | None => machine.handle(now, Input::Saved(receipt)),
                 },
-                State::Unrestored(_) | State::Applicant(_) | State::Stopped(_) => {}
+                State::Unrestored(_) | State::Joiner(_) | State::Stopped(_) => {}
             },
             Input::Wake => self.on_wake(now),
         }
@@ -454,7 +454,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
 
     fn deadline(&self) -> Option<Instant> {
         match &self.state {
-            State::Applicant(_) => Some(self.tick_at),
+            State::Joiner(_) => Some(self.tick_at),
             State::Member(member, machine) if !member.node.is_stopping() => {
                 let table =
                     member.controller.as_ref().and_then(|controller| controller.table_group().deadline());
@@ -471,7 +471,7 @@ impl<M: DurableMachine + fmt::Debug> fmt::Debug for Cluster<M> {
         debug.field("tick_at", &self.tick_at).field("hand_over", &self.hand_over);
         match &self.state {
             State::Unrestored(_) => &mut debug,
-            State::Applicant(applicant) => debug.field("applicant", applicant),
+            State::Joiner(joiner) => debug.field("joiner", joiner),
             State::Member(member, machine) => debug.field("member", member).field("machine", machine),
             State::Stopped(stop) => debug.field("stopped", stop),
         }

@@ -1,8 +1,8 @@
 //! A node with an ID: which peers it admits, and what it stores about them.
 
-use super::applicant::PATIENCE;
 use super::controller::Controller;
 use super::health::{Digest, Digests, DiskState};
+use super::joiner::PATIENCE;
 use super::lineage::{Claim, Finding, Lineage};
 use super::message::{Answer, Condition, MemberGreeting};
 use super::peers::{MAX_PEERS, Peer, Peers};
@@ -19,7 +19,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The number of its own incarnations that a node lists.
-const LISTED_RUNS: usize = 256;
+const LISTED_INCARNATIONS: usize = 256;
 /// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
 const MAX_QUEUED_DIGESTS: usize = 4096;
 /// A node that greets this long after another one with its ID has not merely moved.
@@ -31,7 +31,7 @@ pub struct NodeRecord {
     /// A copy of the file of identity.
     pub identity: Identity,
     /// The incarnations of this node and of its peers.
-    pub lineage: Lineage<MAX_PEERS, LISTED_RUNS>,
+    pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
 }
@@ -90,8 +90,8 @@ impl Member {
         controller: Option<Controller>,
         now: Instant,
     ) -> Self {
-        let mut ledger = Ledger::new(mix(peers.run));
-        record.lineage.begin((mix(!peers.run) >> 32) as u32);
+        let mut ledger = Ledger::new(mix(peers.process));
+        record.lineage.begin((mix(!peers.process) >> 32) as u32);
         if controller.is_some() {
             // The ID was given to this directory alone, so no peer has to confirm that.
             record.lineage.confirm([]);
@@ -291,7 +291,7 @@ impl Node {
         match &theirs.answer {
             Some(Answer::Removed) => return self.lose(Loss::Removed),
             Some(Answer::Rejected(rejection)) => return self.stop(Stop::Rejected(rejection.clone())),
-            Some(Answer::Invitation(_) | Answer::Pending | Answer::Stranger) | None => {}
+            Some(Answer::Invitation(_) | Answer::Pending | Answer::Unlisted) | None => {}
         }
         self.follow_version(theirs.version);
         let Some(claim) = theirs.claim_for(self.id()) else { return };
@@ -326,7 +326,7 @@ impl Node {
         let is_overtaken = self.peers.members().any(|(_, theirs)| is_other(theirs));
         // Rule cluster.bootstrap.abandon: Only a node without any entry leaves its cluster for another one.
         if is_implicit && is_overtaken && !self.condition.has_entries {
-            self.stop(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
+            self.stop(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.process) }));
         }
     }
 

@@ -44,11 +44,11 @@ pub enum Message<'a, V> {
 pub struct Greeting {
     pub(super) node: NodeInfo,
     /// A random number for the sender's process.
-    pub(super) run: u64,
+    pub(super) process: u64,
     /// Counts the greetings of that process.
     pub(super) sequence: u64,
     /// The process that the sender has last heard at the receiver's address.
-    pub(super) heard_run: Option<u64>,
+    pub(super) heard_process: Option<u64>,
     /// The sender wants a greeting in return.
     pub(super) asks: bool,
     pub(super) sender: Sender,
@@ -56,13 +56,13 @@ pub struct Greeting {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Sender {
-    Applicant(ApplicantGreeting),
+    Joiner(JoinRequest),
     Member(MemberGreeting),
 }
 
 /// The sender has no usable data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ApplicantGreeting {
+pub(super) struct JoinRequest {
     pub(super) start: Start,
     pub(super) groups: u64,
     /// The cluster and the ID of its unusable data.
@@ -75,8 +75,8 @@ pub(super) struct ApplicantGreeting {
     pub(super) list: Option<u64>,
 }
 
-impl ApplicantGreeting {
-    /// Returns true unless the applicant belongs to another cluster, or wants to.
+impl JoinRequest {
+    /// Returns true unless the joiner belongs to another cluster, or wants to.
     pub(super) fn may_join(&self, cluster: ClusterId) -> bool {
         self.cluster().is_none_or(|own| own == cluster)
     }
@@ -138,14 +138,14 @@ impl Condition {
 /// A decision about the process that a greeting answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// The applicant gets this identity.
+    /// The joiner gets this identity.
     Invitation(Identity),
     /// The member has left all groups.
     Removed,
     /// The node has to stop.
     Rejected(Rejection),
-    /// The applicant means this cluster, which has not decided yet.
+    /// The joiner means this cluster, which has not decided yet.
     Pending,
-    /// Nothing shows that the applicant means this cluster.
-    Stranger,
+    /// Nothing shows that the joiner means this cluster.
+    Unlisted,
 }

@@ -1,6 +1,6 @@
 //! The addresses with which a node exchanges greetings, and the latest greeting from each.
 
-use super::message::{ApplicantGreeting, Greeting, MemberGreeting, Sender};
+use super::message::{Greeting, JoinRequest, MemberGreeting, Sender};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
 use crate::rng::mix;
@@ -17,10 +17,10 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 /// A node counts as running for this long after a greeting.
 const LIVE_TIME: Duration = Duration::from_secs(2);
 /// An address that this node has no reason to dial is forgotten this long after its last greeting.
-const STRANGER_TIME: Duration = Duration::from_secs(10);
+const INBOUND_TIME: Duration = Duration::from_secs(10);
 
 /// The number by which a driver and a managed [`Cluster`](super::Cluster) name an address, in `Send` and in
-/// `Input::Message`. IDs would not do: an applicant has none, and the node at an address changes.
+/// `Input::Message`. IDs would not do: a joiner has none, and the node at an address changes.
 pub fn route(address: &str) -> NodeId {
     // The top bit keeps routes apart from IDs in logs.
     NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
@@ -59,19 +59,15 @@ impl Peer {
         if let Sender::Member(member) = &self.greeting.as_ref()?.sender { Some(member) } else { None }
     }
 
-    pub(super) fn as_applicant(&self) -> Option<&ApplicantGreeting> {
-        if let Sender::Applicant(applicant) = &self.greeting.as_ref()?.sender {
-            Some(applicant)
-        } else {
-            None
-        }
+    pub(super) fn as_joiner(&self) -> Option<&JoinRequest> {
+        if let Sender::Joiner(joiner) = &self.greeting.as_ref()?.sender { Some(joiner) } else { None }
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) own: NodeInfo,
-    pub(super) run: u64,
+    pub(super) process: u64,
     sequence: u64,
     /// The routes are the IDs of a fixed list.
     is_fixed: bool,
@@ -82,10 +78,10 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) const fn new(own: NodeInfo, run: u64) -> Self {
+    pub(super) const fn new(own: NodeInfo, process: u64) -> Self {
         Self {
             own,
-            run,
+            process,
             sequence: 0,
             is_fixed: false,
             by_route: BTreeMap::new(),
@@ -94,11 +90,11 @@ impl Peers {
         }
     }
 
-    pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, run: u64) -> Self {
+    pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, process: u64) -> Self {
         let peer = |address: &String| Peer { address: address.clone(), is_wanted: true, ..Peer::default() };
         let others = addresses.iter().filter(|(other, _)| **other != id);
         let by_route = others.map(|(id, address)| (*id, peer(address))).collect();
-        Self { is_fixed: true, by_route, ..Self::new(NodeInfo::default(), run) }
+        Self { is_fixed: true, by_route, ..Self::new(NodeInfo::default(), process) }
     }
 
     pub(super) fn get(&self, route: NodeId) -> Option<&Peer> {
@@ -121,7 +117,7 @@ impl Peers {
             self.add(&address).into_iter().for_each(|peer| peer.is_wanted = true);
         }
         let count = self.by_route.len();
-        let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, at)| now < at.after(STRANGER_TIME));
+        let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, at)| now < at.after(INBOUND_TIME));
         self.by_route.retain(|_, peer| peer.is_wanted || is_recent(peer));
         self.is_dial_due |= self.by_route.len() < count;
     }
@@ -147,7 +143,7 @@ impl Peers {
 
     /// Stores a greeting if it counts. Returns whether it says something new.
     pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
-        let own_run = self.run;
+        let own_process = self.process;
         let peer = if self.is_fixed {
             let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
             self.by_route.get_mut(&from).filter(|_| is_own_id)
@@ -157,17 +153,18 @@ impl Peers {
             if is_own_address { self.add(&greeting.node.address) } else { None }
         };
         let Some(peer) = peer else { return false };
-        let is_new_run = peer.seen.replace((greeting.run, now)).is_none_or(|(run, _)| run != greeting.run);
+        let is_new_process =
+            peer.seen.replace((greeting.process, now)).is_none_or(|(process, _)| process != greeting.process);
         if greeting.asks {
-            peer.caller = Some(greeting.run);
+            peer.caller = Some(greeting.process);
         }
-        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.run == greeting.run);
+        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.process == greeting.process);
         // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has
         // run since this one began, and is reachable at its address.
-        let counts = greeting.heard_run == Some(own_run)
+        let counts = greeting.heard_process == Some(own_process)
             && earlier.is_none_or(|earlier| earlier.sequence < greeting.sequence);
         let is_news = counts && earlier.is_none_or(|earlier| earlier.sender != greeting.sender);
-        let is_due = is_new_run || is_news || greeting.asks;
+        let is_due = is_new_process || is_news || greeting.asks;
         if is_due {
             peer.due.get_or_insert(false);
         }
@@ -198,18 +195,25 @@ impl Peers {
     /// Completes the greeting that is due to a peer.
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
         let peer = self.by_route.get_mut(&to);
-        let heard_run = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
-        let answered_run = peer.as_ref().and_then(|peer| Some(peer.greeting.as_ref()?.run));
+        let heard_process = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
+        let answered_process = peer.as_ref().and_then(|peer| Some(peer.greeting.as_ref()?.process));
         // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
         // address.
         if let Sender::Member(member) = &mut sender
-            && heard_run != answered_run
+            && heard_process != answered_process
         {
             member.answer = None;
         }
         let asks = peer.and_then(|peer| peer.due.take()).unwrap_or_default();
         self.sequence += 1;
-        Greeting { node: self.own.clone(), run: self.run, sequence: self.sequence, heard_run, asks, sender }
+        Greeting {
+            node: self.own.clone(),
+            process: self.process,
+            sequence: self.sequence,
+            heard_process,
+            asks,
+            sender,
+        }
     }
 
     /// All addresses by their routes, if they have changed since the last call.

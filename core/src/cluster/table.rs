@@ -112,7 +112,7 @@ impl Row {
 pub struct Join {
     pub(super) node: NodeInfo,
     /// The process that asks.
-    pub(super) run: u64,
+    pub(super) process: u64,
     /// The ID of its unusable data.
     pub(super) previous: Option<NodeId>,
     /// The role of a node that was told to join, and the member that it replaces.
@@ -125,7 +125,7 @@ pub struct Join {
 pub enum Command {
     /// Enters the first voters and the first version.
     Found(Vec<Founder>, u8),
-    /// Gives an applicant an ID.
+    /// Gives a joiner an ID.
     Join(Join),
     /// A node has the data of all groups. It gets its role, and those that it replaces leave.
     Activate(NodeId),
@@ -316,7 +316,7 @@ impl Table {
         Ok(())
     }
 
-    /// Adds a row for an applicant. No member loses its place before [`Command::Activate`].
+    /// Adds a row for a joiner. No member loses its place before [`Command::Activate`].
     fn join(&mut self, join: &Join) -> Result<(), Rejection> {
         // Rule cluster.join.version: A node joins only if it can run the version of the cluster.
         if join.node.version < self.version {
@@ -332,14 +332,14 @@ impl Table {
         if replaces.is_empty() && staying >= join.max_members || self.members().count() >= 2 * MAX_MEMBERS {
             return Err(Rejection::TooManyMembers(staying));
         }
-        // Rule cluster.join.id: Each applicant gets an ID that no node has had.
+        // Rule cluster.join.id: Each joiner gets an ID that no node has had.
         self.last_id = self.last_id.next();
-        let (id, node, joining) = (self.last_id, join.node.clone(), Some(join.run));
+        let (id, node, joining) = (self.last_id, join.node.clone(), Some(join.process));
         self.rows.push(Row { id, node, role, leadership, joining, replaces, removal: None });
         Ok(())
     }
 
-    /// The role and the leadership of an applicant, and the nodes that it replaces.
+    /// The role and the leadership of a joiner, and the nodes that it replaces.
     fn place_for(&self, join: &Join) -> Result<(Role, Leadership, Vec<NodeId>), Rejection> {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;

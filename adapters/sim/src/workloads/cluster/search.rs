@@ -327,10 +327,11 @@ fn address(index: usize) -> String {
 
 /// A greeting as its sender would repeat it: with another sequence number, and with the request for an answer.
 fn repeated(mut greeting: &[u8], sequence: u64) -> Vec<u8> {
-    let (tag, node, run, _, heard_run, _): (u8, NodeInfo, u64, u64, Option<u64>, bool) =
+    let (tag, node, process, _, heard_process, _): (u8, NodeInfo, u64, u64, Option<u64>, bool) =
         codec::decode(&mut greeting).expect("a node without sessions sends only greetings");
     let mut bytes = Vec::new();
-    codec::encode(&(tag, node, run, sequence, heard_run, true), &mut bytes).expect("a vector is never full");
+    codec::encode(&(tag, node, process, sequence, heard_process, true), &mut bytes)
+        .expect("a vector is never full");
     [&bytes, greeting].concat()
 }
 

@@ -1,6 +1,6 @@
 //! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
 
-use super::message::{Answer, ApplicantGreeting, MemberGreeting, Sender};
+use super::message::{Answer, JoinRequest, MemberGreeting, Sender};
 use super::peers::{Peer, Peers};
 use super::settings::{Config, Founder, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
@@ -36,7 +36,7 @@ enum Met {
 }
 
 #[derive(Debug)]
-pub(super) struct Applicant {
+pub(super) struct Joiner {
     pub(super) peers: Peers,
     config: Config,
     directory: Directory,
@@ -44,17 +44,17 @@ pub(super) struct Applicant {
     met: Option<Met>,
 }
 
-impl Applicant {
-    pub(super) fn new(config: Config, directory: Directory, run: u64, now: Instant) -> Self {
-        let peers = Peers::new(config.node.clone(), run);
+impl Joiner {
+    pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
+        let peers = Peers::new(config.node.clone(), process);
         Self { peers, config, directory, started_at: now, met: None }
     }
 
-    pub(super) fn greeting(&self) -> ApplicantGreeting {
+    pub(super) fn greeting(&self) -> JoinRequest {
         // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
         let stored = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
         let id = if let Start::Listed { id, .. } = self.config.start { Some(id.get()) } else { None };
-        ApplicantGreeting {
+        JoinRequest {
             start: self.config.start.clone(),
             groups: self.config.groups,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
@@ -71,11 +71,11 @@ impl Applicant {
         if matches!(self.directory, Directory::Empty(None)) && self.listed().count() >= MIN_FOUNDERS {
             // The nonce has to be durable first. Otherwise a power cut could void a majority of the first
             // voters.
-            return Some(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.run) }));
+            return Some(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.process) }));
         }
         self.peers.want(now, self.contacts());
         if self.last_met_at() == now {
-            self.peers.greet(|peer| peer.as_applicant().is_some() && peer.heard_at < now);
+            self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
         let (own, clusters) = (self.greeting(), self.clusters());
         for (peer, member) in self.peers.members().filter(|(_, member)| member.condition.has_entries) {
@@ -90,7 +90,7 @@ impl Applicant {
         let answer = answers.find_map(|answer| match answer {
             Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
-            Some(Answer::Removed | Answer::Pending | Answer::Stranger) | None => None,
+            Some(Answer::Removed | Answer::Pending | Answer::Unlisted) | None => None,
         });
         // Any other loss was reported by a peer. An old copy may not know its address, but will be dialled.
         let is_own_finding =
@@ -110,7 +110,7 @@ impl Applicant {
         // Rule cluster.join.listed: If a cluster with entries answers at a listed address, no other one
         // counts. That one may have had a member at the address of this node.
         let takes_any = !members().any(|(peer, member)| is_listed(peer) && member.condition.has_entries);
-        let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Stranger) | None);
+        let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
         let chosen = members().filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member));
         chosen.map(|(_, member)| member.cluster).collect()
     }
@@ -136,14 +136,14 @@ impl Applicant {
             version = version.min(their_version);
         }
         let contacts = founders.iter().skip(1).map(|founder| founder.address.clone()).collect();
-        let cluster = ClusterId::new(mix(!self.peers.run));
+        let cluster = ClusterId::new(mix(!self.peers.process));
         Some(Identity { cluster, id: *id, groups: own.groups, version, founders, contacts })
     }
 
     /// The empty node that has greeted under a listed ID, and its version.
     fn founder(&self, id: NodeId) -> Option<(Founder, u8)> {
         let latest = self.peers.iter().filter_map(|(_, peer)| {
-            let theirs = peer.as_applicant().filter(|theirs| self.listed_id(theirs) == Some(id))?;
+            let theirs = peer.as_joiner().filter(|theirs| self.listed_id(theirs) == Some(id))?;
             Some((peer, theirs, peer.greeting.as_ref()?.node.version))
         });
         let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
@@ -154,16 +154,16 @@ impl Applicant {
         Some((Founder { id, address: peer.address.clone(), nonce: Some(nonce) }, version))
     }
 
-    /// The time at which the last of the listed applicants appeared. The others have to greet again after
+    /// The time at which the last of the listed joiners appeared. The others have to greet again after
     /// that.
     fn last_met_at(&self) -> Instant {
-        let is_listed = |peer: &&Peer| peer.as_applicant().and_then(|it| self.listed_id(it)).is_some();
+        let is_listed = |peer: &&Peer| peer.as_joiner().and_then(|it| self.listed_id(it)).is_some();
         let listed = self.peers.iter().map(|(_, peer)| peer).filter(is_listed);
         listed.map(|peer| peer.met_at).max().unwrap_or_default()
     }
 
-    /// The ID of an applicant that would begin the same cluster as this one.
-    fn listed_id(&self, theirs: &ApplicantGreeting) -> Option<NodeId> {
+    /// The ID of a joiner that would begin the same cluster as this one.
+    fn listed_id(&self, theirs: &JoinRequest) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &theirs.start else { return None };
         // Rule cluster.bootstrap.list: The first voters agree on their IDs and on the number of groups.
         (nodes.keys().copied().eq(self.listed()) && theirs.groups == self.config.groups).then_some(*id)
@@ -192,11 +192,11 @@ impl Applicant {
                 Some(Sender::Member(member)) if !clusters.contains(&member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
-                Some(Sender::Applicant(theirs)) if own.nonce.and(theirs.nonce).is_some() => {
+                Some(Sender::Joiner(theirs)) if own.nonce.and(theirs.nonce).is_some() => {
                     problems
                         .extend(self.listed_id(theirs).is_none().then_some(Problem::ListsDiffer { address }));
                 }
-                Some(Sender::Member(_) | Sender::Applicant(_)) | None => {}
+                Some(Sender::Member(_) | Sender::Joiner(_)) | None => {}
             }
         }
         let (is_late, has_met_data) =
