@@ -72,5 +72,5 @@ pub use {
     request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
     settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings, Start},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},
-    table::{Command, Join, Leadership, NodeInfo, Rejection, Removal, Role, Row, Table},
+    table::{Command, Join, Leadership, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table},
 };

@@ -6,7 +6,9 @@ use super::peers::{MAX_PEERS, Peer};
 use super::request::{Operation, Reason};
 use super::settings::{Config, Configure, Identity, Start};
 use super::status::{NodeState, NodeStatus};
-use super::table::{Command, Join, MAX_MEMBERS, NodeInfo, Rejection, Removal, Role, Row, Table};
+use super::table::{
+    Command, Join, MAX_MEMBERS, MAX_REMOVED, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table,
+};
 use crate::groups::{GroupStatus, Groups};
 use crate::raft::{self, MemberRole, WantedMember, WantedRole};
 use crate::space::Heap;
@@ -53,8 +55,8 @@ pub(super) struct Controller {
     steering: Steering,
     /// The correction of the table that this node waits for.
     pub(super) proposal: Option<replicated::Ticket>,
-    /// On the table's leader: when each member was last heard, or when this node began to listen for it.
-    heard_at: BTreeMap<NodeId, Instant>,
+    /// On the table's leader: for how long it has listened for each silent member.
+    silence: BTreeMap<NodeId, Duration>,
     /// When this node last knew a leader of the table's group.
     led_at: Option<Instant>,
     transfer_at: Instant,
@@ -78,7 +80,7 @@ impl Controller {
             progress: None,
             steering: Steering::Allowed(Vec::new()),
             proposal: None,
-            heard_at: BTreeMap::new(),
+            silence: BTreeMap::new(),
             led_at: None,
             transfer_at: Instant::from_micros(0),
         }
@@ -141,14 +143,16 @@ impl Controller {
             self.steer_leaders(node, groups);
         }
         if self.table.status().role != raft::Role::Leader {
-            return self.heard_at.clear();
+            return self.silence.clear();
         }
-        let heard = |id| self.heard_at.get(&id).copied().filter(|_| node.condition_of(id).is_none());
-        self.heard_at = self.table().members().map(|row| (row.id, heard(row.id).unwrap_or(now))).collect();
+        let silent = self.table().members().map(|row| row.id).filter(|id| node.condition_of(*id).is_none());
+        let silence = |id| self.silence.get(&id).map_or(Duration::ZERO, |before| *before + node.elapsed);
+        self.silence = silent.map(|id| (id, silence(id))).collect();
         if self.is_current() && self.proposal.is_none() {
             let correction =
                 self.corrections(node).into_iter().find(|command| self.table().after(command).is_ok());
-            self.proposal = correction.and_then(|command| self.propose(now, command));
+            let after = Some(self.table.applied());
+            self.proposal = correction.and_then(|command| self.propose(now, Proposal { command, after }));
         }
     }
 
@@ -169,7 +173,7 @@ impl Controller {
             // The predecessor runs at this address again, for example on a volume that was mounted late.
             let is_back =
                 |id: &NodeId| Self::info_of(node, *id).is_some_and(|old| old.address == row.node.address);
-            let is_overdue = row.joining.is_some() && self.is_silent(node, row.id, JOIN_TIMEOUT);
+            let is_overdue = row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT);
             if is_overdue || condition.is_none() && row.replaces.iter().any(is_back) {
                 commands.push(Command::Remove(row.id, Removal::Withdrawn));
             }
@@ -178,6 +182,11 @@ impl Controller {
             if row.joining.is_some() && condition.is_some_and(|condition| condition.is_ready) {
                 commands.push(Command::Activate(row.id));
             }
+        }
+        if table.removed.len() > MAX_REMOVED {
+            // Rule cluster.removed.forget: A row is forgotten only after its node has left all groups.
+            let oldest = table.removed.iter().find(|id| self.has_left(node, **id));
+            commands.extend(oldest.copied().map(Command::Forget));
         }
         let joiners = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
         commands.extend(joiners.filter_map(Result::ok));
@@ -222,7 +231,7 @@ impl Controller {
 
     /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
     fn replacement(&self, node: &Node) -> Option<Command> {
-        let is_overdue = |row: &Row| self.is_silent(node, row.id, self.config.replace_after);
+        let is_overdue = |row: &Row| self.is_silent(row.id, self.config.replace_after);
         let mut members = self.table().members();
         let silent = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
         let spare =
@@ -298,11 +307,11 @@ impl Controller {
                 Command::Upgrade(version)
             }
         };
-        self.propose(node.now, command).ok_or(Reason::Busy)
+        self.propose(node.now, Proposal { command, after: None }).ok_or(Reason::Busy)
     }
 
-    fn propose(&mut self, now: Instant, command: Command) -> Option<replicated::Ticket> {
-        self.table_mut().request(now, replicated::Request::Command(command)).ok()
+    fn propose(&mut self, now: Instant, proposal: Proposal) -> Option<replicated::Ticket> {
+        self.table_mut().request(now, replicated::Request::Command(proposal)).ok()
     }
 
     /// Takes the next steps towards the members of the table, in the groups that this node leads.
@@ -448,8 +457,8 @@ impl Controller {
             || self.table().members().any(is_successor)
     }
 
-    fn is_silent(&self, node: &Node, id: NodeId, limit: Duration) -> bool {
-        self.heard_at.get(&id).is_some_and(|at| node.now.since(*at) >= limit)
+    fn is_silent(&self, id: NodeId, limit: Duration) -> bool {
+        self.silence.get(&id).is_some_and(|silence| *silence >= limit)
     }
 
     /// What a member that runs says about itself.

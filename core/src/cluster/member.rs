@@ -5,7 +5,7 @@ use super::health::{Digest, Digests, DiskState};
 use super::joiner::PATIENCE;
 use super::lineage::{Claim, Finding, Lineage};
 use super::message::{Answer, Condition, MemberGreeting};
-use super::peers::{MAX_PEERS, Peer, Peers};
+use super::peers::{INTERVAL, MAX_PEERS, Peer, Peers};
 use super::settings::{Identity, IdentityFile};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::Rejection;
@@ -58,6 +58,9 @@ pub(super) enum Rival<'p> {
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) now: Instant,
+    /// The time since the previous tick, for which this node has listened to its peers.
+    pub(super) elapsed: Duration,
+    ticked_at: Instant,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<Session>,
@@ -99,6 +102,8 @@ impl Member {
         ledger.stage();
         let node = Node {
             now,
+            elapsed: Duration::ZERO,
+            ticked_at: now,
             record,
             peers,
             sessions: Vec::new(),
@@ -130,6 +135,9 @@ impl Member {
     /// Looks at the groups and at the latest greetings, and acts on what it sees.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
         let Self { node, controller } = self;
+        // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its peers.
+        node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
+        node.ticked_at = node.now;
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
         let table = controller.as_mut().map(Controller::look);
         let fellows = node.peers.iter().filter_map(|(route, peer)| Some((route, node.fellow(peer)?.clone())));

@@ -3,7 +3,7 @@
 use super::health::Digest;
 use super::lineage::Claim;
 use super::settings::{Identity, Start};
-use super::table::{Command, MAX_MEMBERS, NodeInfo, Rejection};
+use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection};
 use crate::{ClusterId, NodeId, replicated};
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -28,7 +28,7 @@ pub enum Message<'a, V> {
         /// Identifies sender and receiver.
         session: u64,
         /// The message.
-        message: replicated::Message<'a, Command>,
+        message: replicated::Message<'a, Proposal>,
     },
     /// The digest of the sender's state.
     Digest {

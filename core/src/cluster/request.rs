@@ -5,7 +5,7 @@ use super::health::{Digest, DiskSpace};
 use super::member::NodeRecord;
 use super::settings::Identity;
 use super::status::{Problem, Status, Stop};
-use super::table::{Command, Leadership, Rejection, Role};
+use super::table::{Leadership, Proposal, Rejection, Role};
 use crate::replicated::{self, StampedOperation};
 use crate::{NodeId, raft};
 use alloc::collections::BTreeMap;
@@ -125,7 +125,7 @@ pub enum Record<'a, R> {
     /// A record of the wrapped machine.
     Machine(R),
     /// A record of the table's group.
-    Table(raft::Record<'a, StampedOperation<Command>>),
+    Table(raft::Record<'a, StampedOperation<Proposal>>),
     /// The identity and the incarnations.
     Node(&'a NodeRecord),
 }

@@ -3,7 +3,7 @@
 use super::peers::{MAX_ADDRESS_BYTES, hash_list};
 use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
-use crate::{Application, EntryMeta, NodeId, Timestamp};
+use crate::{Application, EntryMeta, Index, NodeId, Timestamp};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// The most members of any cluster. Each may have a successor at the same time.
 pub(super) const MAX_MEMBERS: usize = 15;
-/// The number of removed nodes that the table keeps.
-const MAX_REMOVED: usize = 32;
+/// The number of removed nodes that the table keeps after they have left all groups.
+pub(super) const MAX_REMOVED: usize = 32;
 /// The number of lists that the table keeps.
 const MAX_LISTS: usize = 128;
 
@@ -120,6 +120,15 @@ pub struct Join {
     pub(super) max_members: usize,
 }
 
+/// An entry in the log of the table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal {
+    /// The change.
+    pub command: Command,
+    /// For a correction: the last entry of the leader that has derived it. An operator's command has none.
+    pub after: Option<Index>,
+}
+
 /// A change of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
@@ -143,6 +152,8 @@ pub enum Command {
     Upgrade(u8),
     /// A member was started with the list of addresses that has this hash.
     AddList(u64),
+    /// Deletes the row of a node that has left all groups.
+    Forget(NodeId),
 }
 
 /// Why the table was not changed, or a node is not taken in.
@@ -225,6 +236,8 @@ pub struct Table {
     pub(super) last_id: NodeId,
     /// Sorted by ID.
     pub(super) rows: Vec<Row>,
+    /// The IDs of the removed rows, in the order of their removal.
+    pub(super) removed: Vec<NodeId>,
     /// The hashes of the lists with which members were started, the oldest one first.
     pub(super) lists: Vec<u64>,
 }
@@ -252,19 +265,13 @@ impl Table {
         if !table.members().any(|row| row.is_active(Role::Voter)) {
             return Err(Rejection::LastVoter);
         }
-        let removed = table.rows.iter().enumerate().filter(|(_, row)| row.removal.is_some());
-        // Nodes that never voted are forgotten first.
-        let oldest = removed.clone().min_by_key(|(_, row)| row.joining.is_none());
-        if let Some((at, _)) = oldest.filter(|_| removed.count() > MAX_REMOVED) {
-            table.rows.remove(at);
-        }
+        let is_new = |row: &&Row| row.removal.is_some() && !self.removed.contains(&row.id);
+        table.removed.extend(table.rows.iter().filter(is_new).map(|row| row.id));
         Ok(table)
     }
 
     fn change(&mut self, command: &Command) -> Result<(), Rejection> {
         match *command {
-            // Rule cluster.table.founded: The first voters are entered once.
-            Command::Found(..) if !self.rows.is_empty() => {}
             Command::Found(ref founders, version) => {
                 self.rows = founders.iter().map(|founder| Row::of_founder(founder, version)).collect();
                 self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
@@ -311,6 +318,10 @@ impl Table {
             Command::AddList(hash) => {
                 self.lists.push(hash);
                 self.lists.drain(..self.lists.len().saturating_sub(MAX_LISTS));
+            }
+            Command::Forget(id) => {
+                self.rows.retain(|row| row.id != id);
+                self.removed.retain(|removed| *removed != id);
             }
         }
         Ok(())
@@ -374,14 +385,18 @@ impl Table {
 }
 
 impl Application for Table {
-    type Command = Command;
+    type Command = Proposal;
     type Reply = Result<(), Rejection>;
     type Query = ();
     type QueryReply = ();
     type Notification = ();
 
-    fn apply(&mut self, _: EntryMeta, command: &Command) -> Self::Reply {
-        *self = self.after(command)?;
+    fn apply(&mut self, entry: EntryMeta, Proposal { command, after }: &Proposal) -> Self::Reply {
+        // Rule cluster.table.assumed: A correction has no effect after another entry than it assumes. Each new
+        // leader appends one, so the observations of a deposed leader change nothing.
+        if after.is_none_or(|after| after.next() == entry.index) {
+            *self = self.after(command)?;
+        }
         Ok(())
     }
 

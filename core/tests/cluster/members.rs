@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Fact, Identity, IdentityFile, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Proposal, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
@@ -263,13 +263,33 @@ fn node_that_goes_back_during_an_upgrade_stops() {
 }
 
 #[test]
-fn first_voters_are_entered_once() {
+fn correction_has_no_effect_after_another_entry_than_it_assumes() {
     let founders = Identity::first(ClusterId::new(7), id(1), &[(id(1), "a".into())].into(), 1, 1).founders;
-    let (mut table, entry) =
-        (Table::default(), EntryMeta { index: Index::new(1), time: Timestamp::default() });
-    let found = Command::Found(founders, 1);
-    for command in [&found, &Command::SetLeadership(id(1), Leadership::Preferred), &found] {
-        assert_eq!(table.apply(entry, command), Ok(()));
+    let mut table = Table::default();
+    let found = Proposal { command: Command::Found(founders, 1), after: Some(Index::new(1)) };
+    let prefer = Proposal { command: Command::SetLeadership(id(1), Leadership::Preferred), after: None };
+    for (index, proposal) in (2..).zip([&found, &prefer, &found]) {
+        let entry = EntryMeta { index: Index::new(index), time: Timestamp::default() };
+        assert_eq!(table.apply(entry, proposal), Ok(()));
     }
     assert_eq!(table.rows()[0].leadership, Leadership::Preferred);
+}
+
+#[test]
+fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
+    let mut hosts = Hosts::three();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    for new in 4..=38 {
+        hosts.settle(2, &[1, 2, 3, new]);
+        hosts.swap_disk(4, Disk::default());
+    }
+    hosts.settle(2, &[1, 2, 3, 39]);
+    // Without node 39, the removal of node 1 needs its vote.
+    hosts.kill(4);
+    hosts.operate(2, Operation::Remove(id(1))).expect("it is a member");
+    hosts.settle(2, &[2, 3, 39]);
+    hosts.run(1);
+    let rows = &hosts.node(2).status().nodes;
+    assert_eq!((rows.len(), rows[0].row.id, rows[0].state), (35, id(1), NodeState::Removed));
+    assert_eq!(hosts.add(2, 1), Some(1));
 }
