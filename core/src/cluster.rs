@@ -37,6 +37,8 @@ mod lineage;
 pub use lineage::{Claim, Finding, Incarnation, Lineage};
 
 #[cfg(feature = "alloc")]
+mod admission;
+#[cfg(feature = "alloc")]
 mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;

@@ -1,14 +1,13 @@
 //! Keeps the table in line with the greetings, and the groups in line with the table.
 
-use super::member::{Node, Rival};
+use super::admission::{Relation, Standing};
+use super::member::Node;
 use super::message::{Answer, JoinRequest};
-use super::peers::{MAX_PEERS, Peer};
+use super::peers::{LIVE_TIME, MAX_PEERS, Peer};
 use super::request::{Operation, Reason};
 use super::settings::{Config, Configure, Identity, Start};
 use super::status::{NodeState, NodeStatus};
-use super::table::{
-    Command, Join, MAX_MEMBERS, MAX_REMOVED, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table,
-};
+use super::table::{Command, Join, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
 use crate::groups::{GroupStatus, Groups};
 use crate::raft::{self, MemberRole, WantedMember, WantedRole};
 use crate::space::Heap;
@@ -20,8 +19,8 @@ use core::time::Duration;
 
 /// A node that joins loses its place after this much silence. It applies again when it returns.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// A node tries its seeds and its stored contacts after this long without a leader.
-const SEARCH_AFTER: Duration = Duration::from_secs(2);
+/// After this long without a leader, a node tries its seeds, and asks whether it is still a member.
+const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 /// A leader hands over to a preferred one after this long, so that an operator's transfer lasts a moment.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
 /// The pause after such an attempt, which stops commands for a while if it fails.
@@ -57,8 +56,9 @@ pub(super) struct Controller {
     pub(super) proposal: Option<replicated::Ticket>,
     /// On the table's leader: for how long it has listened for each silent member.
     silence: BTreeMap<NodeId, Duration>,
-    /// When this node last knew a leader of the table's group.
-    led_at: Option<Instant>,
+    /// For how long this node has known no leader of the table's group, and whether this process ever has.
+    leaderless: Duration,
+    has_had_leader: bool,
     transfer_at: Instant,
 }
 
@@ -81,7 +81,8 @@ impl Controller {
             steering: Steering::Allowed(Vec::new()),
             proposal: None,
             silence: BTreeMap::new(),
-            led_at: None,
+            leaderless: Duration::ZERO,
+            has_had_leader: false,
             transfer_at: Instant::from_micros(0),
         }
     }
@@ -98,10 +99,6 @@ impl Controller {
 
     pub(super) const fn group(&self) -> Option<&GroupStatus> {
         self.group.as_ref()
-    }
-
-    pub(super) fn list_hash(&self) -> Option<u64> {
-        self.config.list_hash()
     }
 
     /// Looks at the table's group.
@@ -134,10 +131,17 @@ impl Controller {
     pub(super) fn tick(&mut self, node: &mut Node, groups: &mut dyn Groups) {
         let now = node.now;
         node.follow_version(self.table().version);
-        if self.table.status().leader.is_some() {
-            self.led_at = Some(now);
-        }
+        let has_leader = self.table.status().leader.is_some();
+        self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
+        self.has_had_leader |= has_leader;
         self.update_contacts(node);
+        // A member follows an answer only while it asks for one.
+        let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
+        let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
+        stop.into_iter().for_each(|stop| node.stop(stop));
+        if node.condition.standing == Standing::Suspended {
+            return;
+        }
         if self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, groups);
             self.steer_leaders(node, groups);
@@ -145,7 +149,9 @@ impl Controller {
         if self.table.status().role != raft::Role::Leader {
             return self.silence.clear();
         }
-        let silent = self.table().members().map(|row| row.id).filter(|id| node.condition_of(*id).is_none());
+        // Rule cluster.silence.all: A member is silent only if no peer of the leader hears it either.
+        let silent =
+            self.table().members().map(|row| row.id).filter(|id| node.heard_at(*id).next().is_none());
         let silence = |id| self.silence.get(&id).map_or(Duration::ZERO, |before| *before + node.elapsed);
         self.silence = silent.map(|id| (id, silence(id))).collect();
         if self.is_current() && self.proposal.is_none() {
@@ -165,21 +171,24 @@ impl Controller {
         let mut commands = Vec::new();
         // Addresses come first: a new machine at the former address of a node must not replace it.
         for row in &table.rows {
-            let moved = Self::info_of(node, row.id).filter(|info| **info != row.node);
+            let moved = node.info_of(row.id).filter(|info| **info != row.node);
             commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
         }
         for row in table.members() {
             let condition = node.condition_of(row.id);
             // The predecessor runs at this address again, for example on a volume that was mounted late.
-            let is_back =
-                |id: &NodeId| Self::info_of(node, *id).is_some_and(|old| old.address == row.node.address);
+            let is_back = |id: &NodeId| node.info_of(*id).is_some_and(|old| old.address == row.node.address);
             let is_overdue = row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT);
             if is_overdue || condition.is_none() && row.replaces.iter().any(is_back) {
                 commands.push(Command::Remove(row.id, Removal::Withdrawn));
             }
             // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
             // data.
-            if row.joining.is_some() && condition.is_some_and(|condition| condition.is_ready) {
+            let is_ready = condition.is_some_and(|condition| condition.is_ready);
+            // Rule cluster.join.moved: It does not replace a node that has moved, even if only a peer hears that.
+            let has_moved = |old: &Row| node.heard_at(old.id).any(|address| address != old.node.address);
+            let mut replaced = table.members().filter(|old| row.replaces.contains(&old.id));
+            if row.joining.is_some() && is_ready && !replaced.any(has_moved) {
                 commands.push(Command::Activate(row.id));
             }
         }
@@ -188,45 +197,76 @@ impl Controller {
             let oldest = table.removed.iter().find(|id| self.has_left(node, **id));
             commands.extend(oldest.copied().map(Command::Forget));
         }
-        let joiners = node.peers.iter().filter_map(|(route, peer)| self.application(node, route, peer));
-        commands.extend(joiners.filter_map(Result::ok));
+        commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
         commands.extend(self.replacement(node));
-        let lists =
-            node.live_members().filter_map(|(_, peer)| peer.as_member()?.list).chain(self.list_hash());
+        let lists = node.live_members().filter_map(|(peer, _)| peer.greeting.as_ref()?.list);
+        let lists = lists.chain(node.peers.list);
         commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands
     }
 
-    /// Returns true if a peer is a joiner that wants to join this cluster.
-    fn is_meant_by(&self, node: &Node, peer: &Peer) -> bool {
-        let (Some(greeting), Some(theirs)) = (&peer.greeting, peer.as_joiner()) else { return false };
-        if let Some(cluster) = theirs.cluster() {
-            return cluster == node.record.identity.cluster;
-        }
-        // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
-        // empty node has to dial this cluster, or to list the same nodes as a member once did.
-        let knows_list = theirs.list.is_none_or(|hash| self.table().lists.contains(&hash));
-        knows_list || peer.caller == Some(greeting.process)
+    /// The request of this node for a new ID, for a peer whose answer would count. Only the table can tell
+    /// whether it needs one.
+    pub(super) fn own_request(&self, node: &Node, peer: &Peer) -> Option<JoinRequest> {
+        let Identity { cluster, id, groups, .. } = *node.identity();
+        let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
+        // Rule cluster.answer.serving: A member that has a leader asks no other history about itself.
+        let is_isolated = self.leaderless >= ISOLATED_AFTER;
+        let is_in_doubt = is_removed || is_isolated || node.condition.standing == Standing::Suspended;
+        let counts = match peer.relation {
+            Relation::Accepted | Relation::Accuser | Relation::TooNew => peer.is_live(node.now),
+            Relation::Outsider | Relation::Forked | Relation::Duplicate => false,
+            Relation::Departed | Relation::TooOld | Relation::Suspended => false,
+        };
+        let (start, previous) = (self.config.start.clone(), Some((cluster, id)));
+        (is_in_doubt && counts).then_some(JoinRequest {
+            start,
+            groups,
+            previous,
+            nonce: None,
+            knows_cluster: true,
+        })
     }
 
-    /// The command for a running joiner that has no invitation yet.
-    fn application(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Result<Command, Rejection>> {
-        let (greeting, theirs) = (peer.greeting.as_ref()?, peer.as_joiner()?);
-        let is_waiting = peer.is_live(node.now) && self.invitation(node, peer).is_none();
-        if !is_waiting || !self.is_meant_by(node, peer) {
-            return None;
+    /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
+    fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
+        let greeting = peer.greeting.as_ref().filter(|_| peer.is_live(node.now))?;
+        match peer.relation {
+            Relation::Outsider => peer.as_joiner().filter(|request| {
+                // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
+                // empty node has to dial this cluster, or to list the same nodes as a member once did.
+                let knows_list = greeting.list.is_none_or(|hash| self.table().lists.contains(&hash));
+                let is_meant = knows_list || peer.caller == Some(greeting.process);
+                request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
+            }),
+            Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
+                peer.as_member()?.request.as_ref()
+            }
+            Relation::Accepted | Relation::Accuser | Relation::Forked | Relation::TooNew => None,
         }
-        let previous = theirs.previous.map(|(_, id)| id);
+    }
+
+    /// The command that gives an ID to a peer without an invitation, or the reason why it gets none.
+    fn decide(&self, node: &Node, peer: &Peer) -> Option<Result<Command, Rejection>> {
+        let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
+        let previous = request.previous.map(|(_, id)| id);
         let is_replaced_here = self.table().members().any(|row| row.node.address == peer.address);
-        match previous.filter(|_| !is_replaced_here).and_then(|id| node.rival(id, route)) {
-            Some(Rival::Recent) => return None,
-            Some(Rival::Running(address)) => return Some(Err(Rejection::Duplicate(address.into()))),
-            None => {}
+        let is_elsewhere = |id| !is_replaced_here && node.heard_at(id).any(|at| at != peer.address);
+        let is_duplicate = |id: &NodeId| peer.relation == Relation::Duplicate || is_elsewhere(*id);
+        if let Some(id) = previous.filter(is_duplicate) {
+            // A node that has moved is still heard at its former address for a while.
+            let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
+            return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
-        let as_new =
-            if let Start::Join { role, replaces, .. } = theirs.start { Some((role, replaces)) } else { None };
-        let (node, process, max_members) = (greeting.node.clone(), greeting.process, self.config.max_members);
-        Some(Ok(Command::Join(Join { node, process, previous, as_new, max_members })))
+        let as_new = if let Start::Join { role, replaces, .. } = request.start {
+            Some((role, replaces))
+        } else {
+            None
+        };
+        let (process, max_members) = (peer.greeting.as_ref()?.process, self.config.max_members);
+        let command =
+            Command::Join(Join { node: peer.info().clone(), process, previous, as_new, max_members });
+        Some(self.table().after(&command).map(|_| command))
     }
 
     /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
@@ -240,35 +280,26 @@ impl Controller {
         is_settled.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
     }
 
-    /// The decision about a peer, for the greeting to it.
-    pub(super) fn answer(&self, node: &Node, route: NodeId, peer: &Peer) -> Option<Answer> {
-        if let Some(theirs) = peer.as_member().filter(|theirs| theirs.cluster == node.record.identity.cluster)
-        {
-            let is_admitted = node.sessions.iter().any(|session| session.route == route);
-            return match node.rival(theirs.id, route).filter(|_| !is_admitted && theirs.id != node.id()) {
-                _ if self.has_left(node, theirs.id) => Some(Answer::Removed),
-                Some(Rival::Running(address)) => Some(Answer::Rejected(Rejection::Duplicate(address.into()))),
-                Some(Rival::Recent) | None => None,
-            };
+    /// The reply to the request of a peer.
+    pub(super) fn answer(&self, node: &Node, peer: &Peer) -> Option<Answer> {
+        if self.request_of(node, peer).is_none() || node.condition.standing == Standing::Suspended {
+            return peer.as_joiner().map(|_| Answer::Unlisted);
         }
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        if !self.is_meant_by(node, peer) {
-            return peer.as_joiner().map(|_| Answer::Unlisted);
-        }
-        // Only a leader with a table that needs no correction rejects a joiner.
+        // Only a leader with a table that needs no correction rejects a request. A duplicate may be the leader's.
         let is_leader = self.table.status().role == raft::Role::Leader && self.is_current();
         let decides = is_leader && self.proposal.is_none() && !self.table().rows.is_empty();
-        let command = self.application(node, route, peer).filter(|_| decides);
-        let rejection = command.and_then(|command| command.and_then(|it| self.table().after(&it)).err());
+        let rejection = self.decide(node, peer).and_then(Result::err);
+        let rejection = rejection.filter(|rejection| decides || matches!(rejection, Rejection::Duplicate(_)));
         Some(rejection.map_or(Answer::Pending, Answer::Rejected))
     }
 
     /// The identity that was granted to a joiner: as a first voter, or by the table.
     fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
         let (own, process) = (&node.record.identity, peer.greeting.as_ref()?.process);
-        let &JoinRequest { nonce, .. } = peer.as_joiner()?;
+        let nonce = self.request_of(node, peer)?.nonce;
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
@@ -297,7 +328,7 @@ impl Controller {
             Operation::Upgrade(version) => {
                 // Rule cluster.version.all: The version rises only while all nodes run and can run it. One
                 // that is down may return with an earlier release.
-                let can_run = |id| Self::info_of(node, id).is_some_and(|info| info.version >= version);
+                let can_run = |id| node.info_of(id).is_some_and(|info| info.version >= version);
                 let mut present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
                 if let Some(row) =
                     present.find(|row| version > node.record.identity.version && !can_run(row.id))
@@ -368,7 +399,7 @@ impl Controller {
     /// Chooses the addresses to dial, and stores those that the next start needs.
     fn update_contacts(&self, node: &mut Node) {
         let present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
-        let mut known: BTreeSet<String> = node.live_members().map(|(_, peer)| peer.address.clone()).collect();
+        let mut known: BTreeSet<String> = node.live_members().map(|(peer, _)| peer.address.clone()).collect();
         known.extend(present.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));
         let stored = &node.record.identity.contacts;
         let is_complete = self.is_current() && !self.table().rows.is_empty();
@@ -376,9 +407,10 @@ impl Controller {
         let contacts: BTreeSet<_> = known.iter().chain(kept).take(MAX_PEERS / 2).cloned().collect();
 
         let mut dialled: Vec<_> = known.iter().cloned().collect();
-        let gossip = node.live_members().filter_map(|(_, peer)| peer.as_member());
-        dialled.extend(gossip.flat_map(|theirs| theirs.contacts()).cloned());
-        let is_searching = self.led_at.is_none_or(|at| node.now >= at.after(SEARCH_AFTER));
+        let gossip = node.related(Relation::Accepted).chain(node.related(Relation::Accuser));
+        let gossip = gossip.filter(|(peer, _)| peer.is_live(node.now)).flat_map(|(_, it)| it.contacts());
+        dialled.extend(gossip.map(|(_, address)| address.into()));
+        let is_searching = !self.has_had_leader || self.leaderless >= ISOLATED_AFTER;
         dialled.extend(contacts.iter().chain(self.config.first_contacts().filter(|_| is_searching)).cloned());
         if !contacts.iter().eq(stored) {
             node.record.identity.contacts = contacts.into_iter().collect();
@@ -387,6 +419,7 @@ impl Controller {
         node.peers.want(node.now, dialled);
         let mut lineage = core::mem::take(&mut node.record.lineage);
         lineage.forget(|id| self.table().row(id).is_none() && self.has_left(node, id));
+        node.record.places.peers.retain(|id, _| lineage.remembered(*id).is_some());
         node.record.lineage = lineage;
     }
 
@@ -395,7 +428,7 @@ impl Controller {
         let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
         let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
         let status = |row: Row| {
-            let info = Self::info_of(node, row.id);
+            let info = node.info_of(row.id);
             NodeStatus {
                 state: self.state_of(node, &row),
                 settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
@@ -445,9 +478,9 @@ impl Controller {
         };
         let peer = node.peers.get(super::route(&row.node.address));
         // The table of this node may lack the row of a successor.
-        let is_newcomer = |peer: &Peer| match node.fellow(peer) {
-            Some(theirs) => theirs.id > self.table().last_id,
-            None => self.is_meant_by(node, peer) && self.invitation(node, peer).is_none(),
+        let is_newcomer = |peer: &Peer| match peer.as_member() {
+            Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,
+            None => self.request_of(node, peer).is_some() && self.invitation(node, peer).is_none(),
         };
         // A new ID ends no problem: a group without a majority never takes the successor in.
         let is_successor = |new: &Row| {
@@ -459,12 +492,6 @@ impl Controller {
 
     fn is_silent(&self, id: NodeId, limit: Duration) -> bool {
         self.silence.get(&id).is_some_and(|silence| *silence >= limit)
-    }
-
-    /// What a member that runs says about itself.
-    fn info_of(node: &Node, id: NodeId) -> Option<&NodeInfo> {
-        let theirs = || node.live_members().find(|(other, _)| *other == id)?.1.greeting.as_ref();
-        if id == node.id() { Some(&node.peers.own) } else { theirs().map(|greeting| &greeting.node) }
     }
 
     /// Returns true if this node has applied its whole log, which ends with an entry of its leader.

@@ -5,7 +5,6 @@
 
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};
-use super::lineage::Lineage;
 use super::machine::{Cluster, State};
 use super::member::{Member, NodeRecord};
 use super::message::Message;
@@ -34,7 +33,7 @@ const MAX_GREETING_BYTES: usize = 64 << 10;
 /// The first byte of a record. The record of a machine that ran without a cluster begins with its version instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
-const NODE_TAG: u8 = 0xC2;
+const NODE_TAG: u8 = 0xC3;
 
 /// A record in the log of a node, for programs that read the data of one that does not run.
 #[derive(Debug)]
@@ -175,8 +174,10 @@ impl<M: DurableMachine> Settings<M> {
         if machine.as_groups().is_none() {
             return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
         }
-        let (peers, controller) =
-            (Peers::new(config.node.clone(), process), Controller::new(config.clone(), table));
+        let (peers, controller) = (
+            Peers::new(config.node.clone(), config.list_hash(), process),
+            Controller::new(config.clone(), table),
+        );
         let mut member = Member::new(record, peers, Some(controller), now);
         member.node.is_file_due = filed != Some(&identity);
         Ok(State::Member(Box::new(member), machine))
@@ -208,12 +209,6 @@ impl<M: DurableMachine> Cluster<M> {
         if let Some(leader) = member.node.sender(from, u64::from_le_bytes(*session)).filter(leads) {
             member.node.stop(Stop::Rejected(Rejection::Undecodable(leader)));
         }
-    }
-}
-
-impl NodeRecord {
-    fn new(identity: Identity) -> Self {
-        Self { identity, lineage: Lineage::default(), loss: None }
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) struct Joiner {
 
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
-        let peers = Peers::new(config.node.clone(), process);
+        let peers = Peers::new(config.node.clone(), config.list_hash(), process);
         Self { peers, config, directory, started_at: now, met: None }
     }
 
@@ -62,7 +62,6 @@ impl Joiner {
             nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
             // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
             knows_cluster: self.met.is_some() || self.peers.members().next().is_some(),
-            list: self.config.list_hash(),
         }
     }
 
@@ -86,16 +85,8 @@ impl Joiner {
             }
         }
         let members = self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster));
-        let mut answers = members.map(|(_, member)| &member.answer);
-        let answer = answers.find_map(|answer| match answer {
-            Some(Answer::Invitation(identity)) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
-            Some(Answer::Rejected(rejection)) => Some(Stop::Rejected(rejection.clone())),
-            Some(Answer::Removed | Answer::Pending | Answer::Unlisted) | None => None,
-        });
-        // Any other loss was reported by a peer. An old copy may not know its address, but will be dialled.
-        let is_own_finding =
-            matches!(self.directory, Directory::Unusable(Some(_), Loss::Empty | Loss::Damaged));
-        let is_alone = is_own_finding && self.peers.iter().next().is_none();
+        let answer = members.filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         answer
             .or_else(|| self.bootstrap().map(|identity| Stop::Restart(IdentityFile::Member(identity))))
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
@@ -142,9 +133,9 @@ impl Joiner {
 
     /// The empty node that has greeted under a listed ID, and its version.
     fn founder(&self, id: NodeId) -> Option<(Founder, u8)> {
-        let latest = self.peers.iter().filter_map(|(_, peer)| {
+        let latest = self.peers.iter().filter_map(|peer| {
             let theirs = peer.as_joiner().filter(|theirs| self.listed_id(theirs) == Some(id))?;
-            Some((peer, theirs, peer.greeting.as_ref()?.node.version))
+            Some((peer, theirs, peer.info().version))
         });
         let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
         // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the
@@ -158,7 +149,7 @@ impl Joiner {
     /// that.
     fn last_met_at(&self) -> Instant {
         let is_listed = |peer: &&Peer| peer.as_joiner().and_then(|it| self.listed_id(it)).is_some();
-        let listed = self.peers.iter().map(|(_, peer)| peer).filter(is_listed);
+        let listed = self.peers.iter().filter(is_listed);
         listed.map(|peer| peer.met_at).max().unwrap_or_default()
     }
 
@@ -176,7 +167,7 @@ impl Joiner {
         let mut addresses: Vec<_> = self.config.first_contacts().cloned().collect();
         addresses.extend(self.identity().into_iter().flat_map(|identity| identity.contacts.clone()));
         for (peer, member) in self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster)) {
-            addresses.extend([&peer.address].into_iter().chain(member.contacts()).cloned());
+            addresses.extend(member.contacts().map(|(_, it)| it.into()).chain([peer.address.clone()]));
         }
         addresses
     }
@@ -184,7 +175,7 @@ impl Joiner {
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
-        for (_, peer) in self.peers.iter() {
+        for peer in self.peers.iter() {
             let address = peer.address.clone();
             match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
                 // This may be the right cluster, whose listed nodes are slow or gone.

@@ -137,7 +137,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     /// Processes the claim of a peer. A peer beyond the first `PEERS` is never admitted.
     pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
         // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that it does not list.
-        if !self.lists(theirs.remembered) {
+        if self.is_disputed_by(theirs) {
             self.standing = Standing::Lost;
             return Finding::DataLost;
         }
@@ -146,6 +146,12 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         let descends = theirs.checked == Some((self.incarnation(), remembered));
         let is_later = descends && !theirs.is_new && remembered != Some(theirs.incarnation);
         if is_later && self.record(peer, theirs.incarnation) { Finding::Recorded } else { Finding::Nothing }
+    }
+
+    /// Returns true if the peer remembers an incarnation that this node does not list. Either this node has lost
+    /// data, or the peer has met a copy of it. [`on_claim`](Self::on_claim) assumes the former.
+    pub fn is_disputed_by(&self, theirs: &Claim) -> bool {
+        !self.lists(theirs.remembered)
     }
 
     /// Ends the wait of a node with new storage, once each of its peers has answered. `claims` has the latest claim
@@ -208,7 +214,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Returns true if a claim was made during this incarnation, and shows no loss.
-    fn is_answer(&self, theirs: &Claim) -> bool {
+    pub(super) fn is_answer(&self, theirs: &Claim) -> bool {
         // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about its data.
         let is_recent = theirs.checked.is_some_and(|(heard, _)| heard == self.incarnation());
         is_recent && self.lists(theirs.remembered)

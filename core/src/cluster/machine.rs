@@ -1,8 +1,9 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
+use super::admission::{Session, Standing};
 use super::health::Digest;
 use super::joiner::Joiner;
-use super::member::{Member, Session};
+use super::member::Member;
 use super::message::{Greeting, Message, Sender};
 use super::peers::{INTERVAL, Peers};
 use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
@@ -293,7 +294,9 @@ impl<M: DurableMachine> Cluster<M> {
         let to = self.peers()?.next_due()?;
         let sender = match &self.state {
             State::Joiner(joiner) => Sender::Joiner(joiner.greeting()),
-            State::Member(member, _) if member.node.may_greet() => Sender::Member(member.greeting(to)?),
+            State::Member(member, _) if member.node.may_greet() => {
+                Sender::Member(member.greeting(to)?.into())
+            }
             State::Member(..) | State::Unrestored(_) | State::Stopped(_) => return None,
         };
         Some(Plan::Greeting(to, Box::new(self.peers()?.take_greeting(to, sender))))
@@ -385,6 +388,10 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 Ok(Ticket::Done)
             }
             (request, None) => refuse(request, Reason::NotMember),
+            // Rule cluster.suspended.requests: An old copy of the only voter would answer by itself.
+            (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
+                refuse(request, Reason::NotMember)
+            }
             (Request::Machine(request), Some((member, machine))) => match version_of(&request) {
                 // Rule cluster.version.request: A request waits until the cluster uses its version.
                 version if version > member.node.record.identity.version => {

@@ -1,16 +1,17 @@
-//! A node with an ID: which peers it admits, and what it stores about them.
+//! A node with an ID: what it stores about itself, what it says to its peers, and what it reports.
 
+use super::admission::{Places, Relation, Session, Standing};
 use super::controller::Controller;
 use super::health::{Digest, Digests, DiskState};
 use super::joiner::PATIENCE;
-use super::lineage::{Claim, Finding, Lineage};
-use super::message::{Answer, Condition, MemberGreeting};
-use super::peers::{INTERVAL, MAX_PEERS, Peer, Peers};
+use super::lineage::Lineage;
+use super::message::{Condition, MemberGreeting};
+use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers};
 use super::settings::{Identity, IdentityFile};
 use super::status::{Loss, Problem, Status, Stop};
-use super::table::Rejection;
+use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
-use crate::groups::{GroupStatus, Groups};
+use crate::groups::{GroupStatus, Groups, MemberRole};
 use crate::rng::mix;
 use crate::{Instant, NodeId, Receipt, Write};
 use alloc::collections::{BTreeSet, VecDeque};
@@ -22,8 +23,6 @@ use serde::{Deserialize, Serialize};
 const LISTED_INCARNATIONS: usize = 256;
 /// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
 const MAX_QUEUED_DIGESTS: usize = 4096;
-/// A node that greets this long after another one with its ID has not merely moved.
-const OVERLAP: Duration = Duration::from_secs(1);
 
 /// What a node stores about itself in its log. Each record replaces the one before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,26 +31,17 @@ pub struct NodeRecord {
     pub identity: Identity,
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
+    pub(super) places: Places,
+    /// A peer that remembers an incarnation which this directory lacks.
+    pub(super) accuser: Option<NodeId>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
 }
 
-/// An admitted peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Session {
-    pub(super) id: NodeId,
-    pub(super) route: NodeId,
-    /// The numbers in the messages from the peer, and in those to it.
-    pub(super) incoming: u64,
-    pub(super) outgoing: u64,
-}
-
-/// Another process that has the ID of a peer.
-pub(super) enum Rival<'p> {
-    /// It ran a moment ago.
-    Recent,
-    /// It runs at this address, beside the peer.
-    Running(&'p str),
+impl NodeRecord {
+    pub(super) fn new(identity: Identity) -> Self {
+        Self { identity, lineage: Lineage::default(), places: Places::default(), accuser: None, loss: None }
+    }
 }
 
 /// The part of a member that does not depend on a table.
@@ -95,11 +85,13 @@ impl Member {
     ) -> Self {
         let mut ledger = Ledger::new(mix(peers.process));
         record.lineage.begin((mix(!peers.process) >> 32) as u32);
+        record.places.add_own(&peers.own.address);
         if controller.is_some() {
             // The ID was given to this directory alone, so no peer has to confirm that.
             record.lineage.confirm([]);
         }
         ledger.stage();
+        let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
         let node = Node {
             now,
             elapsed: Duration::ZERO,
@@ -108,7 +100,7 @@ impl Member {
             peers,
             sessions: Vec::new(),
             groups: Vec::new(),
-            condition: Condition::default(),
+            condition: Condition { standing, ..Condition::default() },
             disk: DiskState::default(),
             is_file_due: false,
             started_at: now,
@@ -140,18 +132,13 @@ impl Member {
         node.ticked_at = node.now;
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
         let table = controller.as_mut().map(Controller::look);
-        let fellows = node.peers.iter().filter_map(|(route, peer)| Some((route, node.fellow(peer)?.clone())));
-        // A node that has left has no say.
-        let has_left = |id| controller.as_ref().is_some_and(|controller| controller.has_left(node, id));
-        for (route, theirs) in fellows.filter(|(_, theirs)| !has_left(theirs.id)).collect::<Vec<_>>() {
-            node.on_fellow(route, &theirs);
-        }
         let all = || node.groups.iter().chain(table.as_ref());
         node.condition = Condition {
             has_entries: all().any(|group| group.has_entries),
             is_ready: all().all(|group| group.role_of(node.id()).is_member()),
             has_diverged: all().any(|group| group.has_diverged),
             is_disk_almost_full: node.disk != DiskState::Ample,
+            ..node.condition
         };
         // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
         for outdated in all().flat_map(|group| group.outdated_followers.clone()).collect::<Vec<_>>() {
@@ -159,8 +146,15 @@ impl Member {
                 node.save();
             }
         }
-        self.update_sessions();
-        let Self { node, controller } = self;
+        let ids = node.peers.members().map(|(_, theirs)| theirs.id);
+        let departed = ids.filter(|id| controller.as_ref().is_some_and(|it| it.has_left(node, *id)));
+        node.classify(&Vec::from_iter(departed));
+        let first = table.as_ref().or(node.groups.first());
+        let has_leader = first.is_some_and(|group| group.leader.is_some());
+        let members = first.into_iter().flat_map(|group| &group.members);
+        let voters = members.filter(|member| member.role.is_member() && member.role != MemberRole::Learner);
+        node.update_standing(&voters.map(|member| member.id).collect(), has_leader);
+        node.update_sessions();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
             node.abandon_if_overtaken();
             controller.tick(node, groups);
@@ -193,47 +187,22 @@ impl Member {
         self.node.groups.iter().chain(self.controller.as_ref().and_then(Controller::group))
     }
 
-    fn update_sessions(&mut self) {
-        let Self { node, controller } = self;
-        let claims = node.peers.iter().map(|(_, peer)| node.claim_of(peer).map(|(_, claim)| claim));
-        let claims: Vec<_> = claims.collect();
-        if node.record.lineage.confirm(claims.iter().map(Option::as_ref)) {
-            node.save();
-        }
-        let (lineage, own) = (&node.record.lineage, node.record.lineage.incarnation().get());
-        let admitted = node.peers.iter().filter_map(|(route, peer)| {
-            let (id, claim) = node.claim_of(peer).filter(|(id, claim)| lineage.admits(*id, claim))?;
-            let theirs = claim.incarnation().get();
-            Some(Session { id, route, incoming: mix(theirs) ^ own, outgoing: mix(own) ^ theirs })
-        });
-        let has_left = |id| controller.as_ref().is_some_and(|controller| controller.has_left(node, id));
-        // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
-        let is_durable = node.ledger.is_durable(node.ledger.epoch());
-        let is_open = |session: &Session| is_durable || node.sessions.contains(session);
-        // A node that stops handles no further message.
-        let is_running = node.stop.is_none();
-        node.sessions =
-            admitted.filter(|session| is_running && is_open(session) && !has_left(session.id)).collect();
-    }
-
-    /// The greeting for a peer. `None` until this incarnation is durable.
+    /// The greeting for a peer.
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
         let Self { node, controller } = self;
-        let (peer, Identity { cluster, id, version, .. }) = (node.peers.get(to)?, &node.record.identity);
-        let claim = node.fellow(peer).map(|theirs| {
-            let latest = node.claim_of(peer).map(|(_, claim)| claim);
-            (theirs.id, node.record.lineage.claim(theirs.id, latest.as_ref()))
-        });
-        let live = node.live_members().filter(|_| controller.is_some());
+        let (peer, &Identity { cluster, id, version, .. }) = (node.peers.get(to)?, node.identity());
+        // Hearsay ends sooner than what a node hears itself, so it does not delay a node that has moved.
+        let contacts = node.live_members().filter(|(peer, _)| peer.is_live(node.now.after(LIVE_TIME / 2)));
         Some(MemberGreeting {
-            cluster: *cluster,
-            id: *id,
-            version: *version,
-            claim,
+            cluster,
+            id,
+            version,
+            claim: node.claim_for(peer),
             condition: node.condition,
-            contacts: live.map(|(_, peer)| peer.address.clone()).collect(),
-            answer: controller.as_ref().and_then(|controller| controller.answer(node, to, peer)),
-            list: controller.as_ref().and_then(Controller::list_hash),
+            contacts: contacts.map(|(peer, theirs)| (theirs.id, peer.info().address.clone())).collect(),
+            places: node.record.places.clone(),
+            request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
+            answer: controller.as_ref().and_then(|controller| controller.answer(node, peer)),
         })
     }
 
@@ -243,13 +212,20 @@ impl Member {
         let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
+        if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
+            let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
+            problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });
+        }
         for (peer, theirs) in node.peers.members().filter(|(peer, _)| peer.is_live(node.now)) {
-            if theirs.cluster != identity.cluster {
-                problems
-                    .push(Problem::OtherCluster { address: peer.address.clone(), cluster: theirs.cluster });
-            } else if theirs.condition.has_diverged && is_member(theirs.id) {
-                problems.push(Problem::Diverged(theirs.id));
-            }
+            let (address, cluster) = (peer.address.clone(), theirs.cluster);
+            problems.extend(match peer.relation {
+                Relation::Outsider => Some(Problem::OtherCluster { address, cluster }),
+                Relation::Accuser if node.condition.standing == Standing::Suspended => None,
+                Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
+                Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
+                Relation::Accepted | Relation::Suspended | Relation::Departed => None,
+                Relation::Duplicate | Relation::TooOld | Relation::TooNew => None,
+            });
         }
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
         problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
@@ -258,6 +234,7 @@ impl Member {
         let members: BTreeSet<_> = members.map(|member| member.id).collect();
         let is_lost = |id: &NodeId| {
             lineage.has_rejected(*id)
+                || node.related(Relation::Suspended).any(|(_, theirs)| theirs.id == *id)
                 || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
         };
         problems.extend(members.into_iter().filter(is_lost).map(Problem::LostData));
@@ -266,8 +243,8 @@ impl Member {
             problems.push(Problem::Unanswered);
         }
         if lineage.is_new() {
-            let silent = node.peers.iter().filter(|(_, peer)| node.claim_of(peer).is_none());
-            problems.push(Problem::AwaitsNodes(silent.map(|(id, _)| id).collect()));
+            let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
+            problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.route).collect()));
         }
         Status {
             member: Some((identity.cluster, identity.id)),
@@ -287,31 +264,15 @@ impl Node {
         self.record.identity.id
     }
 
+    pub(super) const fn identity(&self) -> &Identity {
+        &self.record.identity
+    }
+
     pub(super) fn led_groups(&self) -> impl Iterator<Item = &GroupStatus> {
         self.groups.iter().filter(|group| group.leader == Some(self.id()))
     }
 
-    fn on_fellow(&mut self, from: NodeId, theirs: &MemberGreeting) {
-        // Rule cluster.lineage.rival: A copy of a node has no say while the original runs.
-        if self.rival(theirs.id, from).is_some() {
-            return;
-        }
-        match &theirs.answer {
-            Some(Answer::Removed) => return self.lose(Loss::Removed),
-            Some(Answer::Rejected(rejection)) => return self.stop(Stop::Rejected(rejection.clone())),
-            Some(Answer::Invitation(_) | Answer::Pending | Answer::Unlisted) | None => {}
-        }
-        self.follow_version(theirs.version);
-        let Some(claim) = theirs.claim_for(self.id()) else { return };
-        match self.record.lineage.on_claim(theirs.id, &claim) {
-            Finding::Nothing => {}
-            Finding::Recorded => self.save(),
-            Finding::DataLost => self.lose(Loss::Outdated { known_to: theirs.id }),
-        }
-    }
-
-    /// Notes a version that the cluster has committed. One that this node cannot run is not stored, so that a
-    /// forged one does not keep it from starting.
+    /// Notes the version of the table.
     pub(super) fn follow_version(&mut self, version: u8) {
         if version <= self.record.identity.version {
             return;
@@ -369,7 +330,6 @@ impl Node {
 
     pub(super) fn stop(&mut self, stop: Stop) {
         self.stop.get_or_insert(self.ledger.gate(stop));
-        self.sessions.clear();
     }
 
     pub(super) const fn save(&mut self) {
@@ -379,6 +339,10 @@ impl Node {
     pub(super) const fn save_identity(&mut self) {
         self.save();
         self.is_file_due = true;
+    }
+
+    pub(super) fn is_durable(&self) -> bool {
+        self.ledger.is_durable(self.ledger.epoch())
     }
 
     pub(super) const fn plan_save(&mut self) -> Option<Write<()>> {
@@ -403,54 +367,27 @@ impl Node {
         self.ledger.open(&self.begun).is_some() && self.stop.is_none()
     }
 
-    /// The greeting of a peer, if that is another member of the same cluster.
-    pub(super) fn fellow<'p>(&self, peer: &'p Peer) -> Option<&'p MemberGreeting> {
-        // Rule cluster.greeting.cluster: The members of other clusters are ignored.
-        peer.as_member()
-            .filter(|theirs| theirs.cluster == self.record.identity.cluster && theirs.id != self.id())
-    }
-
-    /// The ID of a peer, and its claim for this node.
-    fn claim_of(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
-        let theirs = self.fellow(peer)?;
-        Some((theirs.id, theirs.claim_for(self.id())?))
-    }
-
-    /// The admitted peers that have recorded this incarnation, too.
-    fn settled_peers(&self) -> Vec<NodeId> {
-        let claims = self.sessions.iter().filter_map(|session| self.claim_of(self.peers.get(session.route)?));
-        claims.filter(|(id, claim)| self.record.lineage.is_settled(*id, claim)).map(|(id, _)| id).collect()
-    }
-
-    /// The admitted peers that run, by ID.
-    pub(super) fn live_members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let admitted =
-            self.sessions.iter().filter_map(|session| Some((session.id, self.peers.get(session.route)?)));
-        admitted.filter(|(_, peer)| peer.is_live(self.now))
-    }
-
-    /// The admitted process with this ID, if it runs at another address than the peer at `route`.
-    pub(super) fn rival(&self, id: NodeId, route: NodeId) -> Option<Rival<'_>> {
-        let peer = self.peers.get(route)?;
-        let (address, heard_at) = if id == self.id() {
-            (&self.peers.own.address, self.now)
-        } else {
-            let mut others = self.live_members().filter(|(_, other)| other.address != peer.address);
-            others.find(|(other, _)| *other == id).map(|(_, other)| (&other.address, other.heard_at))?
-        };
-        Some(if heard_at >= peer.met_at.after(OVERLAP) { Rival::Running(address) } else { Rival::Recent })
-    }
-
     /// The condition of a member that runs.
     pub(super) fn condition_of(&self, id: NodeId) -> Option<Condition> {
-        let theirs = || self.live_members().find(|(other, _)| *other == id)?.1.as_member();
-        if id == self.id() { Some(self.condition) } else { theirs().map(|theirs| theirs.condition) }
+        let theirs = || self.live_members().find(|(_, theirs)| theirs.id == id);
+        if id == self.id() { Some(self.condition) } else { theirs().map(|(_, theirs)| theirs.condition) }
+    }
+
+    /// What a member that runs says about itself.
+    pub(super) fn info_of(&self, id: NodeId) -> Option<&NodeInfo> {
+        let theirs = || self.live_members().find(|(_, theirs)| theirs.id == id);
+        if id == self.id() { Some(&self.peers.own) } else { theirs().map(|(peer, _)| peer.info()) }
+    }
+
+    /// The addresses at which this node or one of its peers hears a member.
+    pub(super) fn heard_at(&self, id: NodeId) -> impl Iterator<Item = &str> {
+        self.addresses_of(id, self.live_members())
     }
 
     /// A voter that is down stores nothing, so it counts as one without space.
     fn refuses_data(&self) -> bool {
         let members = self.groups.first().into_iter().flat_map(|group| &group.members);
-        let voters = members.filter(|member| member.role == crate::raft::MemberRole::Voter);
+        let voters = members.filter(|member| member.role == MemberRole::Voter);
         let disks: Vec<_> =
             voters.map(|voter| Some(self.condition_of(voter.id)?.is_disk_almost_full)).collect();
         let with_space = disks.iter().filter(|is_almost_full| **is_almost_full == Some(false)).count();

@@ -1,8 +1,10 @@
 //! The messages between the nodes of a cluster.
 
+use super::admission::{Places, Standing};
 use super::health::Digest;
 use super::lineage::Claim;
-use super::settings::{Identity, Start};
+use super::settings::{Identity, IdentityFile, Start};
+use super::status::Stop;
 use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection};
 use crate::{ClusterId, NodeId, replicated};
 use alloc::boxed::Box;
@@ -51,28 +53,28 @@ pub struct Greeting {
     pub(super) heard_process: Option<u64>,
     /// The sender wants a greeting in return.
     pub(super) asks: bool,
+    /// The hash of the list of addresses in its settings.
+    pub(super) list: Option<u64>,
     pub(super) sender: Sender,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Sender {
     Joiner(JoinRequest),
-    Member(MemberGreeting),
+    Member(Box<MemberGreeting>),
 }
 
-/// The sender has no usable data.
+/// The sender asks for an ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JoinRequest {
     pub(super) start: Start,
     pub(super) groups: u64,
-    /// The cluster and the ID of its unusable data.
+    /// The cluster and the ID of its data.
     pub(super) previous: Option<(ClusterId, NodeId)>,
     /// Derived from the number in its file of identity and from its listed ID, if it has no data at all.
     pub(super) nonce: Option<u64>,
     /// It has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,
-    /// The hash of the list of addresses in its settings.
-    pub(super) list: Option<u64>,
 }
 
 impl JoinRequest {
@@ -98,22 +100,18 @@ pub(super) struct MemberGreeting {
     /// The ID under which the receiver has greeted, and the claim for it.
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,
-    /// Addresses of the members that the sender hears.
-    pub(super) contacts: Vec<String>,
+    /// The members that the sender admits and hears, with their addresses.
+    pub(super) contacts: Vec<(NodeId, String)>,
+    pub(super) places: Places,
+    /// Set while the sender may need a new ID.
+    pub(super) request: Option<JoinRequest>,
     pub(super) answer: Option<Answer>,
-    /// The hash of the list of addresses in its settings.
-    pub(super) list: Option<u64>,
 }
 
 impl MemberGreeting {
     /// The contacts, up to the number that a cluster can have.
-    pub(super) fn contacts(&self) -> impl Iterator<Item = &String> {
-        self.contacts.iter().take(2 * MAX_MEMBERS)
-    }
-
-    pub(super) fn claim_for(&self, id: NodeId) -> Option<Claim> {
-        // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
-        self.claim.filter(|(to, _)| *to == id).map(|(_, claim)| claim)
+    pub(super) fn contacts(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        self.contacts.iter().take(2 * MAX_MEMBERS).map(|(id, address)| (*id, address.as_str()))
     }
 }
 
@@ -126,26 +124,36 @@ pub(super) struct Condition {
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
     pub(super) is_disk_almost_full: bool,
+    pub(super) standing: Standing,
 }
 
 impl Condition {
     /// Returns true if the peers have to follow this condition.
     pub(super) const fn is_alarming(self) -> bool {
-        self.has_diverged || self.is_disk_almost_full
+        self.has_diverged || self.is_disk_almost_full || !matches!(self.standing, Standing::Undisputed)
     }
 }
 
-/// A decision about the process that a greeting answers.
+/// The reply to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
     /// The joiner gets this identity.
     Invitation(Identity),
-    /// The member has left all groups.
-    Removed,
     /// The node has to stop.
     Rejected(Rejection),
     /// The joiner means this cluster, which has not decided yet.
     Pending,
     /// Nothing shows that the joiner means this cluster.
     Unlisted,
+}
+
+impl Answer {
+    /// The end of the request, if this answer is one.
+    pub(super) fn stop(&self) -> Option<Stop> {
+        match self {
+            Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
+            Self::Rejected(rejection) => Some(Stop::Rejected(rejection.clone())),
+            Self::Pending | Self::Unlisted => None,
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The addresses with which a node exchanges greetings, and the latest greeting from each.
 
+use super::admission::Relation;
 use super::message::{Greeting, JoinRequest, MemberGreeting, Sender};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
@@ -15,7 +16,7 @@ pub(super) const MAX_PEERS: usize = 128;
 /// The time between two greetings, and between two looks at the groups.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 /// A node counts as running for this long after a greeting.
-const LIVE_TIME: Duration = Duration::from_secs(2);
+pub(super) const LIVE_TIME: Duration = Duration::from_secs(2);
 /// An address that this node has no reason to dial is forgotten this long after its last greeting.
 const INBOUND_TIME: Duration = Duration::from_secs(10);
 
@@ -31,10 +32,12 @@ pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 
     addresses.map(|address| mix(route(address).get())).fold(0, u64::wrapping_add)
 }
 
-/// Whoever runs at an address.
+/// The process at an address.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) address: String,
+    pub(super) route: NodeId,
+    pub(super) relation: Relation,
     /// This node has a reason of its own to dial the address.
     is_wanted: bool,
     /// The process that has greeted last, and when.
@@ -60,7 +63,14 @@ impl Peer {
     }
 
     pub(super) fn as_joiner(&self) -> Option<&JoinRequest> {
-        if let Sender::Joiner(joiner) = &self.greeting.as_ref()?.sender { Some(joiner) } else { None }
+        if let Sender::Joiner(request) = &self.greeting.as_ref()?.sender { Some(request) } else { None }
+    }
+
+    /// What the process says about itself. Empty before its first greeting.
+    pub(super) fn info(&self) -> &NodeInfo {
+        static UNKNOWN: NodeInfo =
+            NodeInfo { address: String::new(), client_address: String::new(), version: 0 };
+        self.greeting.as_ref().map_or(&UNKNOWN, |greeting| &greeting.node)
     }
 }
 
@@ -68,9 +78,11 @@ impl Peer {
 pub(super) struct Peers {
     pub(super) own: NodeInfo,
     pub(super) process: u64,
+    /// The hash of the list of addresses in the settings of this node.
+    pub(super) list: Option<u64>,
     sequence: u64,
     /// The routes are the IDs of a fixed list.
-    is_fixed: bool,
+    pub(super) is_fixed: bool,
     by_route: BTreeMap<NodeId, Peer>,
     /// Any peer may be due a greeting.
     has_due: bool,
@@ -78,10 +90,11 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) const fn new(own: NodeInfo, process: u64) -> Self {
+    pub(super) const fn new(own: NodeInfo, list: Option<u64>, process: u64) -> Self {
         Self {
             own,
             process,
+            list,
             sequence: 0,
             is_fixed: false,
             by_route: BTreeMap::new(),
@@ -91,23 +104,34 @@ impl Peers {
     }
 
     pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, process: u64) -> Self {
-        let peer = |address: &String| Peer { address: address.clone(), is_wanted: true, ..Peer::default() };
-        let others = addresses.iter().filter(|(other, _)| **other != id);
-        let by_route = others.map(|(id, address)| (*id, peer(address))).collect();
-        Self { is_fixed: true, by_route, ..Self::new(NodeInfo::default(), process) }
+        let others = addresses.iter().filter(|(other, _)| **other != id).map(|(&route, address)| {
+            (route, Peer { address: address.clone(), route, is_wanted: true, ..Peer::default() })
+        });
+        let own = NodeInfo { version: u8::MAX, ..NodeInfo::default() };
+        Self { is_fixed: true, by_route: others.collect(), ..Self::new(own, None, process) }
     }
 
     pub(super) fn get(&self, route: NodeId) -> Option<&Peer> {
         self.by_route.get(&route)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> + Clone {
-        self.by_route.iter().map(|(route, peer)| (*route, peer))
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Peer> + Clone {
+        self.by_route.values()
     }
 
     /// The peers whose latest greeting is that of a member, of any cluster.
     pub(super) fn members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
         self.by_route.values().filter_map(|peer| Some((peer, peer.as_member()?)))
+    }
+
+    /// Sets the relations by route. A peer gets a greeting if its own has changed.
+    pub(super) fn set_relations(&mut self, mut relations: BTreeMap<NodeId, Relation>) {
+        for peer in self.by_route.values_mut() {
+            let relation = relations.remove(&peer.route).unwrap_or_default();
+            if peer.relation != relation {
+                (peer.relation, peer.due, self.has_due) = (relation, peer.due.or(Some(false)), true);
+            }
+        }
     }
 
     /// Sets the addresses that this node dials of its own accord, the most important ones first.
@@ -122,7 +146,7 @@ impl Peers {
         self.is_dial_due |= self.by_route.len() < count;
     }
 
-    /// Returns the peer at an address. A new one displaces the stranger that was seen least recently.
+    /// Returns the peer at an address. A new one displaces the inbound peer that was seen least recently.
     fn add(&mut self, address: &str) -> Option<&mut Peer> {
         if address == self.own.address || !(1..=MAX_ADDRESS_BYTES).contains(&address.len()) {
             return None;
@@ -130,12 +154,11 @@ impl Peers {
         let route = route(address);
         if !self.by_route.contains_key(&route) {
             if self.by_route.len() >= MAX_PEERS {
-                let strangers = self.iter().filter(|(_, peer)| !peer.is_wanted);
-                let (oldest, _) =
-                    strangers.min_by_key(|(_, peer)| (peer.heard_at, peer.seen.map(|(_, at)| at)))?;
+                let inbound = self.iter().filter(|peer| !peer.is_wanted);
+                let oldest = inbound.min_by_key(|peer| (peer.heard_at, peer.seen.map(|(_, at)| at)))?.route;
                 self.by_route.remove(&oldest);
             }
-            self.by_route.insert(route, Peer { address: address.into(), ..Peer::default() });
+            self.by_route.insert(route, Peer { address: address.into(), route, ..Peer::default() });
             self.is_dial_due = true;
         }
         self.by_route.get_mut(&route)
@@ -177,7 +200,7 @@ impl Peers {
     }
 
     /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects.
-    /// Strangers only get answers, so two of them do not keep each other busy.
+    /// Inbound peers only get answers, so two of them do not keep each other busy.
     pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
         for peer in self.by_route.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
             (peer.due, self.has_due) = (Some(true), true);
@@ -186,8 +209,8 @@ impl Peers {
 
     /// The next peer that is due a greeting.
     pub(super) fn next_due(&mut self) -> Option<NodeId> {
-        let due = self.iter().take_while(|_| self.has_due).find(|(_, peer)| peer.due.is_some());
-        let route = due.map(|(route, _)| route);
+        let due = self.iter().take_while(|_| self.has_due).find(|peer| peer.due.is_some());
+        let route = due.map(|peer| peer.route);
         self.has_due = route.is_some();
         route
     }
@@ -206,19 +229,13 @@ impl Peers {
         }
         let asks = peer.and_then(|peer| peer.due.take()).unwrap_or_default();
         self.sequence += 1;
-        Greeting {
-            node: self.own.clone(),
-            process: self.process,
-            sequence: self.sequence,
-            heard_process,
-            asks,
-            sender,
-        }
+        let Self { process, sequence, list, .. } = *self;
+        Greeting { node: self.own.clone(), process, sequence, heard_process, asks, list, sender }
     }
 
     /// All addresses by their routes, if they have changed since the last call.
     pub(super) fn take_dial(&mut self) -> Option<BTreeMap<NodeId, String>> {
         let is_due = core::mem::take(&mut self.is_dial_due);
-        is_due.then(|| self.iter().map(|(route, peer)| (route, peer.address.clone())).collect())
+        is_due.then(|| self.iter().map(|peer| (peer.route, peer.address.clone())).collect())
     }
 }

@@ -93,7 +93,7 @@ pub enum Refusal<R, F> {
 /// Why the cluster has refused a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// This node has no ID yet, or stops.
+    /// This node has no ID yet, is suspended, or stops.
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),

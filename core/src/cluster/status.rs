@@ -76,8 +76,6 @@ pub enum Loss {
         /// The last of these entries.
         index: Index,
     },
-    /// It is a member of no group any more.
-    Removed,
 }
 
 impl fmt::Display for Loss {
@@ -95,7 +93,6 @@ impl fmt::Display for Loss {
             Self::Differs { group, index } => {
                 write!(f, "the state of this node differs from that of a majority, in {group} at {index}")
             }
-            Self::Removed => f.write_str("this node was removed from its cluster"),
         }
     }
 }
@@ -130,6 +127,11 @@ pub enum Problem {
         address: String,
         /// Its cluster.
         cluster: ClusterId,
+    },
+    /// A node of this cluster descends from another copy of the data directories. It is not admitted.
+    OtherHistory {
+        /// Its address.
+        address: String,
     },
     /// This member has lost data, and does not vote.
     LostData(NodeId),
@@ -176,6 +178,11 @@ impl fmt::Display for Problem {
                 "the node at {address} belongs to another cluster ({:016x}): correct the address, or stop the nodes \
                  of the cluster that should not exist and empty their directories",
                 cluster.get()
+            ),
+            Self::OtherHistory { address } => write!(
+                f,
+                "the node at {address} has another history, because copies of data directories have run: stop the \
+                 nodes whose data should not count, and empty their directories or keep them off this network"
             ),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(

@@ -144,7 +144,9 @@ fn old_copy_at_the_former_address_does_not_displace_a_moved_node() {
     hosts.relocate(3, 4);
     hosts.run(2);
     hosts.swap_disk(3, copy);
-    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Duplicate(address(4)))));
+    hosts.run(10);
+    assert!(hosts.problems(3).contains(&Problem::OtherHistory { address: address(1) }));
+    assert_eq!(hosts.add(3, 1), None);
     hosts.kill(1);
     assert_eq!(hosts.add(4, 1), Some(1));
     assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));

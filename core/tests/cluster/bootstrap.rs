@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, IdentityFile, Loss, Problem, Rejection, Role, Start, Stop};
+use quorate::cluster::{Config, IdentityFile, Loss, Problem, Role, Start};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -294,7 +294,8 @@ fn copies_that_have_met_each_other_stop_no_original() {
     hosts.run(5);
     assert_eq!(THREE.map(|host| hosts.host(host).stops.len()), [0; 3]);
     assert_eq!(hosts.add(3, 1), Some(1));
-    assert!(hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(1)))));
+    assert!(hosts.problems(1).contains(&Problem::OtherHistory { address: address(5) }));
+    assert!(hosts.problems(5).contains(&Problem::OtherHistory { address: address(1) }));
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
     hosts.restart(3);
     assert_eq!(hosts.add(1, 100), Some(100));
     hosts.swap_disk(3, copy);
-    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Lost(Loss::Outdated { known_to: id(1) })));
+    hosts.until(|hosts| hosts.problems(3).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(1) })));
     // Node 2 has not met the later incarnation.
     hosts.kill(1);
     [2, 3].into_iter().for_each(|host| hosts.restart(host));

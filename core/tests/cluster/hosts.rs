@@ -228,9 +228,10 @@ impl Hosts {
             }
             self.step();
         }
-        let statuses =
-            self.hosts.iter().map(|(host, it)| (host, it.node.as_ref().map(Node::status), &it.stops));
-        panic!("not within ten seconds: {:#?}", statuses.collect::<Vec<_>>());
+        let line = |(host, it): (_, &Host)| {
+            format!("host {host}: {:?}, {:?}\n", it.stops, it.node.as_ref().map(Node::status))
+        };
+        panic!("not within ten seconds:\n{}", self.hosts.iter().map(line).collect::<String>());
     }
 
     /// Runs until a host sees exactly these voters, and no change in progress.

@@ -182,16 +182,15 @@ fn new_cluster_uses_the_latest_version_that_all_its_nodes_can_run() {
 }
 
 #[test]
-fn forged_version_does_not_outlast_a_restart() {
+fn version_that_one_peer_claims_stops_nobody() {
     let mut hosts = Hosts::three();
     let (cluster, _) = hosts.node(1).status().member.expect("the cluster has settled");
     let forged =
         Identity::first(cluster, id(9), &[1, 2, 3, 9].map(|host| (id(host), address(host))).into(), 1, 200);
     hosts.host(9).disk.identity = Some(IdentityFile::Member(forged));
     hosts.start(9, release(joining(9, 1, Role::Voter, None), 200));
-    hosts.until(|hosts| (1..=3).all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(200)))));
-    hosts.kill(9);
-    (1..=3).for_each(|host| hosts.restart(host));
+    hosts.run(5);
+    assert_eq!([1, 2, 3].map(|host| hosts.node(host).status().version), [1; 3]);
     assert_eq!(hosts.add(1, 1), Some(1));
 }
 
@@ -292,4 +291,19 @@ fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
     let rows = &hosts.node(2).status().nodes;
     assert_eq!((rows.len(), rows[0].row.id, rows[0].state), (35, id(1), NodeState::Removed));
     assert_eq!(hosts.add(2, 1), Some(1));
+}
+
+#[test]
+fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
+    for unheard in 1..=3 {
+        let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(2));
+        let config = |host| Config { replace_after, ..listed(host, &[1, 2, 3]) };
+        (1..=3).for_each(|host| hosts.start(host, config(host)));
+        hosts.start(4, joining(4, 1, Role::Spare, None));
+        hosts.run(5);
+        hosts.cuts = vec![(unheard, unheard % 3 + 1), (unheard % 3 + 1, unheard)];
+        hosts.run(10);
+        hosts.cuts.clear();
+        hosts.settle(1, &[1, 2, 3]);
+    }
 }

@@ -1,14 +1,13 @@
 //! Logs what a cluster reports, under the codes of `docs/operations.md`.
 
-use quorate::cluster::{DiskState, Loss, NodeState, NodeStatus, Problem, Removal, Status};
+use quorate::cluster::{DiskState, NodeState, NodeStatus, Problem, Removal, Status};
 use tracing::{error, info, warn};
 
 pub(crate) fn log_problem(problem: &Problem) {
     match problem {
-        Problem::AwaitsId(loss @ Loss::Removed) => info!("{loss}"),
         Problem::AwaitsId(_) | Problem::LostData(_) => warn!(code = "Q401", "{problem}"),
         Problem::Diverged(_) | Problem::Differs { .. } => error!(code = "Q402", "{problem}"),
-        Problem::OtherCluster { .. } => error!(code = "Q404", "{problem}"),
+        Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
         Problem::AwaitsNodes(_)
         | Problem::NoCluster
         | Problem::Unanswered

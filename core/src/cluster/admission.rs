@@ -1,0 +1,281 @@
+//! Decides which members a node talks to, and what follows if one of them says that its data are outdated.
+//!
+//! A peer's claim has two effects at most, and both end by themselves: the node refuses that peer, or it suspends
+//! itself. The node gives up its data only for an ID that a majority has committed.
+
+use super::lineage::{Claim, Finding};
+use super::member::Node;
+use super::message::MemberGreeting;
+use super::peers::{Peer, route};
+use super::status::Loss;
+use crate::NodeId;
+use crate::rng::mix;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// The number of its own addresses that a directory lists.
+const MAX_OWN_PLACES: usize = 32;
+
+/// What the process at an address is to a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// It has not greeted, has no ID, or belongs to another cluster.
+    #[default]
+    Outsider,
+    /// It descends from another copy of the directories than this node or its peers.
+    Forked,
+    /// Its ID runs at another address too.
+    Duplicate,
+    /// It was removed, and has left all groups.
+    Departed,
+    /// It cannot run the version of the cluster.
+    TooOld,
+    /// It uses a version that this node cannot run.
+    TooNew,
+    /// It remembers an incarnation of this node that this directory lacks.
+    Accuser,
+    /// It takes no part, because it has an accuser.
+    Suspended,
+    /// It gets a session once both have recorded each other's incarnation.
+    Accepted,
+}
+
+/// Whether the data of a member are in doubt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Standing {
+    #[default]
+    Undisputed,
+    /// It has an accuser, and goes on with a majority that agrees with it.
+    Disputed,
+    /// It has an accuser, and has no sessions.
+    Suspended,
+}
+
+/// Hashes of the addresses at which directories have run. They tell a copy that ran elsewhere from an old one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Places {
+    /// Of this directory.
+    own: Vec<u32>,
+    /// Of the recorded incarnation of each peer.
+    pub(super) peers: BTreeMap<NodeId, u32>,
+}
+
+impl Places {
+    pub(super) fn add_own(&mut self, address: &str) {
+        if !self.own.contains(&place(address)) && self.own.len() < MAX_OWN_PLACES {
+            self.own.push(place(address));
+        }
+    }
+
+    /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never ran.
+    fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
+        let is_complete = other.own.len() < MAX_OWN_PLACES;
+        is_complete && self.peers.get(&id).is_some_and(|place| !other.own.contains(place))
+    }
+}
+
+fn place(address: &str) -> u32 {
+    route(address).get() as u32
+}
+
+/// An admitted peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Session {
+    pub(super) id: NodeId,
+    pub(super) route: NodeId,
+    /// The numbers in the messages from the peer, and in those to it.
+    pub(super) incoming: u64,
+    pub(super) outgoing: u64,
+}
+
+impl Node {
+    /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other, so
+    /// this node is no bridge between two histories. In a conflict, the peer with a session stays, or else the one
+    /// that has run at fewer addresses.
+    pub(super) fn classify(&mut self, departed: &[NodeId]) {
+        // Rule cluster.greeting.cluster: The members of other clusters are ignored.
+        let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
+        let mut members: Vec<_> = members.collect();
+        members.sort_by_key(|(_, theirs)| theirs.places.own.len());
+        let (mut accepted, mut relations) = (Vec::from_iter(self.live_members()), BTreeMap::new());
+        for (peer, theirs) in members {
+            let relation = self.relation_to(peer, theirs, &accepted, departed);
+            if relation == Relation::Accepted && peer.is_live(self.now) && self.agrees_with(peer) {
+                accepted.push((peer, theirs));
+            }
+            relations.insert(peer.route, relation);
+        }
+        self.peers.set_relations(relations);
+    }
+
+    fn relation_to(
+        &self,
+        peer: &Peer,
+        theirs: &MemberGreeting,
+        accepted: &[(&Peer, &MemberGreeting)],
+        departed: &[NodeId],
+    ) -> Relation {
+        let (own, id, is_new) = (&self.record.places, theirs.id, !self.has_session(peer));
+        let others = accepted.iter().filter(|(other, _)| other.route != peer.route);
+        let conflicts = |(_, other): &(_, &MemberGreeting)| {
+            theirs.places.has_met_copy(other.id, &other.places)
+                || is_new && other.places.has_met_copy(id, &theirs.places)
+        };
+        // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, has no say.
+        let is_forked = theirs.places.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.places);
+        // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
+        let is_forked = is_forked || others.clone().any(conflicts);
+        // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
+        let is_duplicate =
+            is_new && self.addresses_of(id, others.copied()).any(|at| at != peer.info().address);
+        if is_forked {
+            Relation::Forked
+        } else if is_duplicate {
+            Relation::Duplicate
+        } else if departed.contains(&id) {
+            Relation::Departed
+        } else if peer.info().version < self.identity().version {
+            Relation::TooOld
+        } else if theirs.version > self.peers.own.version {
+            Relation::TooNew
+        } else if self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_disputed_by(&claim)) {
+            Relation::Accuser
+        } else if theirs.condition.standing == Standing::Suspended {
+            Relation::Suspended
+        } else {
+            Relation::Accepted
+        }
+    }
+
+    /// The addresses at which an ID runs, as far as this node and these peers hear it.
+    pub(super) fn addresses_of<'p>(
+        &'p self,
+        id: NodeId,
+        peers: impl Iterator<Item = (&'p Peer, &'p MemberGreeting)>,
+    ) -> impl Iterator<Item = &'p str> {
+        let heard =
+            peers.flat_map(|(peer, theirs)| theirs.contacts().chain([(theirs.id, &*peer.info().address)]));
+        let all = heard.chain([(self.id(), &*self.peers.own.address)]);
+        all.filter(move |(other, _)| *other == id).map(|(_, address)| address)
+    }
+
+    /// Records the new incarnations of the accepted peers, and opens or closes their sessions.
+    pub(super) fn update_sessions(&mut self) {
+        let accepted = self.related(Relation::Accepted).filter_map(|(peer, theirs)| {
+            Some((theirs.id, self.claim_of(peer)?, place(&peer.info().address)))
+        });
+        for (id, claim, place) in Vec::from_iter(accepted) {
+            if self.record.lineage.on_claim(id, &claim) == Finding::Recorded {
+                self.record.places.peers.insert(id, place);
+                self.save();
+            }
+        }
+        let claims: Vec<_> = self.peers.iter().map(|peer| self.claim_of(peer)).collect();
+        if self.record.lineage.confirm(claims.iter().map(Option::as_ref)) {
+            self.save();
+        }
+        // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
+        let is_durable = self.is_durable();
+        // Rule cluster.suspended.sessions: A suspended node neither votes nor acknowledges.
+        let takes_part = self.condition.standing != Standing::Suspended;
+        let sessions = self.related(Relation::Accepted).filter_map(|(peer, _)| self.session_with(peer));
+        let sessions =
+            sessions.filter(|session| takes_part && (is_durable || self.sessions.contains(session)));
+        self.sessions = sessions.collect();
+    }
+
+    /// Decides whether this node goes on in spite of its accusers. `voters` is empty if the machine has no groups.
+    pub(super) fn update_standing(&mut self, voters: &BTreeSet<NodeId>, has_leader: bool) {
+        let live = |relation| self.related(relation).filter(|(peer, _)| peer.is_live(self.now));
+        let agreeing = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
+        let agreeing: Vec<_> = agreeing.filter(|(peer, _)| self.agrees_with(peer)).collect();
+        let accusers: Vec<_> = live(Relation::Accuser).map(|(_, theirs)| theirs.id).collect();
+        let is_serving = has_leader && self.condition.standing != Standing::Suspended;
+        let is_withdrawn = |id: &NodeId| is_serving || agreeing.iter().any(|(_, theirs)| theirs.id == *id);
+        // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
+        let earlier = self.record.accuser.filter(|id| !is_withdrawn(id));
+        let accuser = accusers.first().copied().or(earlier);
+
+        // An old copy may not know the voters that have joined since.
+        let electorate: BTreeSet<_> = voters.iter().chain(&accusers).chain(&accuser).copied().collect();
+        let is_majority_with = |id: NodeId, is_counted: &dyn Fn(&Peer, &MemberGreeting) -> bool| {
+            let others = agreeing.iter().filter(|(peer, theirs)| is_counted(peer, theirs));
+            let ids: BTreeSet<_> = others.map(|(_, theirs)| theirs.id).chain([id]).collect();
+            !voters.is_empty() && 2 * ids.intersection(&electorate).count() > electorate.len()
+        };
+        let standing = accuser.map_or(Standing::Undisputed, |accuser| {
+            let is_accused = |peer: &Peer, theirs: &MemberGreeting| {
+                peer.is_live(self.now) && theirs.condition.standing != Standing::Undisputed
+            };
+            let admits_accuser =
+                |_: &Peer, theirs: &MemberGreeting| theirs.contacts().any(|(id, _)| id == accuser);
+            // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
+            let outvotes = is_majority_with(self.id(), &is_accused);
+            // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
+            let is_needed = has_leader
+                && is_majority_with(self.id(), &|_, _| true)
+                && !is_majority_with(accuser, &admits_accuser);
+            if outvotes || is_needed { Standing::Disputed } else { Standing::Suspended }
+        });
+        // Fixed members get no new ID, so a node stops once no majority can agree with it.
+        let is_hopeless = self.record.lineage.is_new() || 2 * accusers.len() >= electorate.len();
+        let final_accuser = accusers.first().filter(|_| self.peers.is_fixed && is_hopeless).copied();
+
+        self.condition.standing = standing;
+        if core::mem::replace(&mut self.record.accuser, accuser) != accuser {
+            self.save();
+        }
+        final_accuser.into_iter().for_each(|known_to| self.lose(Loss::Outdated { known_to }));
+    }
+
+    /// The claim for a member of this cluster. It vouches only for a peer that may get a session.
+    pub(super) fn claim_for(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
+        let id = peer.as_member().filter(|_| peer.relation != Relation::Outsider)?.id;
+        let is_vouched_for = matches!(peer.relation, Relation::Accepted | Relation::Suspended);
+        Some((id, self.record.lineage.claim(id, self.claim_of(peer).filter(|_| is_vouched_for).as_ref())))
+    }
+
+    /// The claim of a member of this cluster for this node.
+    pub(super) fn claim_of(&self, peer: &Peer) -> Option<Claim> {
+        let theirs = peer.as_member().filter(|theirs| theirs.cluster == self.identity().cluster)?;
+        // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
+        theirs.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| claim)
+    }
+
+    /// Returns true if a peer vouches for this node, and each descends from what the other one remembers.
+    fn agrees_with(&self, peer: &Peer) -> bool {
+        self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_answer(&claim))
+    }
+
+    /// The session with a peer whose incarnation is recorded.
+    fn session_with(&self, peer: &Peer) -> Option<Session> {
+        let (lineage, id) = (&self.record.lineage, peer.as_member()?.id);
+        let theirs = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?.incarnation().get();
+        let own = lineage.incarnation().get();
+        Some(Session { id, route: peer.route, incoming: mix(theirs) ^ own, outgoing: mix(own) ^ theirs })
+    }
+
+    fn has_session(&self, peer: &Peer) -> bool {
+        self.session_with(peer).is_some_and(|session| self.sessions.contains(&session))
+    }
+
+    /// The members with this relation to this node.
+    pub(super) fn related(&self, relation: Relation) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+        self.peers.members().filter(move |(peer, _)| peer.relation == relation)
+    }
+
+    /// The peers with a session that run.
+    pub(super) fn live_members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+        self.peers.members().filter(|(peer, _)| peer.is_live(self.now) && self.has_session(peer))
+    }
+
+    /// The peers with a session that have recorded this incarnation, too.
+    pub(super) fn settled_peers(&self) -> Vec<NodeId> {
+        let is_settled = |session: &&Session| {
+            let claim = self.peers.get(session.route).and_then(|peer| self.claim_of(peer));
+            claim.is_some_and(|claim| self.record.lineage.is_settled(session.id, &claim))
+        };
+        self.sessions.iter().filter(is_settled).map(|session| session.id).collect()
+    }
+}
