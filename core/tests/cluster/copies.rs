@@ -1,0 +1,133 @@
+//! Copies of data directories run, and meet their originals.
+
+use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use quorate::cluster::{Loss, Operation, Problem, Role};
+
+const THREE: [u64; 3] = [1, 2, 3];
+
+/// Runs copies of the `copied` hosts out of reach of the originals, three addresses further. Returns the last one.
+fn drill(hosts: &mut Hosts, copied: &[u64], act: impl FnOnce(&mut Hosts)) -> Disk {
+    hosts.run(1);
+    hosts.cuts =
+        THREE.into_iter().flat_map(|one| (4..=6).flat_map(move |it| [(one, it), (it, one)])).collect();
+    for host in copied {
+        hosts.host(host + 3).disk = hosts.host(*host).disk.clone();
+        hosts.start(host + 3, joining(host + 3, copied[0] + 3, Role::Voter, None));
+    }
+    hosts.run(3);
+    act(hosts);
+    hosts.cuts.clear();
+    copied.iter().map(|host| hosts.kill(host + 3)).last().expect("a copy")
+}
+
+#[test]
+fn copy_that_comes_back_stops_no_original_in_any_order_of_starts() {
+    for order in [[1, 2, 3], [3, 1, 2], [2, 3, 1]] {
+        let mut hosts = Hosts::three();
+        let copy = drill(&mut hosts, &THREE, |hosts| assert_eq!(hosts.add(4, 100), Some(100)));
+        THREE.into_iter().for_each(|host| _ = hosts.kill(host));
+        hosts.host(3).disk = copy;
+        for host in order {
+            hosts.restart(host);
+            hosts.run(5);
+        }
+        assert_eq!(hosts.add(1, 1), Some(1));
+        assert_eq!(hosts.problems(2), [Problem::OtherHistory { address: address(3) }]);
+        // The way out.
+        hosts.swap_disk(3, Disk::default());
+        hosts.settle(1, &[1, 2, 4]);
+    }
+}
+
+#[test]
+fn node_refuses_a_copy_that_has_met_a_copy_of_its_peer() {
+    let mut hosts = Hosts::three();
+    let copy = drill(&mut hosts, &[1, 3], |hosts| assert_eq!(hosts.add(4, 100), Some(100)));
+    hosts.swap_disk(3, copy);
+    hosts.run(5);
+    assert_eq!((hosts.add(2, 1), &hosts.node(2).status().admitted[..]), (Some(1), &[id(1)][..]));
+}
+
+#[test]
+fn removal_in_a_drill_does_not_reach_the_original() {
+    let mut hosts = Hosts::three();
+    drill(&mut hosts, &THREE, |hosts| {
+        hosts.operate(5, Operation::Remove(id(1))).expect("it is a member");
+        hosts.settle(5, &[2, 3]);
+    });
+    [2, 3].into_iter().for_each(|host| _ = hosts.kill(host));
+    [5, 6].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    hosts.run(10);
+    hosts.restart(2);
+    assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
+}
+
+/// The copies have run at the addresses of the originals, so these cannot tell them from their own future.
+fn originals_and_a_later_copy() -> (Hosts, Disk) {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    let originals = THREE.map(|host| hosts.kill(host));
+    THREE.into_iter().for_each(|host| hosts.restart(host));
+    hosts.run(2);
+    let later = THREE.map(|host| hosts.kill(host));
+    THREE.into_iter().zip(originals).for_each(|(host, disk)| hosts.host(host).disk = disk);
+    (hosts, later[2].clone())
+}
+
+#[test]
+fn serving_majority_goes_on_when_one_peer_accuses_one_of_its_nodes() {
+    let (mut hosts, later) = originals_and_a_later_copy();
+    [1, 2].into_iter().for_each(|host| hosts.restart(host));
+    assert_eq!(hosts.add(1, 1), Some(1));
+    hosts.cuts = vec![(2, 3), (3, 2)];
+    hosts.swap_disk(3, later);
+    hosts.run(5);
+    assert_eq!(hosts.add(1, 1), Some(2));
+    assert_eq!(hosts.problems(1), [Problem::OtherHistory { address: address(3) }]);
+}
+
+#[test]
+fn suspended_nodes_that_are_a_majority_go_on() {
+    let (mut hosts, later) = originals_and_a_later_copy();
+    hosts.swap_disk(3, later);
+    for host in [1, 2] {
+        hosts.restart(host);
+        hosts.until(|hosts| {
+            hosts.problems(host).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(3) }))
+        });
+        hosts.run(1);
+        hosts.kill(host);
+    }
+    hosts.kill(3);
+    [1, 2].into_iter().for_each(|host| hosts.restart(host));
+    hosts.run(3);
+    assert_eq!((hosts.add(1, 1), hosts.problems(1)), (Some(1), &[][..]));
+}
+
+#[test]
+fn suspension_ends_when_the_accuser_is_replaced_by_its_original() {
+    let (mut hosts, later) = originals_and_a_later_copy();
+    let original = hosts.swap_disk(3, later);
+    hosts.start(1, listed(1, &THREE));
+    hosts.run(3);
+    assert_eq!(hosts.add(1, 1), None);
+    hosts.swap_disk(3, original);
+    hosts.run(1);
+    assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
+}
+
+#[test]
+fn old_copy_of_the_only_voter_stops_serving_when_it_meets_a_later_one() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    hosts.settle(1, &[1]);
+    let copy = hosts.host(1).disk.clone();
+    hosts.restart(1);
+    hosts.start(2, joining(2, 1, Role::Voter, None));
+    hosts.settle(1, &[1, 2]);
+    hosts.swap_disk(1, copy);
+    hosts.run(2);
+    hosts.kill(2);
+    hosts.run(5);
+    assert_eq!(hosts.add(1, 1), None);
+}
