@@ -39,6 +39,8 @@ pub use lineage::{Claim, Finding, Incarnation, Lineage};
 #[cfg(feature = "alloc")]
 mod admission;
 #[cfg(feature = "alloc")]
+mod bootstrap;
+#[cfg(feature = "alloc")]
 mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;

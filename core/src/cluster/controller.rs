@@ -199,7 +199,7 @@ impl Controller {
         }
         commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
         commands.extend(self.replacement(node));
-        let lists = node.live_members().filter_map(|(peer, _)| peer.greeting.as_ref()?.list);
+        let lists = node.live_members().filter_map(|(peer, _)| peer.list());
         let lists = lists.chain(node.peers.list);
         commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands

@@ -140,8 +140,11 @@ impl<M: DurableMachine> Settings<M> {
         let apply = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
         let (filed, nonce) = match &self.identity {
             Some(IdentityFile::Member(identity)) => (Some(identity), None),
-            Some(IdentityFile::Empty { nonce }) => (None, Some(*nonce)),
-            None => (None, None),
+            // Rule cluster.bootstrap.relisted: A directory is not counted as empty under two lists.
+            Some(IdentityFile::Empty { nonce, list }) if Some(*list) == config.list_hash() => {
+                (None, Some(*nonce))
+            }
+            Some(IdentityFile::Empty { .. }) | None => (None, None),
         };
         let is_damaged = self.is_log_damaged || is_damage(read)?;
         let has_log =

@@ -1,26 +1,25 @@
 //! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
 
-use super::message::{Answer, JoinRequest, MemberGreeting, Sender};
+use super::bootstrap::MIN_FOUNDERS;
+use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{Peer, Peers};
-use super::settings::{Config, Founder, Identity, IdentityFile, Start};
+use super::settings::{Config, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
-use crate::{ClusterId, Instant, NodeId};
+use crate::{ClusterId, Instant};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
-const MIN_FOUNDERS: usize = 3;
 /// A wait is reported after this long.
 pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The content of a data directory that no member can use.
 #[derive(Debug)]
 pub(super) enum Directory {
-    /// There is no log. The file of identity may have a nonce.
+    /// There is no log. The file of identity may have a nonce for the list in the settings.
     Empty(Option<u64>),
     /// The log is unusable. It stays untouched until a cluster has granted a new ID.
     Unusable(Option<Identity>, Loss),
@@ -53,7 +52,7 @@ impl Joiner {
     pub(super) fn greeting(&self) -> JoinRequest {
         // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
         let stored = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
-        let id = if let Start::Listed { id, .. } = self.config.start { Some(id.get()) } else { None };
+        let id = self.config.founder_id().map(|id| id.get());
         JoinRequest {
             start: self.config.start.clone(),
             groups: self.config.groups,
@@ -67,16 +66,20 @@ impl Joiner {
 
     /// Looks at the latest greetings, and returns the end of the application if there is one.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
-        if matches!(self.directory, Directory::Empty(None)) && self.listed().count() >= MIN_FOUNDERS {
+        if matches!(self.directory, Directory::Empty(None)) && self.config.founder_id().is_some() {
             // The nonce has to be durable first. Otherwise a power cut could void a majority of the first
             // voters.
-            return Some(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.process) }));
+            return Some(self.peers.start_over());
+        }
+        // A lost log has had no entry if its cluster never had a majority. An emptied disk proves nothing.
+        if self.identity().is_some_and(|own| self.peers.has_failed(own, now, |is_unused| is_unused)) {
+            return Some(self.peers.start_over());
         }
         self.peers.want(now, self.contacts());
-        if self.last_met_at() == now {
+        let (own, clusters) = (self.greeting(), self.clusters());
+        if self.peers.last_met_at(&own) == now {
             self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
-        let (own, clusters) = (self.greeting(), self.clusters());
         for (peer, member) in self.peers.members().filter(|(_, member)| member.condition.has_entries) {
             if clusters.contains(&member.cluster) {
                 self.met = Some(Met::Cluster);
@@ -88,7 +91,9 @@ impl Joiner {
         let answer = members.filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         answer
-            .or_else(|| self.bootstrap().map(|identity| Stop::Restart(IdentityFile::Member(identity))))
+            .or_else(|| {
+                self.peers.bootstrap(&own).map(|identity| Stop::Restart(IdentityFile::Member(identity)))
+            })
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
@@ -104,60 +109,6 @@ impl Joiner {
         let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
         let chosen = members().filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member));
         chosen.map(|(_, member)| member.cluster).collect()
-    }
-
-    /// The listed node with the lowest ID begins the cluster. It then invites the others, like any first
-    /// voter.
-    fn bootstrap(&self) -> Option<Identity> {
-        let (own, mut version) = (self.greeting(), self.config.node.version);
-        let Start::Listed { id, nodes } = &own.start else { return None };
-        // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
-        let is_enough = nodes.len() >= MIN_FOUNDERS;
-        // Only one of the listed nodes begins the cluster.
-        if !is_enough || nodes.keys().next() != Some(id) || own.knows_cluster {
-            return None;
-        }
-        let address = self.config.node.address.clone();
-        let mut founders = Vec::from([Founder { id: *id, address, nonce: Some(own.nonce?) }]);
-        // Rule cluster.bootstrap.all: A cluster begins only after all listed nodes have said that they are
-        // empty.
-        for &other in nodes.keys().skip(1) {
-            let (founder, their_version) = self.founder(other)?;
-            founders.push(founder);
-            version = version.min(their_version);
-        }
-        let contacts = founders.iter().skip(1).map(|founder| founder.address.clone()).collect();
-        let cluster = ClusterId::new(mix(!self.peers.process));
-        Some(Identity { cluster, id: *id, groups: own.groups, version, founders, contacts })
-    }
-
-    /// The empty node that has greeted under a listed ID, and its version.
-    fn founder(&self, id: NodeId) -> Option<(Founder, u8)> {
-        let latest = self.peers.iter().filter_map(|peer| {
-            let theirs = peer.as_joiner().filter(|theirs| self.listed_id(theirs) == Some(id))?;
-            Some((peer, theirs, peer.info().version))
-        });
-        let (peer, theirs, version) = latest.max_by_key(|(peer, ..)| peer.heard_at)?;
-        // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the
-        // other.
-        let is_still_empty = peer.heard_at >= self.last_met_at();
-        let nonce = theirs.nonce.filter(|_| is_still_empty && !theirs.knows_cluster)?;
-        Some((Founder { id, address: peer.address.clone(), nonce: Some(nonce) }, version))
-    }
-
-    /// The time at which the last of the listed joiners appeared. The others have to greet again after
-    /// that.
-    fn last_met_at(&self) -> Instant {
-        let is_listed = |peer: &&Peer| peer.as_joiner().and_then(|it| self.listed_id(it)).is_some();
-        let listed = self.peers.iter().filter(is_listed);
-        listed.map(|peer| peer.met_at).max().unwrap_or_default()
-    }
-
-    /// The ID of a joiner that would begin the same cluster as this one.
-    fn listed_id(&self, theirs: &JoinRequest) -> Option<NodeId> {
-        let Start::Listed { id, nodes } = &theirs.start else { return None };
-        // Rule cluster.bootstrap.list: The first voters agree on their IDs and on the number of groups.
-        (nodes.keys().copied().eq(self.listed()) && theirs.groups == self.config.groups).then_some(*id)
     }
 
     /// The addresses of the settings and of the unusable data, the members that have greeted, and their
@@ -177,17 +128,18 @@ impl Joiner {
         let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
         for peer in self.peers.iter() {
             let address = peer.address.clone();
-            match peer.greeting.as_ref().map(|greeting| &greeting.sender) {
+            match (peer.as_member(), peer.as_joiner()) {
                 // This may be the right cluster, whose listed nodes are slow or gone.
-                Some(Sender::Member(member)) if clusters.is_empty() && own.may_join(member.cluster) => {}
-                Some(Sender::Member(member)) if !clusters.contains(&member.cluster) => {
+                (Some(member), _) if clusters.is_empty() && own.may_join(member.cluster) => {}
+                (Some(member), _) if !clusters.contains(&member.cluster) => {
                     problems.push(Problem::OtherCluster { address, cluster: member.cluster });
                 }
-                Some(Sender::Joiner(theirs)) if own.nonce.and(theirs.nonce).is_some() => {
-                    problems
-                        .extend(self.listed_id(theirs).is_none().then_some(Problem::ListsDiffer { address }));
+                (_, Some(theirs))
+                    if own.nonce.and(theirs.nonce).is_some() && own.listed_id(theirs).is_none() =>
+                {
+                    problems.push(Problem::ListsDiffer { address });
                 }
-                Some(Sender::Member(_) | Sender::Joiner(_)) | None => {}
+                (_, _) => {}
             }
         }
         let (is_late, has_met_data) =
@@ -203,8 +155,8 @@ impl Joiner {
                 Some(Problem::AwaitsId(Loss::Empty))
             }
             (Directory::Empty(_), Start::Listed { id, nodes }) if nodes.len() >= MIN_FOUNDERS => {
-                let missing = self.listed().filter(|other| other != id && self.founder(*other).is_none());
-                Some(Problem::AwaitsNodes(missing.collect()))
+                let missing = nodes.keys().filter(|it| *it != id && self.peers.founder(&own, **it).is_none());
+                Some(Problem::AwaitsNodes(missing.copied().collect()))
             }
             (Directory::Empty(_), Start::Join { .. }) => Some(Problem::Unanswered),
             (Directory::Empty(_), Start::Wait | Start::Listed { .. }) => Some(Problem::NoCluster),
@@ -214,10 +166,5 @@ impl Joiner {
 
     const fn identity(&self) -> Option<&Identity> {
         if let Directory::Unusable(identity, _) = &self.directory { identity.as_ref() } else { None }
-    }
-
-    fn listed(&self) -> impl Iterator<Item = NodeId> {
-        let nodes = if let Start::Listed { nodes, .. } = &self.config.start { Some(nodes) } else { None };
-        nodes.into_iter().flat_map(|nodes| nodes.keys().copied())
     }
 }

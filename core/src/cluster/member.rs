@@ -7,7 +7,7 @@ use super::joiner::PATIENCE;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
 use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers};
-use super::settings::{Identity, IdentityFile};
+use super::settings::Identity;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
@@ -156,7 +156,11 @@ impl Member {
         node.update_standing(&voters.map(|member| member.id).collect(), has_leader);
         node.update_sessions();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
-            node.abandon_if_overtaken();
+            // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
+            let is_empty = !node.condition.has_entries;
+            if is_empty && node.peers.has_failed(node.identity(), node.now, |is_unused| !is_unused) {
+                node.stop(node.peers.start_over());
+            }
             controller.tick(node, groups);
         }
         if node.disk == DiskState::Full {
@@ -283,20 +287,6 @@ impl Node {
         }
         self.record.identity.version = version;
         self.save_identity();
-    }
-
-    /// The node that begins a cluster may lose its disk at once, and begin another one. A node that was
-    /// invited to the one without a majority has nothing to lose, and starts over.
-    fn abandon_if_overtaken(&mut self) {
-        let identity = &self.record.identity;
-        let is_implicit = identity.founders.iter().any(|founder| founder.nonce.is_some());
-        let is_other =
-            |theirs: &MemberGreeting| theirs.cluster != identity.cluster && theirs.condition.has_entries;
-        let is_overtaken = self.peers.members().any(|(_, theirs)| is_other(theirs));
-        // Rule cluster.bootstrap.abandon: Only a node without any entry leaves its cluster for another one.
-        if is_implicit && is_overtaken && !self.condition.has_entries {
-            self.stop(Stop::Restart(IdentityFile::Empty { nonce: mix(self.peers.process) }));
-        }
     }
 
     /// Compares the digest of a member with the others. One of this node is sent to all.

@@ -66,6 +66,11 @@ impl Peer {
         if let Sender::Joiner(request) = &self.greeting.as_ref()?.sender { Some(request) } else { None }
     }
 
+    /// The hash of its list of addresses.
+    pub(super) fn list(&self) -> Option<u64> {
+        self.greeting.as_ref()?.list
+    }
+
     /// What the process says about itself. Empty before its first greeting.
     pub(super) fn info(&self) -> &NodeInfo {
         static UNKNOWN: NodeInfo =

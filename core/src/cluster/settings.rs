@@ -1,5 +1,6 @@
 //! How a node is started, and what it stores about itself.
 
+use super::bootstrap::MIN_FOUNDERS;
 use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS, hash_list};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
 use crate::{ClusterId, DurableMachine, NodeId, RestoreError, Space, multi_raft, raft, replicated};
@@ -135,6 +136,14 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
+    /// The ID with which this node may become a first voter. It has to run at the address that is listed for it.
+    pub(super) fn founder_id(&self) -> Option<NodeId> {
+        let Start::Listed { id, nodes } = &self.start else { return None };
+        // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
+        let is_enough = nodes.len() >= MIN_FOUNDERS;
+        Some(*id).filter(|id| is_enough && nodes.get(id) == Some(&self.node.address))
+    }
+
     /// A hash by which a cluster knows its empty nodes: of the listed nodes, or else of the lookups, or else
     /// of the seeds. `None` if none of these names another node.
     pub(super) fn list_hash(&self) -> Option<u64> {
@@ -195,6 +204,8 @@ pub enum IdentityFile {
     Empty {
         /// A random number. A first voter's ID goes only to the directory that has it.
         nonce: u64,
+        /// The hash of the listed addresses. Another list needs another nonce.
+        list: u64,
     },
     /// The node has a log. The log has a copy, so a lost file is written again.
     Member(Identity),

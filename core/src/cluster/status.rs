@@ -110,7 +110,7 @@ pub enum Problem {
     AwaitsMajority,
     /// This node needs a new ID, and the cluster has not given it one.
     AwaitsId(Loss),
-    /// A listed node was started with other IDs, or with another number of groups.
+    /// A listed node was started with another list, or with another number of groups.
     ListsDiffer {
         /// Its address.
         address: String,
@@ -166,7 +166,7 @@ impl fmt::Display for Problem {
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
             Self::ListsDiffer { address } => write!(
                 f,
-                "the node at {address} lists other IDs or has another number of groups: start all with the same"
+                "the node at {address} lists other nodes or has another number of groups: start all with the same"
             ),
             Self::Unlisted { address } => write!(
                 f,

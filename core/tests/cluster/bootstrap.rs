@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, IdentityFile, Loss, Problem, Role, Start};
+use quorate::cluster::{Config, Loss, Problem, Role, Start};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -23,8 +23,8 @@ fn cluster_begins_once_all_listed_nodes_have_met() {
 fn two_listed_nodes_begin_no_cluster() {
     let mut hosts = Hosts::default();
     for host in [1, 2] {
-        // An earlier start has listed three.
-        hosts.host(host).disk.identity = Some(IdentityFile::Empty { nonce: host });
+        hosts.start(host, listed(host, &THREE));
+        hosts.step();
         hosts.start(host, listed(host, &[1, 2]));
     }
     hosts.run(10);
@@ -301,11 +301,75 @@ fn copies_that_have_met_each_other_stop_no_original() {
 #[test]
 fn copies_of_one_empty_directory_get_different_ids() {
     let mut hosts = Hosts::default();
+    // The image of the machines was made after a first start.
+    hosts.start(1, listed(1, &THREE));
+    hosts.step();
+    let image = hosts.kill(1);
     for host in THREE {
-        // The image of the machines was made after a first start.
-        hosts.host(host).disk.identity = Some(IdentityFile::Empty { nonce: 7 });
+        hosts.host(host).disk = image.clone();
         hosts.start(host, listed(host, &THREE));
     }
     hosts.until(|hosts| THREE.into_iter().all(|host| hosts.id(host).is_some()));
     assert_eq!(THREE.map(|host| hosts.id(host)), THREE.map(Some));
+}
+
+/// The list of hosts 2 and 3, with another host as node 1.
+fn led_by(first: u64, host: u64) -> Config {
+    let nodes = [(1, first), (2, 2), (3, 3)].map(|(node, host)| (id(node), address(host))).into();
+    Config::new(address(host), Start::Listed { id: id(if host == first { 1 } else { host }), nodes })
+}
+
+#[test]
+fn lists_with_the_same_ids_and_other_addresses_begin_no_cluster() {
+    let mut hosts = Hosts::default();
+    [(1, 1), (1, 2), (4, 3), (4, 4)]
+        .into_iter()
+        .for_each(|(first, host)| hosts.start(host, led_by(first, host)));
+    hosts.run(10);
+    assert_eq!([1, 2, 3, 4].map(|host| hosts.id(host)), [None; 4]);
+    assert!(hosts.problems(1).contains(&Problem::ListsDiffer { address: address(3) }));
+}
+
+#[test]
+fn invitation_is_void_once_the_list_has_changed() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, led_by(1, host)));
+    hosts.until(|hosts| hosts.id(1).is_some());
+    hosts.kill(1);
+    [2, 3, 4].into_iter().for_each(|host| hosts.start(host, led_by(4, host)));
+    hosts.cuts = vec![(1, 3), (1, 4), (4, 1)];
+    hosts.until(|hosts| hosts.id(4).is_some());
+    hosts.cuts.extend([(4, 2), (3, 2)]);
+    hosts.start(2, led_by(1, 2));
+    hosts.restart(1);
+    assert_eq!([4, 1].map(|host| hosts.add(host, 1)), [Some(1), None]);
+}
+
+#[test]
+fn bootstrap_starts_over_if_the_other_disks_are_lost_before_its_first_entry() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.until(|hosts| hosts.id(1).is_some());
+    [2, 3].into_iter().for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    hosts.settle(2, &THREE);
+}
+
+#[test]
+fn bootstrap_starts_over_if_its_first_node_loses_its_log_before_it_has_invited_anybody() {
+    let mut hosts = Hosts::default();
+    THREE.into_iter().for_each(|host| hosts.start(host, listed(host, &THREE)));
+    hosts.until(|hosts| hosts.id(1).is_some());
+    let disk = hosts.kill(1);
+    hosts.swap_disk(1, Disk { is_damaged: true, ..disk });
+    hosts.settle(2, &THREE);
+}
+
+#[test]
+fn damaged_log_is_kept_beside_emptied_disks() {
+    let mut hosts = Hosts::three();
+    let disk = hosts.kill(1);
+    [2, 3].into_iter().for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    hosts.swap_disk(1, Disk { is_damaged: true, ..disk });
+    hosts.run(10);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsId(Loss::Damaged)]);
 }

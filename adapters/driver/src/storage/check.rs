@@ -173,7 +173,7 @@ impl<S: Storage> Subject<'_, S> {
         self.storage()?.write_snapshot_chunk(SnapshotId::of(at(1), b"state"), 0, b"state")?;
         self.storage()?.sync()?;
         expect(self.reopen()?.identity == Some(file), "it has lost the file of identity")?;
-        for file in [IdentityFile::Empty { nonce: 7 }, IdentityFile::Member(identity(4))] {
+        for file in [IdentityFile::Empty { nonce: 7, list: 8 }, IdentityFile::Member(identity(4))] {
             self.storage()?.reset(&file)?;
             for Contents { identity, records, snapshots, .. } in [self.storage()?.load()?, self.reopen()?] {
                 expect(identity.as_ref() == Some(&file), "it has not stored the new identity")?;

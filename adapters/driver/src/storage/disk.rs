@@ -412,7 +412,7 @@ mod tests {
     fn directory_without_a_log_is_locked_too() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut storage = open(directory.path());
-        storage.reset(&IdentityFile::Empty { nonce: 5 }).expect("the disk works");
+        storage.reset(&IdentityFile::Empty { nonce: 5, list: 6 }).expect("the disk works");
         assert!(DiskStorage::open_managed(directory.path(), options()).is_err());
     }
 
