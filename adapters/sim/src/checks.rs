@@ -1,5 +1,6 @@
 //! Invariants that several workloads share, and the check of any application that is built from them.
 
+pub(crate) mod availability;
 pub(crate) mod cluster;
 #[cfg(feature = "workloads")]
 pub(crate) mod raft;

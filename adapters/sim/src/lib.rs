@@ -50,6 +50,7 @@ mod checks;
 mod trace;
 mod world;
 
+pub use checks::availability::Availability;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::state::{Checker, Failure, check, fuzz};
 pub use report::simulate;
@@ -57,6 +58,7 @@ pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, writ
 pub use world::coverage::{Coverage, Fault};
 pub use world::disk_store::Disk;
 pub use world::faults::{DiskFaults, Faults, MicrosRange, NetworkFaults, PartsPerMillion, ProcessFault};
+pub use world::health::Health;
 pub use world::rng::SimRng;
 pub use world::script::Script;
 pub use world::simulation::{Outcome, Simulation};

@@ -5,6 +5,7 @@ pub(crate) mod coverage;
 pub(crate) mod disk_store;
 pub(crate) mod driver;
 pub(crate) mod faults;
+pub(crate) mod health;
 pub(crate) mod panics;
 pub(crate) mod rng;
 pub(crate) mod script;
@@ -25,12 +26,15 @@ use crate::world::disk_store::SnapshotJob;
 use crate::world::driver::node_index;
 use crate::world::event_queue::{EventQueue, SimEvent};
 use crate::world::faults::Faults;
+use crate::world::health::Health;
+use crate::world::nemesis::SlowDisks;
 use crate::world::network::Network;
 use crate::world::node::SimNode;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::{ClusterId, DurableMachine, GroupId, Instant, NodeId, Position};
 use std::fmt;
+use std::ops::Range;
 
 /// The cluster ID in every simulation.
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0x5EED);
@@ -71,6 +75,8 @@ pub struct World<M: DurableMachine, S> {
     pub(crate) environment: Environment,
     pub(crate) hold_filter: Option<crate::world::script::HoldFilter<M>>,
     pub(crate) held_frames: Vec<u32>,
+    /// What the workload knows of the faults.
+    pub(crate) health: Health,
 }
 
 /// Everything but the nodes.
@@ -91,6 +97,11 @@ pub(crate) struct Environment {
     pub(crate) partition_generation: u32,
     /// End of the outage. No other partition replaces it until then.
     pub(crate) outage_until_micros: u64,
+    pub(crate) slow_disks: SlowDisks,
+    /// The timers of the workload wait during this time.
+    pub(crate) idle: Range<u64>,
+    /// End of the phase with faults.
+    pub(crate) faults_end_micros: u64,
     /// No fault is aimed at a critical moment before this time.
     pub(crate) next_aim_micros: u64,
     /// The steps at which the generators get a new seed, with these seeds. The next one comes last.
@@ -218,6 +229,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             holds_snapshot_jobs: false,
             partition_generation: 0,
             outage_until_micros: 0,
+            slow_disks: SlowDisks::default(),
+            idle: 0..0,
+            faults_end_micros: 0,
             next_aim_micros: 0,
             forks: Vec::new(),
             max_steps: MAX_STEPS,
@@ -233,6 +247,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             environment,
             hold_filter: None,
             held_frames: Vec::new(),
+            health: Health::default(),
         }
     }
 
@@ -374,6 +389,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             self.on_stop()?;
         }
         self.handle_event(event)?;
+        if event.changes_faults() {
+            self.update_health();
+        }
         self.apply_context()?;
         if let Some(node) = self.workload.take_critical_node() {
             self.on_critical_moment(node_index(node));
@@ -408,6 +426,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             SimEvent::Resume { node, incarnation } => self.on_resume(node.into(), incarnation),
             SimEvent::Restart { node } => self.on_restart(node.into()),
             SimEvent::Storm { left } => self.on_storm(left),
+            SimEvent::Timer { .. }
+                if self.environment.idle.contains(&self.environment.queue.now_micros()) =>
+            {
+                self.environment.queue.schedule_at(self.environment.idle.end, event);
+                Ok(())
+            }
             SimEvent::Timer { timer } => {
                 let now = Instant::from_micros(self.environment.queue.now_micros());
                 self.workload.on_timer(now, timer, &mut self.context)
@@ -445,6 +469,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             while let Some((node, duration)) = self.context.full_disks.pop() {
                 let until = &mut self.nodes[node_index(node)].sync_state.full_until_micros;
                 *until = (self.environment.queue.now_micros() + duration.as_micros() as u64).max(*until);
+                self.update_health();
             }
             while let Some((node, delay)) = self.context.restarts.pop() {
                 self.crash(node_index(node))?;

@@ -52,8 +52,11 @@ pub(crate) fn random_limits<S: Space>(mut config: Config<S>, rng: &mut Rng) -> C
 }
 
 /// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never goes
-/// on leading its followers beside the new one.
+/// on leading its followers beside the new one. Half of the runs keep the settings that ship.
 pub(crate) fn random_elections<S: Space>(config: Config<S>, rng: &mut Rng) -> Config<S> {
+    if rng.below(2) == 0 {
+        return config;
+    }
     let is_slow = rng.below(4) == 0 && (rng.next() >> (config.id.get() % 64)).is_multiple_of(2);
     Config {
         election_timeout: Duration::from_millis((250 + rng.below(100)) * if is_slow { 3 } else { 1 }),

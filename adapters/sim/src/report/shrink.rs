@@ -180,10 +180,20 @@ fn simplified(mut run: Simulation, which: usize) -> Simulation {
                 DiskFaults { loses_synced_writes: faults.disk.loses_synced_writes, ..DiskFaults::NONE }
         }
         5 => {
-            let Faults { duration, outage, network, disk, interval, aimed, usual_delays, .. } = *faults;
+            let Faults { duration, outage, network, disk, interval, span, aimed, usual_delays, .. } = *faults;
             let processes = std::mem::take(&mut faults.processes);
-            *faults =
-                Faults { duration, outage, network, disk, processes, interval, aimed, usual_delays, ..none };
+            *faults = Faults {
+                duration,
+                outage,
+                network,
+                disk,
+                processes,
+                interval,
+                span,
+                aimed,
+                usual_delays,
+                ..none
+            };
         }
         6 => faults.outage = Duration::ZERO,
         7 => faults.aimed = 0,

@@ -14,11 +14,13 @@ pub(crate) struct SkewedClock {
     /// Drift against the simulated time, in parts per million. A positive drift makes the clock faster.
     drift_ppm: i32,
     has_jumped: bool,
+    /// The simulated time at which the clock has made up for its jumps.
+    behind_until_micros: u64,
 }
 
 impl SkewedClock {
     pub(crate) const fn new(now_micros: u64, shown_micros: u64, drift_ppm: i32) -> Self {
-        Self { set_at_micros: now_micros, shown_micros, drift_ppm, has_jumped: false }
+        Self { set_at_micros: now_micros, shown_micros, drift_ppm, has_jumped: false, behind_until_micros: 0 }
     }
 
     pub(crate) fn read(&self, now_micros: u64) -> Instant {
@@ -39,9 +41,15 @@ impl SkewedClock {
         self.set_at_micros.saturating_add(u64::try_from((passed + rate - 1) / rate).unwrap_or(u64::MAX))
     }
 
+    pub(crate) const fn behind_until_micros(&self) -> u64 {
+        self.behind_until_micros
+    }
+
     pub(crate) fn jump_back(&mut self, now_micros: u64, micros: u64) {
         let shown = self.read(now_micros).as_micros().saturating_sub(micros);
-        *self = Self { has_jumped: true, ..Self::new(now_micros, shown, self.drift_ppm) };
+        let behind_until_micros = self.behind_until_micros.max(now_micros) + micros;
+        *self =
+            Self { has_jumped: true, behind_until_micros, ..Self::new(now_micros, shown, self.drift_ppm) };
     }
 }
 

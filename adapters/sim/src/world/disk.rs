@@ -30,9 +30,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
         sync_state.running += 1;
         sync_state.last_covered_write = store.last_write();
-        let duration_micros = disk.sync_time.draw(&mut environment.rng) + sync_state.crawl_micros;
+        let extra_micros =
+            sync_state.crawl_micros + environment.slow_disks.at(environment.queue.now_micros());
+        let duration_micros = disk.sync_time.draw(&mut environment.rng) + extra_micros;
         let ready_micros = sync_state.stalled_until_micros.max(sync_state.full_until_micros);
         let end_micros = environment.queue.now_micros().max(ready_micros) + duration_micros;
+        sync_state.busy_until_micros = sync_state.busy_until_micros.max(end_micros);
         environment.queue.schedule_at(
             end_micros,
             SimEvent::Synced {

@@ -4,6 +4,7 @@ use crate::trace::Happening;
 use crate::world::coverage::Fault;
 use crate::world::disk_store::{SimDisk, SnapshotJob};
 use crate::world::event_queue::SimEvent;
+use crate::world::health::MAX_POLL_DELAY_MICROS;
 use crate::world::network::{Fate, NetworkFrame};
 use crate::world::node::{CrashPoints, Deferred, MAX_INBOX, MAX_JOBS, Pace, SimNode};
 use crate::world::workload::{
@@ -173,7 +174,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         if environment.happens(environment.faults.partial_polls) {
-            environment.defer_poll(node, driven);
+            environment.defer_poll(node, driven, MAX_POLL_DELAY_MICROS);
+            return Ok(());
+        }
+        if environment.faults.max_batch_micros > 0 {
+            environment.defer_poll(node, driven, environment.faults.max_batch_micros);
             return Ok(());
         }
         self.drain(node)
@@ -210,7 +215,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             "too many outputs".into()
         })?;
         self.environment.hit(Fault::PartialDrain);
-        self.environment.defer_poll(node, &mut self.nodes[node]);
+        self.environment.defer_poll(node, &mut self.nodes[node], MAX_POLL_DELAY_MICROS);
         self.finish_poll(node);
         Ok(())
     }
@@ -356,9 +361,9 @@ impl Environment {
         Ok(points.on_persistence_point().then_some(Fault::CrashBeforeDurable))
     }
 
-    fn defer_poll<M: DurableMachine>(&mut self, index: usize, node: &mut SimNode<M>) {
+    fn defer_poll<M: DurableMachine>(&mut self, index: usize, node: &mut SimNode<M>, max_micros: u64) {
         node.poll_is_due = true;
-        let later = 1 + self.rng.below(5_000);
+        let later = 1 + self.rng.below(max_micros);
         self.queue.schedule_after(later, SimEvent::Poll { node: index as u8, incarnation: node.incarnation });
     }
 
@@ -392,6 +397,9 @@ impl Environment {
         }
         if self.network.drop_if_selected(index, self.queue.now_micros()) {
             self.hit(Fault::KindDropped);
+            return (Fate::Lost, None);
+        }
+        if self.network.drop_if_too_large(index, self.queue.now_micros()) {
             return (Fate::Lost, None);
         }
         self.network.dispatch(index, fate, &mut self.queue, &mut self.rng, &mut self.coverage);

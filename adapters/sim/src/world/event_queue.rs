@@ -41,6 +41,20 @@ pub(crate) enum SimEvent {
     Check,
 }
 
+impl SimEvent {
+    /// Returns true if the event may begin or end a fault other than a crash or a pause.
+    pub(crate) const fn changes_faults(self) -> bool {
+        matches!(
+            self,
+            Self::Nemesis
+                | Self::AimedFault { .. }
+                | Self::Outage
+                | Self::Partition { .. }
+                | Self::Unclog { .. }
+        )
+    }
+}
+
 #[derive(Debug)]
 struct ScheduledEvent {
     at_micros: u64,

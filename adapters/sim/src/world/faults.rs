@@ -144,6 +144,15 @@ pub enum ProcessFault {
     LinkClog,
     /// A clock jumps back.
     ClockJump,
+    /// A disk completes no sync for a while. Meanwhile another node restarts, or loses its link to this one.
+    DiskHang,
+    /// All disks are slow for a while. The clients are idle afterwards.
+    SlowDisks,
+    /// The large messages of a node are lost, unless they are urgent. If urgent messages have a connection of
+    /// their own, the first loss blocks the other connection.
+    LargeFrameLoss,
+    /// All frames from and to a node take up to 450 ms longer.
+    FarNode,
 }
 
 impl ProcessFault {
@@ -163,6 +172,20 @@ impl ProcessFault {
         Self::SelectiveLoss,
         Self::LinkClog,
         Self::ClockJump,
+    ];
+
+    /// The faults that leave a node half working.
+    const GRAY: [Self; 5] =
+        [Self::DiskCrawl, Self::DiskHang, Self::SlowDisks, Self::LargeFrameLoss, Self::FarNode];
+
+    /// The other faults that leave a majority healthy.
+    const OF_A_MINORITY: [Self; 6] = [
+        Self::Crash,
+        Self::Pause,
+        Self::OneWayPartition,
+        Self::BridgePartition,
+        Self::MinorityPartition,
+        Self::LinkClog,
     ];
 
     /// The faults that are aimed at a node.
@@ -194,8 +217,8 @@ impl ProcessFault {
 pub struct Faults {
     /// Duration of the phase with faults, without the outage. The liveness phase follows.
     pub duration: Duration,
-    /// Duration of one fault that outlasts the timeouts of the machines, or zero. Other faults last up to four
-    /// seconds.
+    /// Duration of one fault that outlasts the timeouts of the machines, or zero. Other faults last for
+    /// their `span`.
     pub outage: Duration,
     /// Upper limits for the faults of the links. Each link selects its own probabilities below them.
     pub network: NetworkFaults,
@@ -205,6 +228,8 @@ pub struct Faults {
     pub processes: Vec<ProcessFault>,
     /// Time between two process faults.
     pub interval: MicrosRange,
+    /// Duration of a process fault. Without it, a fault lasts up to four seconds.
+    pub span: Option<MicrosRange>,
     /// Probability that a fault hits a node just after it has restarted, or has passed
     /// [a critical moment](crate::Workload::take_critical_node).
     pub aimed: PartsPerMillion,
@@ -213,6 +238,9 @@ pub struct Faults {
     /// Probability that a driver delays a poll. Half as often, it stops before the machine has no more
     /// outputs.
     pub partial_polls: PartsPerMillion,
+    /// After an input, a driver passes on further ones for up to this many microseconds before it polls. After a
+    /// pause, it passes on all that waited, in any order of their senders.
+    pub max_batch_micros: u64,
     /// Maximum drift of a clock in either direction, in parts per million.
     pub max_drift_ppm: u32,
     /// Maximum delay of a wake-up after the deadline, in microseconds.
@@ -236,9 +264,11 @@ impl Faults {
             disk: DiskFaults::NONE,
             processes: Vec::new(),
             interval: MicrosRange::new(1_000_000, 1_000_000),
+            span: None,
             aimed: 0,
             checkpoints: 0,
             partial_polls: 0,
+            max_batch_micros: 0,
             max_drift_ppm: 0,
             max_wake_delay_micros: 0,
             early_wakes: 0,
@@ -264,9 +294,11 @@ impl Faults {
             } else {
                 MicrosRange::new(200_000, 2_000_000)
             },
+            span: None,
             aimed: if rng.below(2) == 0 { rng.below(700_000) as u32 } else { 0 },
             checkpoints: if is_enabled(rng) { rng.below(20_000) as u32 } else { 0 },
             partial_polls: if is_enabled(rng) { rng.below(500_000) as u32 } else { 0 },
+            max_batch_micros: 0,
             max_drift_ppm: if is_enabled(rng) { rng.below(2_000) as u32 } else { 0 },
             max_wake_delay_micros: if is_enabled(rng) { rng.below(30_000) } else { 0 },
             early_wakes: if is_enabled(rng) { 200_000 } else { 0 },
@@ -283,15 +315,23 @@ impl Faults {
     }
 
     /// Adds what a machine must stand if its timeouts follow the network and the disks: urgent messages that overtake
-    /// others, narrow links, disks that crawl, round trips of up to a second, and syncs of up to 400 ms. The
-    /// delays end with the other faults.
+    /// others, batches of inputs, narrow links, gray faults, outages of up to 45 s, round trips of up to a second,
+    /// and syncs of up to 400 ms. The delays end with the other faults.
     pub(crate) fn add_slowness(&mut self, rng: &mut SimRng) {
         self.network.has_urgent_connection = rng.below(2) == 0;
-        if self.network.has_urgent_connection && rng.below(3) == 0 {
-            self.network.bytes_per_second = Some(50_000 + rng.below(200_000));
+        self.max_batch_micros = rng.choose(&[0, 100, 3_000]);
+        // The runs of a fuzzer stay short.
+        let is_long = self.duration >= Duration::from_secs(3) && rng.below(5) < 2;
+        if is_long {
+            self.make_faults_rare_and_long(rng);
+        } else {
+            if self.network.has_urgent_connection && rng.below(3) == 0 {
+                self.network.bytes_per_second = Some(50_000 + rng.below(200_000));
+            }
+            self.processes.extend(ProcessFault::GRAY.into_iter().filter(|_| rng.below(5) == 0));
         }
-        if rng.below(4) == 0 {
-            self.processes.push(ProcessFault::DiskCrawl);
+        if !self.outage.is_zero() && rng.below(3) == 0 {
+            self.outage = Duration::from_millis(21_000 + rng.below(24_000));
         }
         self.usual_delays = Some((self.network.latency, self.disk.sync_time));
         let (range, most_micros) = match rng.below(10) {
@@ -301,8 +341,25 @@ impl Faults {
         };
         let micros = rng.below(most_micros);
         *range = MicrosRange::new(range.min + micros, range.max + micros);
-        self.duration *= 3;
-        self.interval = MicrosRange::new(3 * self.interval.min, 3 * self.interval.max);
+        if !is_long {
+            self.duration *= 3;
+            self.interval = MicrosRange::new(3 * self.interval.min, 3 * self.interval.max);
+        }
+    }
+
+    /// Leaves a majority healthy for most of the run, while the faults of the others outlast all timeouts.
+    fn make_faults_rare_and_long(&mut self, rng: &mut SimRng) {
+        let NetworkFaults { latency, reorder, duplicate, has_urgent_connection, .. } = self.network;
+        let drop = self.network.drop / 300;
+        self.network =
+            NetworkFaults { latency, reorder, drop, duplicate, has_urgent_connection, ..NetworkFaults::NONE };
+        self.processes.retain(|fault| ProcessFault::OF_A_MINORITY.contains(fault));
+        self.processes.extend(ProcessFault::GRAY.into_iter().filter(|_| rng.below(2) == 0));
+        self.processes.push(rng.choose(&ProcessFault::GRAY));
+        (self.aimed, self.disk.sync_failure) = (self.aimed / 10, 0);
+        self.duration = Duration::from_millis(25_000 + rng.below(15_000));
+        self.interval = MicrosRange::new(3_000_000, 14_000_000);
+        self.span = Some(MicrosRange::new(1_000_000, rng.choose(&[5_000_000, 12_000_000, 25_000_000])));
     }
 
     fn network(rng: &mut SimRng, is_enabled: &mut impl FnMut(&mut SimRng) -> bool) -> NetworkFaults {

@@ -3,7 +3,7 @@
 use crate::world::coverage::Fault;
 use crate::world::driver::{node_id, node_index};
 use crate::world::event_queue::SimEvent;
-use crate::world::faults::ProcessFault;
+use crate::world::faults::{MicrosRange, ProcessFault};
 use crate::world::node::{CrashTrigger, Pace};
 use crate::world::workload::{Check, Workload};
 use crate::world::{Environment, World};
@@ -12,17 +12,37 @@ use quorate::{DurableMachine, Instant};
 /// Shortest time between two aimed faults. Without it, frequent critical moments would stop all progress.
 const AIM_INTERVAL_MICROS: u64 = 200_000;
 
+/// The clients are idle in an outage, except for this time after its start and before its end.
+const BUSY_OUTAGE_MICROS: u64 = 7_000_000;
+
+/// A time in which each sync of each disk takes longer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SlowDisks {
+    pub(crate) until_micros: u64,
+    pub(crate) extra_micros: u64,
+}
+
+impl SlowDisks {
+    /// The extra duration of a sync that starts now.
+    pub(crate) const fn at(self, now_micros: u64) -> u64 {
+        if now_micros < self.until_micros { self.extra_micros } else { 0 }
+    }
+}
+
 impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Schedules the first process fault and the outage. Returns the time at which the faults stop.
     pub(crate) fn start_nemesis(&mut self) -> u64 {
         let Environment { faults, queue, rng, .. } = &mut self.environment;
         if !faults.processes.is_empty() {
-            queue.schedule_after(faults.interval.max.min(100_000), SimEvent::Nemesis);
+            // A long fault hits a cluster that has settled.
+            let first = faults.span.map_or(faults.interval.max.min(100_000), |_| faults.interval.draw(rng));
+            queue.schedule_after(first, SimEvent::Nemesis);
         }
         if !faults.outage.is_zero() {
             queue.schedule_after(rng.below(faults.duration.as_micros() as u64), SimEvent::Outage);
         }
-        (faults.duration + faults.outage).as_micros() as u64
+        self.environment.faults_end_micros = (faults.duration + faults.outage).as_micros() as u64;
+        self.environment.faults_end_micros
     }
 
     pub(crate) fn on_nemesis(&mut self) -> Check {
@@ -65,8 +85,20 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let span = self.environment.faults.outage.as_micros() as u64;
         let (fault, victim) = (self.environment.rng.choose(&ProcessFault::LASTING), self.victim());
         self.inject(fault, victim, Some(span))?;
-        self.environment.outage_until_micros = self.environment.queue.now_micros() + span;
+        let now = self.environment.queue.now_micros();
+        self.environment.outage_until_micros = now + span;
+        if span > 2 * BUSY_OUTAGE_MICROS {
+            self.idle(now + BUSY_OUTAGE_MICROS, now + span - BUSY_OUTAGE_MICROS);
+        }
         Ok(())
+    }
+
+    /// Holds back the timers of the workload, unless an idle time is under way or ahead.
+    fn idle(&mut self, from_micros: u64, until_micros: u64) {
+        let Environment { idle, queue, faults_end_micros, .. } = &mut self.environment;
+        if idle.end <= queue.now_micros() {
+            *idle = from_micros..until_micros.min(*faults_end_micros);
+        }
     }
 
     /// Selects a node for the next fault. Two times in five, it is the workload's preferred victim.
@@ -84,11 +116,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let now = self.environment.queue.now_micros();
         // Half of the faults end within about an election timeout.
         let longest = self.environment.rng.choose(&[600_000, 4_000_000]);
-        let span = outage_micros.unwrap_or(10_000 + self.environment.rng.below(longest));
+        let usual = self.environment.faults.span.unwrap_or(MicrosRange::new(10_000, 9_999 + longest));
+        let span = outage_micros.unwrap_or(usual.draw(&mut self.environment.rng));
         let is_in_outage = now < self.environment.outage_until_micros;
         self.environment.trace.fault(Some(victim), || format!("{fault:?}"));
         match fault {
-            ProcessFault::Crash if outage_micros.is_some() => {
+            ProcessFault::Crash if outage_micros.is_some() || self.environment.faults.span.is_some() => {
                 self.crash(victim)?;
                 self.schedule_restart(victim, span);
                 Ok(())
@@ -115,10 +148,22 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             }
             ProcessFault::Slow => self.slow(victim),
             ProcessFault::DiskStall => {
-                self.environment.hit(Fault::Stalled);
-                // A sync that has started still ends after the earlier stall.
-                let until = &mut self.nodes[victim].sync_state.stalled_until_micros;
-                *until = (now + span).max(*until);
+                self.stall(victim, span);
+                Ok(())
+            }
+            ProcessFault::DiskHang => self.hang(victim, span),
+            ProcessFault::SlowDisks => {
+                self.slow_down_disks(span);
+                Ok(())
+            }
+            ProcessFault::LargeFrameLoss => {
+                let max_bytes = 10 + self.environment.rng.below(50) as usize;
+                self.environment.network.limit_size(victim, max_bytes, now + span);
+                Ok(())
+            }
+            ProcessFault::FarNode => {
+                let extra_micros = 50_000 + self.environment.rng.below(400_000);
+                self.environment.network.move_away(victim, extra_micros, now + span);
                 Ok(())
             }
             ProcessFault::DiskCrawl => {
@@ -159,6 +204,45 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
                 Ok(())
             }
+        }
+    }
+
+    fn stall(&mut self, victim: usize, span_micros: u64) {
+        self.environment.hit(Fault::Stalled);
+        // A sync that has started still ends after the earlier stall.
+        let until = &mut self.nodes[victim].sync_state.stalled_until_micros;
+        *until = (self.environment.queue.now_micros() + span_micros).max(*until);
+    }
+
+    /// Stalls a disk, and restarts another node or cuts the link between the two.
+    fn hang(&mut self, victim: usize, span_micros: u64) -> Check {
+        self.stall(victim, span_micros);
+        let other = self.any_node();
+        if other == victim {
+            return Ok(());
+        }
+        let Environment { rng, queue, network, outage_until_micros, partition_generation, .. } =
+            &mut self.environment;
+        if rng.below(2) == 0 || queue.now_micros() < *outage_until_micros {
+            return self.crash_and_restart(other);
+        }
+        network.partition(|from, to| [(victim, other), (other, victim)].contains(&(from, to)));
+        *partition_generation += 1;
+        queue.schedule_after(
+            span_micros,
+            SimEvent::Partition { generation: *partition_generation, flaps_left: 0 },
+        );
+        Ok(())
+    }
+
+    /// Slows all disks down for up to six seconds. The idle time after that is as long as the fault's span.
+    fn slow_down_disks(&mut self, span_micros: u64) {
+        let Environment { rng, queue, slow_disks, faults_end_micros, .. } = &mut self.environment;
+        let until_micros = (queue.now_micros() + span_micros.min(6_000_000)).min(*faults_end_micros);
+        let extra_micros = 100_000 + rng.below(span_micros.min(6_000_000) / 3);
+        if slow_disks.until_micros + slow_disks.extra_micros <= queue.now_micros() {
+            *slow_disks = SlowDisks { until_micros, extra_micros };
+            self.idle(until_micros.saturating_sub(extra_micros), until_micros + span_micros);
         }
     }
 
@@ -298,6 +382,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 self.schedule_restart(node, 1);
             }
         }
+        self.update_health();
         let healthy: Vec<_> = (0..count).filter(|&node| !stays_down(node)).map(node_id).collect();
         self.workload.on_heal(
             Instant::from_micros(self.environment.queue.now_micros()),

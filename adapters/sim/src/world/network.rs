@@ -9,6 +9,11 @@ use quorate::codec::FRAME_OVERHEAD;
 /// Bytes of a frame before its message. The checksum follows it.
 const HEADER_BYTES: usize = FRAME_OVERHEAD - size_of::<u32>();
 
+/// A link that loses more frames than this is not intact.
+const MAX_INTACT_LOSS: PartsPerMillion = 1_000;
+/// Nor is one that holds fewer frames than this.
+const MIN_INTACT_FRAMES: u32 = 1_000;
+
 /// A frame in flight. Its buffer is reused after the arrival.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkFrame {
@@ -35,6 +40,18 @@ struct NetworkLink {
     last_arrival_micros: [u64; 2],
     /// The time at which the link has transmitted all frames so far.
     idle_at_micros: u64,
+    /// Until this time, each frame takes this much longer.
+    detour: (u64, u64),
+    size_limit: SizeLimit,
+}
+
+/// The loss of large messages that are not urgent, as on a path with a wrong MTU.
+#[derive(Clone, Copy, Debug, Default)]
+struct SizeLimit {
+    until_micros: u64,
+    max_bytes: usize,
+    /// The ordinary connection retransmits a lost frame for ever, so nothing passes after it.
+    is_blocked: bool,
 }
 
 /// The fate of a sent frame.
@@ -93,6 +110,8 @@ impl Network {
             in_flight: 0,
             last_arrival_micros: [0; 2],
             idle_at_micros: 0,
+            detour: (0, 0),
+            size_limit: SizeLimit::default(),
         });
         Self {
             nodes,
@@ -167,6 +186,49 @@ impl Network {
         is_selected
     }
 
+    /// Loses the large messages of a node.
+    pub(crate) fn limit_size(&mut self, from: usize, max_bytes: usize, until_micros: u64) {
+        for link in self.links.iter_mut().skip(from * self.nodes).take(self.nodes) {
+            link.size_limit = SizeLimit { until_micros, max_bytes, is_blocked: false };
+        }
+    }
+
+    /// Frees an encoded frame if the size limit of its link applies to it. Returns whether it does.
+    pub(crate) fn drop_if_too_large(&mut self, index: u32, now_micros: u64) -> bool {
+        let frame = &self.frames[index as usize];
+        let NetworkLink { size_limit: limit, faults, .. } = &mut self.links[usize::from(frame.link)];
+        let is_large = frame.bytes.len() > FRAME_OVERHEAD + limit.max_bytes;
+        let is_lost = now_micros < limit.until_micros && !frame.is_urgent && (is_large || limit.is_blocked);
+        if is_lost {
+            limit.is_blocked = faults.has_urgent_connection;
+            self.free.push(index);
+        }
+        is_lost
+    }
+
+    /// Delays all frames from and to a node.
+    pub(crate) fn move_away(&mut self, node: usize, extra_micros: u64, until_micros: u64) {
+        for other in 0..self.nodes {
+            for link in [self.link(node, other), self.link(other, node)] {
+                self.links[link].detour = (until_micros, extra_micros);
+            }
+        }
+    }
+
+    /// For each link without a lasting fault: the end of its other faults, and the last arrival of a frame.
+    pub(crate) fn link_conditions(&self) -> impl Iterator<Item = Option<(u64, u64)>> {
+        self.links.iter().map(|link| {
+            let NetworkFaults { drop, corrupt, other_cluster, duplicate_late, .. } = link.faults;
+            let is_reliable = drop + corrupt + other_cluster <= MAX_INTACT_LOSS && duplicate_late == 0;
+            let is_wide =
+                link.faults.max_in_flight >= MIN_INTACT_FRAMES && link.faults.bytes_per_second.is_none();
+            let ends = (link.detour.0 + link.detour.1).max(link.size_limit.until_micros);
+            let drains = link.last_arrival_micros[0].max(link.last_arrival_micros[1]);
+            (is_reliable && is_wide && !link.is_cut && link.held.is_none())
+                .then_some((ends.max(self.selective_loss.until_micros), drains))
+        })
+    }
+
     /// Schedules the arrival of an encoded frame, with the effects of its fate.
     pub(crate) fn dispatch(
         &mut self,
@@ -218,7 +280,8 @@ impl Network {
             link.faults.bytes_per_second.map_or(0, |rate| frame.bytes.len() as u64 * 1_000_000 / rate);
         link.idle_at_micros = link.idle_at_micros.max(queue.now_micros()) + busy_micros;
         let sent_at = if overtakes { queue.now_micros() + busy_micros } else { link.idle_at_micros };
-        let mut at = sent_at + link.faults.latency.draw(rng) + delay_micros;
+        let detour_micros = if queue.now_micros() < link.detour.0 { link.detour.1 } else { 0 };
+        let mut at = sent_at + link.faults.latency.draw(rng) + detour_micros + delay_micros;
         if delay_micros == 0 {
             let last_arrival_micros = &mut link.last_arrival_micros[usize::from(overtakes)];
             if at < *last_arrival_micros {
@@ -322,7 +385,7 @@ impl Network {
         for link in 0..self.links.len() {
             self.unclog(link as u16, queue);
             let link = &mut self.links[link];
-            link.is_cut = false;
+            (link.is_cut, link.detour, link.size_limit) = (false, (0, 0), SizeLimit::default());
             let has_urgent_connection = link.faults.has_urgent_connection;
             link.faults = NetworkFaults { latency, has_urgent_connection, ..NetworkFaults::NONE };
         }

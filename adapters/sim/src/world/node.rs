@@ -70,6 +70,8 @@ pub(crate) struct SyncState {
     pub(crate) last_covered_write: u64,
     /// Number of running syncs.
     pub(crate) running: u32,
+    /// The end of the last running sync.
+    pub(crate) busy_until_micros: u64,
     /// No sync completes before this time.
     pub(crate) stalled_until_micros: u64,
     /// The disk has no space before this time. Unlike a stall, this outlasts a crash.

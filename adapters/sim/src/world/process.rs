@@ -32,6 +32,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         environment.trace.note(index, || Happening::Start);
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);
+        self.update_health();
         self.drain(index)
     }
 
@@ -104,7 +105,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
             }
         }
-        workload.on_crash(at, context)
+        self.update_health();
+        self.workload.on_crash(at, &mut self.context)
     }
 
     /// Stops a node for good, with an empty disk.
@@ -150,9 +152,25 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         if std::mem::replace(&mut self.nodes[index].pace, Pace::Normal) == Pace::Paused {
             self.environment.trace.note(index, || Happening::Resume);
         }
+        self.update_health();
+        if self.environment.faults.max_batch_micros > 0 {
+            self.reorder_senders(index);
+        }
         self.drain_inbox(index)?;
         self.schedule_wake(index);
         Ok(())
+    }
+
+    /// Sorts the inbox as a driver finds it that reads one connection after the other. Each keeps its order.
+    fn reorder_senders(&mut self, index: usize) {
+        let Self { nodes, environment, .. } = self;
+        let ranks: Vec<u64> = (0..=nodes.len()).map(|_| environment.rng.below(256)).collect();
+        nodes[index].inbox.make_contiguous().sort_by_key(|item| match item {
+            Deferred::Event(SimEvent::Arrival { frame }) => {
+                ranks[usize::from(environment.network.frame(*frame).from) + 1]
+            }
+            Deferred::Event(_) | Deferred::Request(_) => ranks[0],
+        });
     }
 
     /// Passes the waiting inputs to the machine in order, until the node is busy again.

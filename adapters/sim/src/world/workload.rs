@@ -3,6 +3,7 @@
 use crate::trace::NodeView;
 use crate::world::coverage::Coverage;
 use crate::world::disk_store::Disk;
+use crate::world::health::Health;
 use crate::world::rng::SimRng;
 use quorate::{DurableMachine, Instant, Machine, NodeId, Position, SnapshotId};
 use std::collections::VecDeque;
@@ -330,6 +331,12 @@ pub trait Workload<M: DurableMachine> {
     fn after_step(&mut self, at: At, machine: &M) -> Check {
         let _ = (at, machine);
         Ok(())
+    }
+
+    /// A fault has begun or ended. [`Availability`](crate::Availability) checks with this that a healthy majority
+    /// serves. A [`Script`](crate::Script) reports only crashes and restarts reliably.
+    fn on_health(&mut self, health: &Health) {
+        let _ = health;
     }
 
     /// The node that faults should hit more often than others, such as the leader.

@@ -192,6 +192,7 @@ impl Workload<Machine> for Proposals {
         if rng.below(2) == 0 {
             config.commit_propagation = CommitPropagation::Piggybacked;
         }
+        config.trailing_entries = [0, 0, 3, 16][rng.below(4) as usize];
         random_elections(config, &mut rng)
     }
 
