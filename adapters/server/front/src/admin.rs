@@ -137,7 +137,9 @@ fn format_status(
                 differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
             }
             Problem::Diverged(node) => diverged.push(number(node)),
-            Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
+            Problem::OtherCluster { address, .. } | Problem::OtherHistory { address } => {
+                others.push(Value::text(address));
+            }
             // A node with these has no ID, and reports them when it is asked for the members.
             Problem::AwaitsNodes(_)
             | Problem::NoCluster

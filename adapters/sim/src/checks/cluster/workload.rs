@@ -330,9 +330,6 @@ impl<M: Shape> Site<M> {
             }
             Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
             Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
-            Stop::Lost(Loss::Removed) => {
-                (host.directory.id().is_some_and(|id| self.limit.is_removed(id)), Some(Path::Removed))
-            }
             Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
             Stop::Rejected(rejection) => {
                 host.rejection = Some(rejection.clone());
