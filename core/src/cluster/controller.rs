@@ -219,13 +219,10 @@ impl Controller {
             Relation::Departed | Relation::TooOld | Relation::Suspended => false,
         };
         let (start, previous) = (self.config.start.clone(), Some((cluster, id)));
-        (is_in_doubt && counts).then_some(JoinRequest {
-            start,
-            groups,
-            previous,
-            nonce: None,
-            knows_cluster: true,
-        })
+        // Rule cluster.join.running: A node that is removed while it runs does not rejoin.
+        let rejoins = self.config.rejoins && !self.has_had_leader;
+        let request = JoinRequest { start, groups, previous, nonce: None, knows_cluster: true, rejoins };
+        (is_in_doubt && counts).then_some(request)
     }
 
     /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
@@ -258,14 +255,17 @@ impl Controller {
             let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
-        let as_new = if let Start::Join { role, replaces, .. } = request.start {
-            Some((role, replaces))
-        } else {
-            None
-        };
-        let (process, max_members) = (peer.greeting.as_ref()?.process, self.config.max_members);
-        let command =
-            Command::Join(Join { node: peer.info().clone(), process, previous, as_new, max_members });
+        let role = if let Start::Join { role, .. } = request.start { Some(role) } else { None };
+        let is_new = role.is_some() && previous.is_none();
+        let command = Command::Join(Join {
+            node: peer.info().clone(),
+            process: peer.greeting.as_ref()?.process,
+            previous,
+            as_new: (is_new || request.rejoins).then_some(role.unwrap_or(Role::Voter)),
+            replaces: if let Start::Join { replaces, .. } = request.start { replaces } else { None }
+                .filter(|_| is_new),
+            max_members: self.config.max_members,
+        });
         Some(self.table().after(&command).map(|_| command))
     }
 

@@ -56,6 +56,7 @@ impl Joiner {
         JoinRequest {
             start: self.config.start.clone(),
             groups: self.config.groups,
+            rejoins: self.config.rejoins,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
             // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
             nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),

@@ -75,6 +75,8 @@ pub(super) struct JoinRequest {
     pub(super) nonce: Option<u64>,
     /// It has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,
+    /// It wants a new ID even if it was removed.
+    pub(super) rejoins: bool,
 }
 
 impl JoinRequest {

@@ -111,6 +111,9 @@ pub struct Config {
     pub max_members: usize,
     /// A spare replaces a voter that has been silent for this long.
     pub replace_after: Duration,
+    /// A node that is started after its removal joins as a new member, in the place of stopping. It gives up its
+    /// old data for that. A node that is removed while it runs stops in either case.
+    pub rejoins: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
 }
@@ -126,6 +129,7 @@ impl Config {
             groups: 1,
             max_members: 9,
             replace_after: Duration::from_secs(600),
+            rejoins: false,
             election_timeout: Duration::from_millis(300),
         }
     }

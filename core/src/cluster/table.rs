@@ -4,6 +4,7 @@ use super::peers::{MAX_ADDRESS_BYTES, hash_list};
 use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use crate::{Application, EntryMeta, Index, NodeId, Timestamp};
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -115,8 +116,9 @@ pub struct Join {
     pub(super) process: u64,
     /// The ID of its unusable data.
     pub(super) previous: Option<NodeId>,
-    /// The role of a node that was told to join, and the member that it replaces.
-    pub(super) as_new: Option<(Role, Option<NodeId>)>,
+    /// The role of a node that may become a further member, and the member that it was told to replace.
+    pub(super) as_new: Option<Role>,
+    pub(super) replaces: Option<NodeId>,
     pub(super) max_members: usize,
 }
 
@@ -201,7 +203,7 @@ impl fmt::Display for Rejection {
                 write!(f, "the cluster uses version {version}, which this node cannot run: upgrade it")
             }
             Self::Removed => f.write_str(
-                "this node was removed: it can join again with an empty directory, if it lists only other nodes",
+                "this node was removed: let it rejoin with its directory, or let it join with an empty one",
             ),
             Self::UnknownAddress => f.write_str(
                 "the cluster has no member at the address of this node: correct the address, or let it join",
@@ -354,28 +356,26 @@ impl Table {
     fn place_for(&self, join: &Join) -> Result<(Role, Leadership, Vec<NodeId>), Rejection> {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
+        let inherit = |row: &Row, role| {
+            let replaces = row.replaces.iter().copied().chain([row.id]).chain(join.replaces);
+            (role, row.leadership, BTreeSet::from_iter(replaces).into_iter().collect())
+        };
+        let further = |role| (role, Leadership::Normal, join.replaces.into_iter().collect());
+        if let Some(replaced) = join.replaces.filter(|replaced| *replaced > self.last_id) {
+            return Err(Rejection::NotMember(replaced));
+        }
         let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
-        let inherit = |row: &Row, role| (role, row.leadership, [&[row.id], &*row.replaces].concat());
-        let as_new = join.as_new.filter(|_| join.previous.is_none());
-        match (member, as_new) {
-            (_, Some((_, Some(replaced)))) if replaced > self.last_id => Err(Rejection::NotMember(replaced)),
+        let row = member.or_else(|| self.rows.iter().rfind(is_own));
+        match (row.map(|row| (row, row.removal)), join.as_new) {
             // The machine may repeat the command of its first start, long after its role has changed.
-            (Some(row), _) => {
-                let (role, leadership, mut replaces) = inherit(row, row.role);
-                replaces
-                    .extend(as_new.and_then(|(_, replaced)| replaced).filter(|id| !replaces.contains(id)));
-                Ok((role, leadership, replaces))
-            }
-            (None, Some((role, replaced))) => Ok((role, Leadership::Normal, replaced.into_iter().collect())),
-            (None, None) => match self.rows.iter().rfind(is_own).map(|row| (row, row.removal)) {
-                Some((row, Some(Removal::Withdrawn))) => Ok(inherit(row, row.role)),
-                Some((row, Some(Removal::Silent))) => Ok(inherit(row, Role::Spare)),
-                None if join.previous.is_none() => Err(Rejection::UnknownAddress),
-                // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
-                Some((_, Some(Removal::Requested | Removal::Replaced) | None)) | None => {
-                    Err(Rejection::Removed)
-                }
-            },
+            (Some((row, None)), _) => Ok(inherit(row, row.role)),
+            (_, Some(role)) if join.previous.is_none() => Ok(further(role)),
+            (Some((row, Some(Removal::Withdrawn))), _) => Ok(inherit(row, row.role)),
+            (Some((row, Some(Removal::Silent))), _) => Ok(inherit(row, Role::Spare)),
+            (_, Some(role)) => Ok(further(role)),
+            (None, None) if join.previous.is_none() => Err(Rejection::UnknownAddress),
+            // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
+            (Some((_, Some(Removal::Requested | Removal::Replaced))) | None, None) => Err(Rejection::Removed),
         }
     }
 

@@ -307,3 +307,19 @@ fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
         hosts.settle(1, &[1, 2, 3]);
     }
 }
+
+#[test]
+fn node_that_may_rejoin_stops_at_its_removal_and_returns_at_its_next_start() {
+    let mut hosts = Hosts::default();
+    (1..=3).for_each(|host| hosts.start(host, Config { rejoins: true, ..listed(host, &[1, 2, 3]) }));
+    hosts.settle(1, &[1, 2, 3]);
+    for (removed, voters) in [(3, &[1, 2][..]), (2, &[1])] {
+        hosts.operate(1, Operation::Remove(id(removed))).expect("it is a member");
+        hosts.until(|hosts| hosts.has_stopped(removed, &Stop::Rejected(Rejection::Removed)));
+        hosts.settle(1, voters);
+    }
+    assert_eq!(hosts.add(1, 5), Some(5));
+    [2, 3].into_iter().for_each(|host| hosts.restart(host));
+    hosts.settle(1, &[1, 4, 5]);
+    assert_eq!(hosts.add(3, 1), Some(6));
+}

@@ -46,6 +46,7 @@ pub struct Builder<S, R> {
     pub(super) name: String,
     nodes: Vec<String>,
     role: Role,
+    rejoins: bool,
     is_alone: bool,
     listen: Option<String>,
     listener: Option<TcpListener>,
@@ -115,6 +116,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             name: path.rsplit("::").next().unwrap_or(path).to_owned(),
             nodes: Vec::new(),
             role: Role::Voter,
+            rejoins: false,
             is_alone: false,
             listen: None,
             listener: None,
@@ -146,6 +148,13 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// The role in which this node joins. The default is a voter.
     pub const fn role(mut self, role: Role) -> Self {
         self.role = role;
+        self
+    }
+
+    /// Lets a node that is started after its removal join as a new member, which replaces its old data. Set it
+    /// for pods that are scaled down and up with their volumes. A node that is removed while it runs still stops.
+    pub const fn rejoin(mut self) -> Self {
+        self.rejoins = true;
         self
     }
 
@@ -317,6 +326,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         let mut config = Config::new(&self.address, start);
         config.seeds = self.nodes.iter().filter(|other| **other != self.address).cloned().collect();
         (config.node.version, config.election_timeout) = (S::VERSION, self.election_timeout);
+        config.rejoins = self.rejoins;
         config.max_members = if self.is_alone { 1 } else { MAX_MEMBERS };
         Ok(config)
     }

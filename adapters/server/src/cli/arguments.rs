@@ -250,6 +250,11 @@ pub(crate) struct ServeArgs {
     /// Time after which a spare replaces a silent node [default: 10m].
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     pub(crate) replace_after: Option<Duration>,
+    /// If this node was removed, join as a new member and replace its old data.
+    ///
+    /// For pods that are scaled down and up with their volumes. A node that is removed while it runs still stops.
+    #[arg(long)]
+    pub(crate) rejoin: bool,
     /// Shortest time without a leader after which a node begins an election [default: 300ms].
     ///
     /// The timeout grows by itself with round trips and syncs, up to 5 s. Set it for pauses that a node

@@ -1,10 +1,10 @@
 //! `quorate serve`: runs one node.
 
 use crate::cli::BoxError;
-use crate::cli::arguments::{DEFAULT_GROUPS, JoinOptions, ServeArgs};
+use crate::cli::arguments::{DEFAULT_GROUPS, ServeArgs};
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{check_no_foreign_file, look_up, stored_identity};
-use crate::cli::node::settings::NodeSettings;
+use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
 use crate::cli::security;
 use quorate::cluster::{Config, Identity, Problem, Rejection, Role, Start};
@@ -154,11 +154,15 @@ impl Process {
         let reachable = reachable_address(self.clients.local_addr()?, &settings.peer_address);
         config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
         config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
+        config.rejoins = self.arguments.rejoin;
         config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
         config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
         let identity = stored_identity(data)?;
         config.groups =
             identity.as_ref().map(|identity| identity.groups).or(*groups).unwrap_or(DEFAULT_GROUPS);
+        if let (Some(join), Some(identity)) = (&settings.join, &identity) {
+            config.start = Start::Join { cluster: Some(identity.cluster), role: role(join), replaces: None };
+        }
         if let (Some(id), Some(cluster)) = (id, cluster) {
             config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
             if cluster.0.len() < 3 && identity.is_none() {
@@ -174,8 +178,7 @@ impl Process {
             let found = look_up(join, settings).await?;
             let found =
                 found.inspect_err(|error| tracing::warn!(code = "Q108", "cannot join yet: {error}")).ok();
-            let JoinOptions { replace: replaces, spare } = join.options;
-            let role = if spare { Role::Spare } else { Role::Voter };
+            let (role, replaces) = (role(join), join.options.replace);
             config.start = Start::Join { cluster: found.as_ref().map(|found| found.cluster), role, replaces };
             if let Some(found) = found {
                 (config.seeds, config.groups) = (found.peers, found.groups.clamp(1, quorate_front::GROUPS));
@@ -241,6 +244,10 @@ impl Process {
         // The sender ends only after a signal.
         let _ = self.is_stop_requested.clone().wait_for(|is_requested| *is_requested).await;
     }
+}
+
+const fn role(join: &JoinSettings) -> Role {
+    if join.options.spare { Role::Spare } else { Role::Voter }
 }
 
 /// Refuses arguments that were meant for another directory.
