@@ -9,8 +9,9 @@ use super::message::MemberGreeting;
 use super::peers::{Peer, route};
 use super::status::Loss;
 use crate::NodeId;
+use crate::groups::{Member, MemberRole};
 use crate::rng::mix;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -91,14 +92,15 @@ pub(super) struct Session {
 
 impl Node {
     /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other, so
-    /// this node is no bridge between two histories. In a conflict, the peer with a session stays, or else the one
-    /// that has run at fewer addresses.
-    pub(super) fn classify(&mut self, departed: &[NodeId]) {
+    /// this node is no bridge between two histories. In a conflict, a node with a leader keeps its sessions.
+    /// Otherwise it prefers the peer that has run at fewer addresses.
+    pub(super) fn classify(&mut self, departed: &[NodeId], has_leader: bool) {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
         let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
         let mut members: Vec<_> = members.collect();
         members.sort_by_key(|(_, theirs)| theirs.places.own.len());
-        let (mut accepted, mut relations) = (Vec::from_iter(self.live_members()), BTreeMap::new());
+        let mut accepted: Vec<_> = self.live_members().filter(|_| has_leader).collect();
+        let mut relations = BTreeMap::new();
         for (peer, theirs) in members {
             let relation = self.relation_to(peer, theirs, &accepted, departed);
             if relation == Relation::Accepted && peer.is_live(self.now) && self.agrees_with(peer) {
@@ -116,7 +118,8 @@ impl Node {
         accepted: &[(&Peer, &MemberGreeting)],
         departed: &[NodeId],
     ) -> Relation {
-        let (own, id, is_new) = (&self.record.places, theirs.id, !self.has_session(peer));
+        let (own, id) = (&self.record.places, theirs.id);
+        let is_new = accepted.iter().all(|(other, _)| other.route != peer.route);
         let others = accepted.iter().filter(|(other, _)| other.route != peer.route);
         let conflicts = |(_, other): &(_, &MemberGreeting)| {
             theirs.places.has_met_copy(other.id, &other.places)
@@ -185,45 +188,41 @@ impl Node {
         self.sessions = sessions.collect();
     }
 
-    /// Decides whether this node goes on in spite of its accusers. `voters` is empty if the machine has no groups.
-    pub(super) fn update_standing(&mut self, voters: &BTreeSet<NodeId>, has_leader: bool) {
-        let live = |relation| self.related(relation).filter(|(peer, _)| peer.is_live(self.now));
+    /// Decides whether this node goes on in spite of its accusers. `members` is empty if the machine has no groups.
+    pub(super) fn update_standing(&mut self, members: &[Member], has_leader: bool) {
         let agreeing = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
-        let agreeing: Vec<_> = agreeing.filter(|(peer, _)| self.agrees_with(peer)).collect();
-        let accusers: Vec<_> = live(Relation::Accuser).map(|(_, theirs)| theirs.id).collect();
-        let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let is_withdrawn = |id: &NodeId| is_serving || agreeing.iter().any(|(_, theirs)| theirs.id == *id);
-        // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
-        let earlier = self.record.accuser.filter(|id| !is_withdrawn(id));
-        let accuser = accusers.first().copied().or(earlier);
-
-        // An old copy may not know the voters that have joined since.
-        let electorate: BTreeSet<_> = voters.iter().chain(&accusers).chain(&accuser).copied().collect();
-        let is_majority_with = |id: NodeId, is_counted: &dyn Fn(&Peer, &MemberGreeting) -> bool| {
-            let others = agreeing.iter().filter(|(peer, theirs)| is_counted(peer, theirs));
-            let ids: BTreeSet<_> = others.map(|(_, theirs)| theirs.id).chain([id]).collect();
-            !voters.is_empty() && 2 * ids.intersection(&electorate).count() > electorate.len()
-        };
-        let standing = accuser.map_or(Standing::Undisputed, |accuser| {
-            let is_accused = |peer: &Peer, theirs: &MemberGreeting| {
-                peer.is_live(self.now) && theirs.condition.standing != Standing::Undisputed
-            };
-            let admits_accuser =
-                |_: &Peer, theirs: &MemberGreeting| theirs.contacts().any(|(id, _)| id == accuser);
-            // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
-            let outvotes = is_majority_with(self.id(), &is_accused);
-            // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
-            let is_needed = has_leader
-                && is_majority_with(self.id(), &|_, _| true)
-                && !is_majority_with(accuser, &admits_accuser);
-            if outvotes || is_needed { Standing::Disputed } else { Standing::Suspended }
-        });
+        let agreeing = agreeing.filter(|(peer, _)| self.agrees_with(peer));
+        let accusers = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
+        let mut accusers: Vec<_> = accusers.map(|(_, theirs)| theirs.id).collect();
         // Fixed members get no new ID, so a node stops once no majority can agree with it.
-        let is_hopeless = self.record.lineage.is_new() || 2 * accusers.len() >= electorate.len();
+        let is_hopeless =
+            self.record.lineage.is_new() || !is_quorum(members, &accusers, |id| !accusers.contains(&id));
         let final_accuser = accusers.first().filter(|_| self.peers.is_fixed && is_hopeless).copied();
 
+        let is_serving = has_leader && self.condition.standing != Standing::Suspended;
+        let is_withdrawn = |id| is_serving || agreeing.clone().any(|(_, theirs)| theirs.id == id);
+        // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
+        accusers.extend(self.record.accuser.filter(|id| !is_withdrawn(*id) && !accusers.contains(id)));
+        let has_quorum = |one: NodeId, counts: &dyn Fn(&Peer, &MemberGreeting) -> bool| {
+            let is_counted =
+                |id| agreeing.clone().any(|(peer, theirs)| theirs.id == id && counts(peer, theirs));
+            is_quorum(members, &accusers, |id| id == one || is_counted(id))
+        };
+        let standing = accusers.first().map_or(Standing::Undisputed, |&accuser| {
+            // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
+            let outvotes = has_quorum(self.id(), &|peer, theirs| {
+                peer.is_live(self.now) && theirs.condition.standing != Standing::Undisputed
+            });
+            // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
+            let is_needed = has_leader
+                && has_quorum(self.id(), &|_, _| true)
+                && !has_quorum(accuser, &|_, theirs| theirs.contacts().any(|(id, _)| id == accuser));
+            if outvotes || is_needed { Standing::Disputed } else { Standing::Suspended }
+        });
+        drop(agreeing);
         self.condition.standing = standing;
-        if core::mem::replace(&mut self.record.accuser, accuser) != accuser {
+        if self.record.accuser != accusers.first().copied() {
+            self.record.accuser = accusers.first().copied();
             self.save();
         }
         final_accuser.into_iter().for_each(|known_to| self.lose(Loss::Outdated { known_to }));
@@ -261,7 +260,10 @@ impl Node {
     }
 
     /// The members with this relation to this node.
-    pub(super) fn related(&self, relation: Relation) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+    pub(super) fn related(
+        &self,
+        relation: Relation,
+    ) -> impl Iterator<Item = (&Peer, &MemberGreeting)> + Clone {
         self.peers.members().filter(move |(peer, _)| peer.relation == relation)
     }
 
@@ -278,4 +280,17 @@ impl Node {
         };
         self.sessions.iter().filter(is_settled).map(|session| session.id).collect()
     }
+}
+
+/// Returns true if the nodes that `counts` selects are a majority of the old voters, and one of the new ones. An old
+/// copy does not know the nodes that have joined since, so such `accusers` count as voters.
+fn is_quorum(members: &[Member], accusers: &[NodeId], counts: impl Fn(NodeId) -> bool) -> bool {
+    use MemberRole::{Demoting, Incoming, Outgoing, Voter};
+    let known = members.iter().filter(|member| member.role != MemberRole::Stranger);
+    let later = accusers.iter().filter(|id| known.clone().all(|member| member.id < **id));
+    [&[Voter, Incoming][..], &[Voter, Outgoing, Demoting]].into_iter().all(|roles| {
+        let voters = members.iter().filter(|member| roles.contains(&member.role)).map(|member| &member.id);
+        let voters = voters.chain(later.clone());
+        2 * voters.clone().filter(|id| counts(**id)).count() > voters.count()
+    })
 }

@@ -174,24 +174,7 @@ impl Controller {
             let moved = node.info_of(row.id).filter(|info| **info != row.node);
             commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
         }
-        for row in table.members() {
-            let condition = node.condition_of(row.id);
-            // The predecessor runs at this address again, for example on a volume that was mounted late.
-            let is_back = |id: &NodeId| node.info_of(*id).is_some_and(|old| old.address == row.node.address);
-            let is_overdue = row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT);
-            if is_overdue || condition.is_none() && row.replaces.iter().any(is_back) {
-                commands.push(Command::Remove(row.id, Removal::Withdrawn));
-            }
-            // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
-            // data.
-            let is_ready = condition.is_some_and(|condition| condition.is_ready);
-            // Rule cluster.join.moved: It does not replace a node that has moved, even if only a peer hears that.
-            let has_moved = |old: &Row| node.heard_at(old.id).any(|address| address != old.node.address);
-            let mut replaced = table.members().filter(|old| row.replaces.contains(&old.id));
-            if row.joining.is_some() && is_ready && !replaced.any(has_moved) {
-                commands.push(Command::Activate(row.id));
-            }
-        }
+        commands.extend(table.members().filter_map(|row| self.next_step(node, row)));
         if table.removed.len() > MAX_REMOVED {
             // Rule cluster.removed.forget: A row is forgotten only after its node has left all groups.
             let oldest = table.removed.iter().find(|id| self.has_left(node, **id));
@@ -203,6 +186,25 @@ impl Controller {
         let lists = lists.chain(node.peers.list);
         commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands
+    }
+
+    /// The correction for a node that joins, or whose predecessors have not left yet.
+    fn next_step(&self, node: &Node, row: &Row) -> Option<Command> {
+        let mut running = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
+        // The predecessor runs at this address again, for example on a volume that was mounted late.
+        let is_back = running.clone().any(|(_, old)| old.address == row.node.address);
+        if is_back && node.info_of(row.id).is_none()
+            || row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT)
+        {
+            return Some(Command::Remove(row.id, Removal::Withdrawn));
+        }
+        row.joining?;
+        // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the data.
+        let is_ready = node.condition_of(row.id).is_some_and(|condition| condition.is_ready);
+        // Rule cluster.join.contested: It does not replace a node that runs, even if only a peer hears that.
+        let is_contested = row.replaces.iter().any(|old| node.heard_at(*old).next().is_some());
+        let keep = running.next().map(|(old, _)| Command::Keep(old));
+        keep.or((is_ready && !is_contested).then_some(Command::Activate(row.id)))
     }
 
     /// The request of this node for a new ID, for a peer whose answer would count. Only the table can tell
@@ -236,6 +238,8 @@ impl Controller {
                 let is_meant = knows_list || peer.caller == Some(greeting.process);
                 request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
             }),
+            // A node that is accused itself cannot tell whether the accuser is right.
+            Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
             Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
                 peer.as_member()?.request.as_ref()
             }
@@ -255,17 +259,18 @@ impl Controller {
             let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
-        let role = if let Start::Join { role, .. } = request.start { Some(role) } else { None };
-        let is_new = role.is_some() && previous.is_none();
-        let command = Command::Join(Join {
-            node: peer.info().clone(),
-            process: peer.greeting.as_ref()?.process,
-            previous,
-            as_new: (is_new || request.rejoins).then_some(role.unwrap_or(Role::Voter)),
-            replaces: if let Start::Join { replaces, .. } = request.start { replaces } else { None }
-                .filter(|_| is_new),
-            max_members: self.config.max_members,
-        });
+        let (role, relieves) = match request.start {
+            Start::Join { role, replaces, .. } => (Some(role), replaces.filter(|_| previous.is_none())),
+            Start::Wait | Start::Listed { .. } => (None, None),
+        };
+        // An empty node that only lists this cluster may belong to another one.
+        let is_known =
+            previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
+        let rejoins = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
+        let as_new = role.filter(|_| previous.is_none()).or(rejoins);
+        let (node, process, max_members) =
+            (peer.info().clone(), peer.greeting.as_ref()?.process, self.config.max_members);
+        let command = Command::Join(Join { node, process, previous, as_new, relieves, max_members });
         Some(self.table().after(&command).map(|_| command))
     }
 

@@ -146,14 +146,15 @@ impl Member {
                 node.save();
             }
         }
+        let has_leader = table.as_ref().or(node.groups.first()).is_some_and(|group| group.leader.is_some());
         let ids = node.peers.members().map(|(_, theirs)| theirs.id);
         let departed = ids.filter(|id| controller.as_ref().is_some_and(|it| it.has_left(node, *id)));
-        node.classify(&Vec::from_iter(departed));
-        let first = table.as_ref().or(node.groups.first());
-        let has_leader = first.is_some_and(|group| group.leader.is_some());
-        let members = first.into_iter().flat_map(|group| &group.members);
-        let voters = members.filter(|member| member.role.is_member() && member.role != MemberRole::Learner);
-        node.update_standing(&voters.map(|member| member.id).collect(), has_leader);
+        node.classify(&Vec::from_iter(departed), has_leader);
+        let members = match controller {
+            Some(controller) => controller.table_group().members().to_vec(),
+            None => node.groups.first().map(|group| group.members.clone()).unwrap_or_default(),
+        };
+        node.update_standing(&members, has_leader);
         node.update_sessions();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
             // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.

@@ -125,7 +125,7 @@ impl Peers {
     }
 
     /// The peers whose latest greeting is that of a member, of any cluster.
-    pub(super) fn members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+    pub(super) fn members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> + Clone {
         self.by_route.values().filter_map(|peer| Some((peer, peer.as_member()?)))
     }
 

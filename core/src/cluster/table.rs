@@ -83,8 +83,10 @@ pub struct Row {
     pub leadership: Leadership,
     /// The process that was invited under this ID, until the node has the data of all groups.
     pub joining: Option<u64>,
-    /// Members that leave once it has the data.
+    /// Members whose address or data it has taken. They leave once it has the data, unless they turn out to run.
     pub replaces: Vec<NodeId>,
+    /// A member that an operator has told it to replace. That one leaves in any case.
+    pub relieves: Option<NodeId>,
     /// Set once it has to leave.
     pub removal: Option<Removal>,
 }
@@ -98,8 +100,14 @@ impl Row {
             leadership: Leadership::Normal,
             joining: None,
             replaces: Vec::new(),
+            relieves: None,
             removal: None,
         }
+    }
+
+    /// The members that leave once it has the data.
+    fn predecessors(&self) -> impl Iterator<Item = NodeId> + use<> {
+        self.replaces.clone().into_iter().chain(self.relieves)
     }
 
     /// Returns true if the node has joined in this role, and stays.
@@ -118,7 +126,7 @@ pub struct Join {
     pub(super) previous: Option<NodeId>,
     /// The role of a node that may become a further member, and the member that it was told to replace.
     pub(super) as_new: Option<Role>,
-    pub(super) replaces: Option<NodeId>,
+    pub(super) relieves: Option<NodeId>,
     pub(super) max_members: usize,
 }
 
@@ -142,6 +150,8 @@ pub enum Command {
     Activate(NodeId),
     /// A node has another address or version.
     Update(NodeId, NodeInfo),
+    /// A node runs, so none that joins is its successor.
+    Keep(NodeId),
     /// Removes a node.
     Remove(NodeId, Removal),
     /// Changes the role of a node.
@@ -284,7 +294,7 @@ impl Table {
             Command::Activate(id) => {
                 let row = self.member_mut(id)?;
                 row.joining = None;
-                for replaced in row.replaces.clone() {
+                for replaced in row.predecessors() {
                     self.member_mut(replaced)
                         .into_iter()
                         .for_each(|row| row.removal = Some(Removal::Replaced));
@@ -292,14 +302,9 @@ impl Table {
             }
             Command::Update(id, ref node) => {
                 let row = self.rows.iter_mut().find(|row| row.id == id);
-                let former = core::mem::replace(&mut row.ok_or(Rejection::NotMember(id))?.node, node.clone());
-                // A node that joins at the former address was taken for its successor by mistake.
-                let has_moved = former.address != node.address;
-                for row in self.rows.iter_mut().filter(|row| has_moved && row.node.address == former.address)
-                {
-                    row.replaces.retain(|replaced| *replaced != id);
-                }
+                row.ok_or(Rejection::NotMember(id))?.node.clone_from(node);
             }
+            Command::Keep(id) => self.rows.iter_mut().for_each(|row| row.replaces.retain(|old| *old != id)),
             Command::Remove(id, removal) => self.member_mut(id)?.removal = Some(removal),
             Command::SetRole(id, role) => self.member_mut(id)?.role = role,
             Command::Replace(spare, replaced, removal) => {
@@ -335,48 +340,58 @@ impl Table {
         if join.node.version < self.version {
             return Err(Rejection::TooOld(self.version));
         }
-        let (role, leadership, mut replaces) = self.place_for(join)?;
-        // An earlier attempt of the same machine has ended.
-        let attempts = self.rows.iter_mut().filter(|row| row.joining.is_some() && replaces.contains(&row.id));
-        attempts.for_each(|row| _ = row.removal.get_or_insert(Removal::Withdrawn));
-        replaces.retain(|id| self.members().any(|row| row.id == *id));
-        let is_replaced = |id| replaces.contains(&id) || self.members().any(|row| row.replaces.contains(&id));
-        let staying = self.members().filter(|row| !is_replaced(row.id)).count();
-        if replaces.is_empty() && staying >= join.max_members || self.members().count() >= 2 * MAX_MEMBERS {
-            return Err(Rejection::TooManyMembers(staying));
+        if let Some(relieved) = join.relieves.filter(|relieved| *relieved > self.last_id) {
+            return Err(Rejection::NotMember(relieved));
         }
         // Rule cluster.join.id: Each joiner gets an ID that no node has had.
         self.last_id = self.last_id.next();
-        let (id, node, joining) = (self.last_id, join.node.clone(), Some(join.process));
-        self.rows.push(Row { id, node, role, leadership, joining, replaces, removal: None });
+        let mut new = self.row_for(join)?;
+        // An earlier attempt of the same machine has ended.
+        let attempts =
+            self.rows.iter_mut().filter(|row| row.joining.is_some() && new.replaces.contains(&row.id));
+        attempts.for_each(|row| _ = row.removal.get_or_insert(Removal::Withdrawn));
+        let is_member = |id: &NodeId| self.members().any(|row| row.id == *id);
+        new.replaces.retain(is_member);
+        new.relieves.take_if(|id| !is_member(id));
+        let leaving: BTreeSet<_> = self.members().chain([&new]).flat_map(Row::predecessors).collect();
+        let staying = self.members().filter(|row| !leaving.contains(&row.id)).count();
+        let is_further = new.predecessors().next().is_none();
+        if is_further && staying >= join.max_members || self.members().count() >= 2 * MAX_MEMBERS {
+            return Err(Rejection::TooManyMembers(staying));
+        }
+        self.rows.push(new);
         Ok(())
     }
 
-    /// The role and the leadership of a joiner, and the nodes that it replaces.
-    fn place_for(&self, join: &Join) -> Result<(Role, Leadership, Vec<NodeId>), Rejection> {
+    /// The row of a joiner with the latest ID. It inherits from the node at its address, or else from that of its data.
+    fn row_for(&self, join: &Join) -> Result<Row, Rejection> {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
-        let inherit = |row: &Row, role| {
-            let replaces = row.replaces.iter().copied().chain([row.id]).chain(join.replaces);
-            (role, row.leadership, BTreeSet::from_iter(replaces).into_iter().collect())
-        };
-        let further = |role| (role, Leadership::Normal, join.replaces.into_iter().collect());
-        if let Some(replaced) = join.replaces.filter(|replaced| *replaced > self.last_id) {
-            return Err(Rejection::NotMember(replaced));
-        }
         let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
-        let row = member.or_else(|| self.rows.iter().rfind(is_own));
-        match (row.map(|row| (row, row.removal)), join.as_new) {
+        let old = member.or_else(|| self.rows.iter().rfind(is_own));
+        let (old, role) = match (old.map(|row| (row.removal, row.role)), join.as_new) {
             // The machine may repeat the command of its first start, long after its role has changed.
-            (Some((row, None)), _) => Ok(inherit(row, row.role)),
-            (_, Some(role)) if join.previous.is_none() => Ok(further(role)),
-            (Some((row, Some(Removal::Withdrawn))), _) => Ok(inherit(row, row.role)),
-            (Some((row, Some(Removal::Silent))), _) => Ok(inherit(row, Role::Spare)),
-            (_, Some(role)) => Ok(further(role)),
-            (None, None) if join.previous.is_none() => Err(Rejection::UnknownAddress),
+            (Some((None, role)), _) => (old, role),
+            (_, Some(role)) if join.previous.is_none() => (None, role),
+            (Some((Some(Removal::Withdrawn), role)), _) => (old, role),
+            (Some((Some(Removal::Silent), _)), _) => (old, Role::Spare),
+            (_, Some(role)) => (None, role),
+            (None, None) if join.previous.is_none() => return Err(Rejection::UnknownAddress),
             // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
-            (Some((_, Some(Removal::Requested | Removal::Replaced))) | None, None) => Err(Rejection::Removed),
-        }
+            (Some((Some(Removal::Requested | Removal::Replaced), _)) | None, None) => {
+                return Err(Rejection::Removed);
+            }
+        };
+        Ok(Row {
+            id: self.last_id,
+            node: join.node.clone(),
+            role,
+            leadership: old.map(|old| old.leadership).unwrap_or_default(),
+            joining: Some(join.process),
+            replaces: old.into_iter().flat_map(|old| old.replaces.iter().copied().chain([old.id])).collect(),
+            relieves: join.relieves.or(old.and_then(|old| old.relieves)),
+            removal: None,
+        })
     }
 
     fn member_mut(&mut self, id: NodeId) -> Result<&mut Row, Rejection> {
