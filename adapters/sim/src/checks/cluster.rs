@@ -8,10 +8,12 @@
 //! run of ten, the members are fixed.
 
 mod application;
+mod harm;
 mod host;
 mod limit;
 mod liveness;
 mod operator;
+mod past;
 mod workload;
 
 pub(crate) use application::vary_snapshots;

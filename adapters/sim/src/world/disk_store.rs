@@ -102,6 +102,14 @@ impl SimDisk {
         written.map_err(|gap| BrokenInvariant::new("chunks of a snapshot are written in order", gap))
     }
 
+    /// Appends a durable record to a disk on which no machine runs.
+    pub(crate) fn add_record<M: DurableMachine>(&mut self, record: &M::Record<'_>) {
+        let start = self.log.len();
+        M::encode_record(record, &mut self.log).expect("a vector is never full");
+        self.records.push_back(StoredRecord { group: M::record_group(record), range: start..self.log.len() });
+        self.durable_records = self.records.len();
+    }
+
     /// Writes a record or a snapshot chunk, according to `place`. `encode` appends the bytes of a record.
     ///
     /// # Errors

@@ -2,9 +2,10 @@
 
 use super::operator::Mishap;
 use crate::Disk;
-use quorate::cluster::{Config, IdentityFile, NodeRecord, Rejection, Role, Start, route};
-use quorate::{Instant, NodeId};
-use std::collections::{BTreeSet, VecDeque};
+use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, route};
+use quorate::raft::Member;
+use quorate::{ClusterId, Index, Instant, NodeId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of steps that a driver takes after a `Stop::Restart`.
 pub(super) const RESTART_STEPS: u64 = 4;
@@ -23,6 +24,12 @@ pub(super) struct Directory {
     pub(super) was_alone: bool,
     /// Its node has reported a wrong digest.
     pub(super) differs: bool,
+    /// Its node has stopped because of a loss.
+    pub(super) is_given_up: bool,
+    /// It belongs to another cluster, or is a copy that runs apart from the history of this one.
+    pub(super) is_foreign: bool,
+    /// The last entry and the members at the end of the log of each group, durable or not.
+    pub(super) logs: BTreeMap<usize, (Index, Vec<Member>)>,
 }
 
 impl Directory {
@@ -41,12 +48,32 @@ impl Directory {
         }
     }
 
-    pub(super) fn id(&self) -> Option<NodeId> {
+    fn identity(&self) -> Option<&Identity> {
         match &self.file {
-            Some(IdentityFile::Member(identity)) => Some(identity.id),
-            Some(IdentityFile::Empty { .. }) | None => self.record.as_ref().map(|record| record.identity.id),
+            Some(IdentityFile::Member(identity)) => Some(identity),
+            Some(IdentityFile::Empty { .. }) | None => self.record.as_ref().map(|record| &record.identity),
         }
     }
+
+    pub(super) fn id(&self) -> Option<NodeId> {
+        Some(self.identity()?.id)
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        Some(self.identity()?.cluster)
+    }
+
+    /// Returns true if it has all that its node has ever stored, and nothing else.
+    pub(super) const fn is_intact(&self) -> bool {
+        !self.lacks_log && !self.differs && !self.is_foreign && self.witnesses.is_none()
+    }
+}
+
+/// The latest time for which a status has shown a peer as running.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Heard {
+    pub(super) since: Instant,
+    pub(super) until: Option<Instant>,
 }
 
 /// The state of a process that a crash ends.
@@ -56,11 +83,16 @@ pub(super) struct Process {
     pub(super) dialled: BTreeSet<NodeId>,
     /// The writes that are not durable, with the content of those about the node.
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
+    pub(super) started_at: Instant,
+    pub(super) is_member: bool,
     pub(super) is_incarnation_durable: bool,
+    pub(super) hears: BTreeMap<NodeId, Heard>,
+    /// The peers that its status has shown as admitted.
+    pub(super) admitted: Vec<NodeId>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
     /// The entry after which the state of the application was last checked.
-    pub(super) inspected: quorate::Index,
+    pub(super) inspected: Index,
 }
 
 #[derive(Debug)]
@@ -83,7 +115,17 @@ pub(super) struct Host {
     pub(super) is_dismissed: bool,
     /// The table may have another address for it.
     pub(super) has_moved: bool,
+    /// Its address still resolves to another machine, so nobody gets a connection to it.
+    pub(super) is_name_stale: bool,
+    pub(super) has_run_latest: bool,
+    pub(super) has_had_mishap: bool,
+    /// Set while it is lent to a node that does not belong to the cluster: its own command line.
+    pub(super) own_config: Option<Config>,
+    /// That node is a copy that no peer could tell from its original, if that one were silent.
+    pub(super) is_duplicate: bool,
     pub(super) directory: Directory,
+    /// The directory of the next start.
+    pub(super) next_directory: Option<(Directory, Disk)>,
     pub(super) process: Process,
     /// The file of a `Stop::Restart`, which the driver stores before the next start.
     pub(super) new_file: Option<IdentityFile>,
@@ -109,7 +151,13 @@ impl Host {
             role: None,
             is_dismissed: false,
             has_moved: false,
+            is_name_stale: false,
+            has_run_latest: false,
+            has_had_mishap: false,
+            own_config: None,
+            is_duplicate: false,
             directory: Directory::default(),
+            next_directory: None,
             process: Process::default(),
             new_file: None,
             mishap: None,
@@ -120,7 +168,16 @@ impl Host {
     }
 
     pub(super) const fn should_run(&self) -> bool {
-        self.is_in_use && self.rejection.is_none() && !self.is_lost
+        !self.is_free() && self.rejection.is_none() && !self.is_lost
+    }
+
+    pub(super) const fn is_free(&self) -> bool {
+        !self.is_in_use && self.own_config.is_none()
+    }
+
+    /// The time since which its status shows a peer as running.
+    pub(super) fn hears_since(&self, id: NodeId) -> Option<Instant> {
+        self.process.hears.get(&id).filter(|heard| heard.until.is_none()).map(|heard| heard.since)
     }
 
     /// The ID of its directory, or the one that a new cluster may have reserved for it.

@@ -18,6 +18,8 @@ pub(super) struct Limit {
     pub(super) is_exceeded: bool,
     /// An old copy was put back that some peers cannot notice.
     pub(super) has_unnoticed_copy: bool,
+    /// A copy was put back that has run at the addresses of the originals. These may take themselves for old copies.
+    pub(super) has_ambiguous_copy: bool,
 }
 
 impl Limit {
@@ -42,6 +44,11 @@ impl Limit {
         let is_allowed = self.removed.contains(&id) || self.holds(id, true);
         self.lost.extend(is_allowed.then_some(id));
         is_allowed
+    }
+
+    /// Notes the loss of a directory that no cluster can need yet.
+    pub(super) fn lose_early(&mut self, id: NodeId) {
+        self.lost.insert(id);
     }
 
     /// Notes that an ID may lose its vote, if the limit allows it.

@@ -2,10 +2,9 @@
 
 use super::application::Shape;
 use super::host::Host;
-use super::operator::Mishap;
 use super::workload::{Context, Path, Site};
-use crate::world::driver::node_id;
-use quorate::cluster::{Cluster, IdentityFile, NodeState, Operation, Problem, Request, Role, Start};
+use crate::world::driver::{node_id, node_index};
+use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start, Status};
 use quorate::raft::MemberRole;
 use quorate::{GroupId, NodeId};
 use std::time::Duration;
@@ -30,11 +29,12 @@ impl<M: Shape> Site<M> {
         }
         let states = machines.iter().map(|(node, machine)| {
             let status = machine.status();
-            let rows: Vec<_> =
-                status.nodes.iter().map(|node| (node.row.id, &node.row.node.address, node.state)).collect();
+            let rows = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
+            let rows: Vec<_> = rows.map(|node| (node.row.id.get(), &node.row.node.address, node.state)).collect();
             let replicas = machine.machine().into_iter().flat_map(M::replicas);
             let replicas: Vec<_> = replicas.map(|replica| (replica.status(), replica.members())).collect();
-            format!("\n    host {node}: {:?}, {:?}, {rows:?}, {replicas:?}", status.member, status.problems)
+            let (address, Status { member, admitted, problems, .. }) = (&self.hosts[node_index(*node)].config.node.address, status);
+            format!("\n    host {node} at {address}: {member:?} admits {admitted:?}, {problems:?}, {rows:?}, {replicas:?}")
         });
         Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
     }
@@ -96,16 +96,9 @@ impl<M: Shape> Site<M> {
         let addresses = self.addresses();
         for &(node, machine) in machines {
             let has_begun = self.cluster.is_some();
-            let has_members = self.hosts.iter().any(|host| host.directory.record.is_some());
-            let cluster = self.cluster;
             let host = self.host(node);
-            // A node has lost its log, and cannot know that its cluster never had a majority.
-            let is_in_failed_cluster = match (&host.directory.file, cluster) {
-                (Some(IdentityFile::Member(own)), Some(cluster)) => own.cluster != cluster,
-                (_, _) => !has_begun && !has_members,
-            };
-            if is_in_failed_cluster && host.directory.lacks_log {
-                host.mishap = Some(Mishap::Emptied);
+            if host.directory.is_foreign {
+                host.next_directory = Some(Default::default());
                 context.restart(node, Duration::ZERO);
             }
             let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
@@ -130,6 +123,7 @@ impl<M: Shape> Site<M> {
                     host.is_in_use && host.config.node.address == row.node.address && !has_moved_in
                 };
                 if !has_host && !self.hosts.iter().any(is_healed_here) && context.rng.below(10) == 0 {
+                    self.roster.dismissed.insert(row.id);
                     context.submit(node, 0, Request::Operation(Operation::Remove(row.id)));
                 }
             }

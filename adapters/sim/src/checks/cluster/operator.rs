@@ -7,7 +7,7 @@ use crate::Disk;
 use crate::world::driver::{node_id, node_index};
 use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, route};
 use quorate::{Instant, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ pub(super) enum Mishap {
     /// The volume is not mounted, or is mounted again.
     MountToggled,
     OldCopy,
+    /// A copy from the drill takes its place.
+    DrilledCopy,
     FileLost,
     LogLost,
 }
@@ -35,6 +37,12 @@ pub(super) enum Act {
     PromoteSpare,
     SetLeadership,
     Move,
+    Swap,
+    /// A host changes to the other list, before there is a cluster.
+    Relist,
+    /// Copies of all directories run elsewhere, or come back from there.
+    Drill,
+    Duplicate,
     Upgrade,
     Downgrade,
     FillDisk,
@@ -44,7 +52,7 @@ pub(super) enum Act {
 
 impl Act {
     /// Each run draws some of these. Frequent ones are repeated.
-    pub(super) const ALL: [Self; 23] = [
+    pub(super) const ALL: [Self; 28] = [
         Self::Mishap(Mishap::Emptied),
         Self::Mishap(Mishap::Emptied),
         Self::Mishap(Mishap::MountToggled),
@@ -63,12 +71,22 @@ impl Act {
         Self::PromoteSpare,
         Self::SetLeadership,
         Self::Move,
+        Self::Swap,
+        Self::Relist,
+        Self::Drill,
+        Self::Drill,
+        Self::Duplicate,
         Self::Upgrade,
         Self::Downgrade,
         Self::FillDisk,
         Self::Miscompute,
         Self::HandOver,
     ];
+
+    /// Returns true if the act starts nodes that do not belong to the cluster.
+    pub(super) const fn needs_visitors(self) -> bool {
+        matches!(self, Self::Relist | Self::Drill | Self::Duplicate)
+    }
 
     /// Returns true if the act is possible with fixed members, which have no table and no file of identity.
     pub(super) const fn suits_fixed_members(self) -> bool {
@@ -83,7 +101,10 @@ pub(super) const LATEST_VERSION: u8 = 2;
 
 impl<M: Shape> Site<M> {
     pub(super) fn act(&mut self, now: Instant, context: &mut Context<M>) {
-        let act = context.rng.choose(&self.acts);
+        if self.cluster.is_some() {
+            self.settle_on_one_list(context);
+        }
+        let act = if self.lists.is_empty() { context.rng.choose(&self.acts) } else { Act::Relist };
         let (mut node, asked) = (self.any_host(context), self.any_host(context));
         // The operator often returns to the same host.
         node = self.last_victim.filter(|_| context.rng.below(3) == 0).unwrap_or(node);
@@ -109,7 +130,13 @@ impl<M: Shape> Site<M> {
                 role => self.grow(role, None, context),
             },
             Act::Move if has_begun && host.directory.record.is_some() => self.relocate(node, down, context),
-            Act::SwitchOff | Act::Grow | Act::Move => {}
+            Act::Swap if has_begun => self.swap_addresses([node, asked], down, context),
+            Act::Relist => self.relist(node, context),
+            Act::Drill if self.drill.is_over() => self.bring_back_copies(node, context),
+            Act::Drill if has_begun => self.begin_drill(context),
+            Act::Duplicate if host.backup.is_none() => context.copy_disk(node),
+            Act::Duplicate => self.start_duplicate(node, now, context),
+            Act::SwitchOff | Act::Grow | Act::Move | Act::Swap | Act::Drill => {}
             Act::Upgrade => {
                 match self.hosts.iter().position(|host| host.config.node.version < LATEST_VERSION) {
                     Some(index) => {
@@ -141,9 +168,13 @@ impl<M: Shape> Site<M> {
         }
     }
 
+    pub(super) fn used_hosts(&self) -> Vec<NodeId> {
+        (0..self.hosts.len()).filter(|index| self.hosts[*index].is_in_use).map(node_id).collect()
+    }
+
     pub(super) fn any_host(&self, context: &mut Context<M>) -> NodeId {
-        let used: Vec<_> = (0..self.hosts.len()).filter(|index| self.hosts[*index].is_in_use).collect();
-        node_id(if used.is_empty() { 0 } else { context.rng.choose(&used) })
+        let used = self.used_hosts();
+        if used.is_empty() { node_id(0) } else { context.rng.choose(&used) }
     }
 
     /// A change of the table that concerns a host.
@@ -160,6 +191,7 @@ impl<M: Shape> Site<M> {
                 return None;
             }
             self.host(node).role = None;
+            self.roster.demoted.extend((role != Role::Voter).then_some(id));
             self.has_spares |= role == Role::Spare;
             return Some(Operation::SetRole(id, role));
         }
@@ -176,6 +208,7 @@ impl<M: Shape> Site<M> {
     /// Returns the ID of a host, if the limit allows its removal.
     fn dismiss(&mut self, node: NodeId) -> Option<NodeId> {
         let id = self.host(node).directory.id().filter(|id| self.limit.try_dismiss(*id))?;
+        self.roster.dismissed.insert(id);
         let host = self.host(node);
         // The first command line of a host may bring it back in another role.
         (host.is_dismissed, host.role) = (true, None);
@@ -184,7 +217,7 @@ impl<M: Shape> Site<M> {
 
     /// Lets an unused host join.
     fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context<M>) {
-        let Some(index) = self.hosts.iter().position(|host| !host.is_in_use) else { return };
+        let Some(index) = self.hosts.iter().position(Host::is_free) else { return };
         let replaces = replaced.and_then(|node| self.dismiss(node));
         self.has_spares |= role == Role::Spare;
         let seeds = self.addresses();
@@ -195,16 +228,103 @@ impl<M: Shape> Site<M> {
         context.restart(node_id(index), Duration::ZERO);
     }
 
-    /// Gives a host a new address.
+    /// Gives a host a new address. Its former one may pass to another cluster, or to a host that joins later.
     fn relocate(&mut self, node: NodeId, down: Duration, context: &mut Context<M>) {
+        let former = self.host(node).config.node.address.clone();
+        self.move_to(node, format!("{former}+{}", self.submitted), down, context);
+        self.hit(Path::Moved);
+        match (context.rng.below(3), self.hosts.iter_mut().find(|host| host.is_free())) {
+            (0, Some(_)) if self.acts.iter().any(|act| act.needs_visitors()) => {
+                self.start_other_cluster(former, context)
+            }
+            (1, Some(free)) => {
+                (free.route, free.config.node.address, free.has_moved) = (route(&former), former, true);
+                self.grow(Role::Voter, None, context);
+            }
+            (_, _) => {}
+        }
+    }
+
+    fn swap_addresses(&mut self, nodes: [NodeId; 2], down: Duration, context: &mut Context<M>) {
+        if nodes[0] != nodes[1] && nodes.iter().all(|node| self.host(*node).directory.record.is_some()) {
+            let [first, second] = nodes.map(|node| self.host(node).config.node.address.clone());
+            self.move_to(nodes[0], second, down, context);
+            self.move_to(nodes[1], first, down, context);
+            self.hit(Path::Swapped);
+        }
+    }
+
+    fn move_to(&mut self, node: NodeId, address: String, down: Duration, context: &mut Context<M>) {
         // A node finds the others by its stored contacts, unless these have moved too.
         let seeds = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
         let host = self.host(node);
-        host.config.node.address.push('+');
         host.config.seeds.extend(seeds.into_iter().flatten());
-        (host.route, host.has_moved) = (route(&host.config.node.address), true);
+        (host.route, host.config.node.address) = (route(&address), address);
+        (host.has_moved, host.is_name_stale) = (true, context.rng.below(2) == 0);
         context.restart(node, down);
-        self.hit(Path::Moved);
+    }
+
+    /// Lets a free host take the place of the first one in a second list, which some hosts use.
+    pub(super) fn list_twice(&mut self, list: BTreeMap<NodeId, String>) {
+        let (Some(host), first) = (self.hosts.iter_mut().rfind(|host| host.is_free()), node_id(0)) else {
+            return;
+        };
+        let mut other = list.clone();
+        other.insert(first, host.config.node.address.clone());
+        (host.is_in_use, host.role, host.config.rejoins) = (true, Some(Role::Voter), false);
+        host.config.start = Start::Listed { id: first, nodes: other.clone() };
+        for &id in list.keys().skip(1).filter(|_| self.rng.below(2) == 0) {
+            self.hosts[node_index(id)].config.start = Start::Listed { id, nodes: other.clone() };
+        }
+        self.host(first).config.rejoins = false;
+        self.lists = vec![list, other];
+        self.hit(Path::ListsDiffer);
+    }
+
+    /// Restarts a host that is in both lists with one of them.
+    fn relist(&mut self, node: NodeId, context: &mut Context<M>) {
+        if node != node_id(0) && self.lists.first().is_some_and(|list| list.contains_key(&node)) {
+            let nodes = self.lists[context.rng.below(2) as usize].clone();
+            self.host(node).config.start = Start::Listed { id: node, nodes };
+            context.restart(node, Duration::ZERO);
+        }
+    }
+
+    /// Gives all hosts the list of the attempt that has got furthest, and switches off the one that it lacks.
+    pub(super) fn settle_on_one_list(&mut self, context: &mut Context<M>) {
+        let progress = |list: &BTreeMap<NodeId, String>| {
+            let first = self.hosts.iter().find(|host| host.config.node.address == list[&node_id(0)]);
+            let cluster = first.and_then(|host| host.directory.cluster());
+            self.hosts.iter().filter(|host| cluster.is_some() && host.directory.cluster() == cluster).count()
+        };
+        let Some(nodes) = self.lists.iter().max_by_key(|list| progress(list)).cloned() else { return };
+        self.lists.clear();
+        for (index, host) in self.hosts.iter_mut().enumerate().filter(|(_, host)| host.is_in_use) {
+            let id =
+                nodes.iter().find(|(_, address)| **address == host.config.node.address).map(|(id, _)| *id);
+            let start = id.map(|id| Start::Listed { id, nodes: nodes.clone() });
+            // Its nonce may be void.
+            id.filter(|_| host.directory.id().is_none()).into_iter().for_each(|id| self.limit.lose_early(id));
+            if start.as_ref() != Some(&host.config.start) {
+                (host.is_in_use, host.config.start) = (start.is_some(), start.unwrap_or(Start::Wait));
+                context.restart(node_id(index), Duration::ZERO);
+            }
+        }
+    }
+
+    /// Interferes in the moment in which a first voter gets its ID.
+    pub(super) fn disturb_bootstrap(&mut self, context: &mut Context<M>) {
+        for node in self.used_hosts() {
+            match context.rng.below(8) {
+                0..=2 if !self.lists.is_empty() => self.relist(node, context),
+                0 if self.acts.contains(&Act::Relist) && self.lists.is_empty() => {
+                    self.host(node).mishap =
+                        Some(context.rng.choose(&[Mishap::Emptied, Mishap::Emptied, Mishap::LogLost]));
+                    context.restart(node, Duration::from_millis(1));
+                }
+                _ => {}
+            }
+        }
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
@@ -225,13 +345,15 @@ impl<M: Shape> Site<M> {
     pub(super) fn attend(&mut self, context: &mut Context<M>) {
         for node in (0..self.hosts.len()).map(node_id) {
             let host = self.host(node);
+            host.is_name_stale &= host.is_duplicate;
             match host.rejection.take() {
                 None => continue,
                 Some(Rejection::TooOld(version)) => host.config.node.version = version,
+                Some(Rejection::Removed) if host.config.rejoins => {}
                 Some(Rejection::Removed) => {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
                 }
-                Some(Rejection::UnknownAddress) => self.rejoin(node),
+                Some(Rejection::UnknownAddress) if self.lists.is_empty() => self.rejoin(node),
                 Some(_) => {}
             }
             context.restart(node, Duration::ZERO);
@@ -251,6 +373,7 @@ impl<M: Shape> Site<M> {
         let host = self.host(node);
         let has_record = host.directory.record.is_some();
         let path = match mishap {
+            Mishap::DrilledCopy => return self.put_back_drilled_copy(node, disk),
             Mishap::FileLost if has_record => {
                 host.directory.file = None;
                 Path::FileLost
@@ -265,7 +388,7 @@ impl<M: Shape> Site<M> {
             }
             Mishap::FileLost | Mishap::LogLost => return,
             Mishap::Emptied | Mishap::MountToggled => {
-                if !self.try_lose(node) {
+                if !(mishap == Mishap::Emptied && self.lose_early(node) || self.try_lose(node)) {
                     return;
                 }
                 // With fixed members, an emptied directory is an old copy that all peers notice.
@@ -280,9 +403,7 @@ impl<M: Shape> Site<M> {
                     (Mishap::MountToggled, None) => return host.unmounted = Some(removed),
                     (Mishap::MountToggled, Some(real)) => {
                         (host.directory, *disk) = real;
-                        let Directory { lacks_log, witnesses, differs, .. } = &host.directory;
-                        let is_intact = !lacks_log && !differs && witnesses.is_none();
-                        let found = host.directory.id().filter(|_| is_intact);
+                        let found = host.directory.id().filter(|_| host.directory.is_intact());
                         // It may have the same ID in a cluster that never had a majority.
                         let own = host.directory.record.as_ref().map(|record| record.identity.cluster);
                         let is_foreign = own.zip(self.cluster).is_some_and(|(own, cluster)| own != cluster);
@@ -330,6 +451,16 @@ impl<M: Shape> Site<M> {
         host.unmounted = None;
         self.limit.has_unnoticed_copy |= !is_harmless;
         self.hit(if is_harmless { Path::OldCopy } else { Path::UnnoticedCopy });
+    }
+
+    /// Returns true if no majority has an ID yet, so that any number of directories may be emptied, and notes
+    /// that this one is.
+    fn lose_early(&mut self, node: NodeId) -> bool {
+        let is_plain = self.hosts.iter().all(|host| host.unmounted.is_none() && !host.directory.lacks_log);
+        let is_early =
+            self.cluster.is_none() && !self.is_fixed && 2 * self.most_members <= self.used_hosts().len();
+        let id = self.host(node).claimed_id().filter(|_| is_early && is_plain);
+        id.map(|id| self.limit.lose_early(id)).is_some()
     }
 
     /// Returns true if the directory of a host may be lost, and notes that it is.

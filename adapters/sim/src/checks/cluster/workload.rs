@@ -1,17 +1,20 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
 use super::application::{GroupEvent, Link, Nothing, Shape};
-use super::host::{Directory, Host, Process, RESTART_STEPS};
+use super::harm::Roster;
+use super::host::{Directory, Heard, Host, Process, RESTART_STEPS};
 use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
+use super::past::{self, Drill};
 use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
-use crate::{Coverage, Disk, NodeView, SimRng};
+use crate::{Coverage, Disk, Health, NodeView, SimRng};
 use quorate::cluster::{
-    Cluster, Config, Configure, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss,
-    Message, NodeRecord, Problem, Record, Rejection, Removal, Request, Role, Settings, Start, Status, Stop,
+    Cluster, Config, Configure, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile,
+    Incarnation, Loss, Message, NodeRecord, Problem, Record, Rejection, Removal, Request, Role, Settings,
+    Start, Status, Stop,
 };
-use quorate::{Application, ClusterId, GroupId, Index, Instant, Machine, NodeId, replicated};
+use quorate::{Application, ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -45,10 +48,28 @@ crate::paths! {
         LogLost = "cluster: log lost",
         /// A host got a new address.
         Moved = "cluster: new address",
+        /// Two hosts exchanged their addresses.
+        Swapped = "cluster: addresses swapped",
+        /// Another cluster runs at the former address of a member.
+        OtherCluster = "cluster: address passed to another cluster",
+        /// The hosts began with two lists.
+        ListsDiffer = "cluster: lists differ",
+        /// A first voter gave up an attempt without a majority.
+        StartedOver = "cluster: bootstrap started over",
+        /// The run began with a full table, high IDs and many incarnations.
+        Aged = "cluster: old cluster",
+        /// A copy that had run elsewhere was started beside its original.
+        CopyBeside = "cluster: copy from a drill beside its original",
+        /// Such a copy took the place of its original.
+        CopyInPlace = "cluster: copy from a drill in the place of its original",
+        /// A copy that had not run was started beside its original.
+        Duplicate = "cluster: duplicate of a running node",
+        /// A removed node joined with its old directory.
+        Rejoined = "cluster: removed node rejoined",
         /// The table gave an ID to a node.
         Joined = "cluster: node joined",
         /// A node learned from a peer that it has lost data.
-        Outdated = "cluster: node stopped with outdated data",
+        Outdated = "cluster: node suspended with outdated data",
         /// A node gave up its data because of its digest.
         Differed = "cluster: node stopped with a differing digest",
         /// A node learned of its removal.
@@ -90,10 +111,10 @@ pub(crate) struct Guest<A: Application> {
 
 /// Hosts, their operator, and clients.
 pub struct Site<M: Shape> {
-    rng: SimRng,
+    pub(super) rng: SimRng,
     machine: M::Settings,
     commands: Rc<[<M::Guest as Application>::Command]>,
-    submitted: u64,
+    pub(super) submitted: u64,
     inspect: Option<Inspect<M::Guest>>,
     /// The first host that had applied an entry at the end of a step, and what `inspect` said of its state.
     states: BTreeMap<Index, (NodeId, (u64, String))>,
@@ -102,6 +123,19 @@ pub struct Site<M: Shape> {
     /// The cluster that has committed an entry.
     pub(super) cluster: Option<ClusterId>,
     given_ids: BTreeSet<(ClusterId, NodeId)>,
+    /// The greatest number of IDs that any cluster has given.
+    pub(super) most_members: usize,
+    /// The latest version that a node has shown.
+    pub(super) version: u8,
+    pub(super) health: Health,
+    /// The time since which all hosts in use are healthy. A duplicate is cut off when that changes.
+    connected_since: Option<Instant>,
+    pub(super) roster: Roster,
+    pub(super) drill: Drill,
+    /// The incarnations of each first voter before the run, if the cluster is old.
+    age: Option<u64>,
+    /// The two lists of a run in which they differ, until the operator has settled on one.
+    pub(super) lists: Vec<BTreeMap<NodeId, String>>,
     pub(super) limit: Limit,
     /// Set if the operator may exceed the limit: the host that keeps its data then.
     pub(super) keeper: Option<NodeId>,
@@ -115,7 +149,7 @@ pub struct Site<M: Shape> {
     /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
     pub(super) have_all_met: bool,
     critical_node: Option<NodeId>,
-    healed_at: Option<Instant>,
+    pub(super) healed_at: Option<Instant>,
     coverage: Coverage,
 }
 
@@ -136,7 +170,20 @@ impl<M: Shape<Guest = Nothing>> Site<M> {
 impl<M: Shape> Site<M> {
     /// The workload of a seed for an application. Its operator stays within the limit.
     pub(crate) fn with_guest(seed: u64, Guest { commands, inspect }: Guest<M::Guest>) -> Self {
-        Self { inspect: Some(inspect), ..Self::with_commands(seed, commands) }
+        let mut site = Self::with_commands(seed, commands);
+        site.acts.retain(|act| !act.needs_visitors());
+        Self { inspect: Some(inspect), ..site }
+    }
+
+    /// A site with the same cluster and application, and without hosts or an operator. It checks only that its
+    /// cluster serves in the end.
+    pub(super) fn sibling(&self) -> Self {
+        let mut site = Self::with_commands(0, Rc::clone(&self.commands));
+        site.limit.is_exceeded = true;
+        let chains = self.chains.iter().map(|_| History::default()).collect();
+        let (machine, cluster, submitted) = (self.machine.clone(), self.cluster, self.submitted);
+        let acts = Vec::new();
+        Self { machine, cluster, submitted, chains, acts, is_fixed: false, ..site }
     }
 
     fn with_commands(seed: u64, commands: Rc<[<M::Guest as Application>::Command]>) -> Self {
@@ -157,6 +204,14 @@ impl<M: Shape> Site<M> {
             chains: (0..groups).map(|_| History::default()).collect(),
             cluster: None,
             given_ids: BTreeSet::new(),
+            most_members: 0,
+            version: 0,
+            health: Health::default(),
+            connected_since: None,
+            roster: Roster::default(),
+            drill: Drill::default(),
+            age: None,
+            lists: Vec::new(),
             limit: Limit::default(),
             keeper: None,
             acts,
@@ -213,13 +268,23 @@ impl<M: Shape> Site<M> {
     }
 
     /// Checks a claim that holds only within the limit.
-    fn ensure_within_limit(
+    pub(super) fn ensure_within_limit(
         &self,
         holds: bool,
         invariant: &'static str,
         detail: impl FnOnce() -> String,
     ) -> Check {
         ensure(holds || self.limit.is_exceeded, invariant, detail)
+    }
+
+    /// Checks a claim that holds within the limit, while each node can tell a copy from its own future.
+    pub(super) fn ensure_unambiguous(
+        &self,
+        holds: bool,
+        invariant: &'static str,
+        detail: impl FnOnce() -> String,
+    ) -> Check {
+        self.ensure_within_limit(holds || self.limit.has_ambiguous_copy, invariant, detail)
     }
 
     fn on_group_event(
@@ -305,7 +370,43 @@ impl<M: Shape> Site<M> {
         })
     }
 
-    fn on_status(&mut self, status: &Status) {
+    fn on_status(&mut self, at: At, status: &Status) -> Check {
+        let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
+        for node in &status.nodes {
+            match (process.hears.get_mut(&node.row.id), node.is_live) {
+                (Some(Heard { until: None, .. }), true) | (None, false) => {}
+                (Some(Heard { until, .. }), false) => _ = until.get_or_insert(at.now),
+                (_, true) => _ = process.hears.insert(node.row.id, Heard { since: at.now, until: None }),
+            }
+        }
+        let lineage = directory.record.as_ref().map(|record| &record.lineage);
+        let admitted = std::mem::replace(&mut process.admitted, status.admitted.clone());
+        let new = status.admitted.iter().filter(|id| !admitted.contains(id));
+        for (id, recorded) in
+            new.map(|id| (*id, lineage.and_then(|it| it.remembered(*id)))).collect::<Vec<_>>()
+        {
+            self.check_recorded(at, id, recorded)?;
+        }
+        if status.member.map(|(cluster, _)| cluster) != self.cluster && self.cluster.is_some() {
+            return Ok(());
+        }
+        if status.version > self.version {
+            self.version = status.version;
+            let is_old = |host: &&Host| {
+                let is_member =
+                    |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
+                status.version == LATEST_VERSION
+                    && !host.has_run_latest
+                    && host.directory.is_intact()
+                    && host.directory.id().is_some_and(is_member)
+            };
+            let old = self.hosts.iter().find(is_old);
+            self.ensure_within_limit(
+                old.is_none(),
+                "the version rises only if all members can run it",
+                || format!("{old:?}"),
+            )?;
+        }
         self.limit.on_status(status);
         if status.disk == DiskState::Full {
             self.hit(Path::DiskFull);
@@ -313,21 +414,38 @@ impl<M: Shape> Site<M> {
         if status.nodes.iter().any(|node| node.row.removal == Some(Removal::Silent)) {
             self.hit(Path::SpareUsed);
         }
+        Ok(())
+    }
+
+    /// Checks that a node has durably recorded the incarnation of a peer that it begins to admit.
+    fn check_recorded(&self, at: At, id: NodeId, recorded: Option<Incarnation>) -> Check {
+        let peer = self.host_of(id).filter(|peer| {
+            // Otherwise the status may be about its previous incarnation.
+            let [peer, own] = [*peer, at.node].map(|node| &self.hosts[node_index(node)].process);
+            peer.is_incarnation_durable && peer.started_at < own.started_at
+        });
+        let record = peer.and_then(|peer| self.hosts[node_index(peer)].directory.record.as_ref());
+        let is_recorded = record.is_none_or(|record| Some(record.lineage.incarnation()) == recorded);
+        self.ensure_unambiguous(
+            recorded.is_some() && is_recorded,
+            "a peer is admitted only after it is recorded",
+            || format!("host {} admits {id}, and has stored {recorded:?}", at.node),
+        )
     }
 
     /// Acts like a driver, and checks that the node has a reason to stop.
     fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context<M>) -> Check {
         context.restart(at.node, Duration::from_millis(1));
+        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign) || !self.lists.is_empty();
         let host = &mut self.hosts[node_index(at.node)];
+        if host.own_config.is_some() {
+            // A visitor that would get an ID is switched off.
+            host.is_lost = true;
+            return Ok(());
+        }
+        host.directory.is_given_up |= matches!(stop, Stop::Lost(_));
         let (has_reason, path) = match &stop {
-            Stop::Restart(file) => {
-                host.new_file = Some(file.clone());
-                return if let IdentityFile::Member(identity) = file {
-                    self.on_id_given(at, identity)
-                } else {
-                    Ok(())
-                };
-            }
+            Stop::Restart(file) => return self.on_restart(at, file.clone(), context),
             Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
             Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
             Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
@@ -336,7 +454,13 @@ impl<M: Shape> Site<M> {
                 match rejection {
                     Rejection::TooOld(_) => (true, Some(Path::TooOld)),
                     Rejection::Removed | Rejection::UnknownAddress => {
-                        (host.is_dismissed || host.has_moved, None)
+                        let is_removed =
+                            host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
+                        let is_astray = host.directory.id().is_none() && has_visitors;
+                        (
+                            host.is_dismissed || host.has_moved || is_astray,
+                            is_removed.then_some(Path::Removed),
+                        )
                     }
                     // An empty host at a new address joins as a further member, until the operator tidies up.
                     Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
@@ -354,10 +478,45 @@ impl<M: Shape> Site<M> {
         })
     }
 
-    fn on_id_given(&mut self, at: At, identity: &Identity) -> Check {
+    /// Checks that a node may give up its directory, and get this file.
+    fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
+        let host = &mut self.hosts[node_index(at.node)];
+        host.new_file = Some(file.clone());
+        let (directory, rejoins) = (&host.directory, host.config.rejoins);
+        let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
+        let (had_id, removal) = (directory.id().is_some(), old.and_then(|id| self.roster.removed.get(&id)));
+        let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
+        self.ensure_unambiguous(
+            old.is_none() || removal.is_some(),
+            "a healthy member keeps its data",
+            || format!("host {} gives up {old:?} for {file:?}", at.node),
+        )?;
+        self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
+            format!("host {} returns with {file:?}", at.node)
+        })?;
+        match &file {
+            IdentityFile::Member(identity) => {
+                is_dismissed.then(|| self.hit(Path::Rejoined));
+                self.on_id_given(at, identity, context)
+            }
+            IdentityFile::Empty { .. } => {
+                had_id.then(|| self.hit(Path::StartedOver));
+                Ok(())
+            }
+        }
+    }
+
+    fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
+        // A new node cannot tell a copy from an original that it has never met.
+        self.dismiss_visitors(context);
+        if self.cluster.is_none() && self.healed_at.is_none() {
+            self.disturb_bootstrap(context);
+        }
         self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
         self.critical_node = Some(at.node);
         let is_new = self.given_ids.insert((identity.cluster, identity.id));
+        let members = self.given_ids.iter().filter(|(cluster, _)| *cluster == identity.cluster).count();
+        self.most_members = self.most_members.max(members);
         self.ensure_within_limit(is_new, "no ID is given to two directories", || {
             format!("host {} gets {} again", at.node, identity.id)
         })
@@ -418,27 +577,43 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         let first = if self.acts.is_empty() { nodes } else { first };
         let address = |node: NodeId| format!("host{}", node.get());
         let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
-        let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(4) == 0 && !self.acts.is_empty());
+        let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(3) == 0 && !self.acts.is_empty());
         let (groups, replace_after) =
-            (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 1, 600])));
+            (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 3, 600])));
+        self.age =
+            (is_explicit && self.inspect.is_none() && rng.below(3) > 0).then(|| rng.choose(&[3, 250, 1000]));
+        let first_id = |node: NodeId| {
+            if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
+        };
+        let founders: BTreeMap<_, _> = first.iter().map(|node| (first_id(*node), address(*node))).collect();
         for &id in nodes {
             let start = Start::Listed { id, nodes: listed.clone() };
             let mut host = Host::new(Config { groups, replace_after, ..Config::new(address(id), start) });
             host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
+            host.config.rejoins = !self.acts.is_empty() && rng.below(4) == 0;
             if self.is_fixed {
                 host.route = id;
             }
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
-                let identity = Identity::first(ClusterId::new(1), id, &listed, groups, LATEST_VERSION - 1);
-                self.given_ids.insert((identity.cluster, id));
+                let identity =
+                    Identity::first(ClusterId::new(1), first_id(id), &founders, groups, LATEST_VERSION - 1);
+                self.given_ids.insert((identity.cluster, identity.id));
                 host.directory.file = is_explicit.then_some(IdentityFile::Member(identity));
             }
             self.hosts.push(host);
         }
-        self.limit = Limit::new(first);
+        (self.limit, self.most_members) =
+            (Limit::new(&Vec::from_iter(founders.into_keys())), if is_explicit { usize::MAX / 2 } else { 0 });
         self.keeper =
             (rng.below(6) == 0 && !self.is_fixed && self.inspect.is_none()).then(|| rng.choose(first));
+        if !is_explicit && self.acts.contains(&Act::Relist) && rng.below(2) == 0 {
+            self.list_twice(listed);
+        }
+        if self.age.is_some() {
+            self.roster.dismissed.extend(past::removed_ids());
+            self.hit(Path::Aged);
+        }
     }
 
     fn on_clients_start(&mut self, context: &mut Context<M>) {
@@ -477,32 +652,59 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     fn prepare_start(&mut self, at: At, settings: &mut Settings<M>, disk: &mut Disk) -> bool {
         let host = self.host(at.node);
         // The directory of a host that is out of use belongs to a removed node, and is emptied.
-        if !host.is_in_use {
-            (host.directory, *disk) = Default::default();
+        if host.is_free() {
+            (host.directory, *disk, host.is_lost, host.new_file) = Default::default();
         }
+        if let Some(next) = host.next_directory.take() {
+            (host.directory, *disk) = next;
+        }
+        host.has_run_latest |= host.config.node.version == LATEST_VERSION;
         if let Some(file) = host.new_file.take() {
             self.store_identity(at.node, file, disk);
         }
         if let Some(mishap) = self.host(at.node).mishap.take() {
-            self.host(at.node).is_lost = false;
+            (self.host(at.node).is_lost, self.host(at.node).has_had_mishap) = (false, true);
             self.inflict(at.node, mishap, disk);
         }
         let host = &self.hosts[node_index(at.node)];
         *settings = self.settings_of(host);
+        if let Some(starts) = self.age.filter(|_| at.now == Instant::default()) {
+            past::age(settings, starts, disk);
+        }
         host.should_run()
     }
 
+    fn on_restored(&mut self, at: At, machine: &Cluster<M>) -> Check {
+        let Host { process, directory, .. } = self.host(at.node);
+        (process.started_at, process.is_member) = (at.now, machine.machine().is_some());
+        ensure(!process.is_member || !directory.is_given_up, "a known loss outlasts a restart", || {
+            format!("host {} starts as {:?}", at.node, machine.status().member)
+        })
+    }
+
+    fn on_health(&mut self, health: &Health) {
+        self.health.clone_from(health);
+        if health.connected_since(&self.used_hosts()).is_none_or(|since| Some(since) != self.connected_since)
+        {
+            self.hosts.iter_mut().for_each(|host| host.is_name_stale |= host.is_duplicate);
+        }
+        self.connected_since = health.connected_since(&self.used_hosts());
+    }
+
     fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
+        let Some(copy) = self.take_copy(node, copy) else { return };
         let host = &mut self.hosts[node_index(node)];
-        if let Some(record) = &host.directory.record {
+        if let Some(record) = host.directory.record.as_ref().filter(|_| !host.directory.is_foreign) {
             let was_alone = self.limit.may_be_only_voter(record.identity.id);
             host.backup = Some((Directory { was_alone, ..host.directory.clone() }, copy));
         }
     }
 
     fn recipient(&self, from: NodeId, route: NodeId) -> Option<NodeId> {
-        let is_dialled = self.hosts[node_index(from)].process.dialled.contains(&route);
-        self.hosts.iter().position(|host| is_dialled && host.route == route).map(node_id)
+        let from = &self.hosts[node_index(from)];
+        let is_dialled = from.process.dialled.contains(&route) && !(from.is_duplicate && from.is_name_stale);
+        let is_there = |host: &Host| host.route == route && !host.is_name_stale && !host.is_free();
+        self.hosts.iter().position(|host| is_dialled && is_there(host)).map(node_id)
     }
 
     fn route(&self, node: NodeId) -> NodeId {
@@ -510,15 +712,22 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &<Cluster<M> as Machine>::Message<'_>) -> Check {
-        if matches!(message, Message::Greeting(_)) {
-            return Ok(());
-        }
-        let (host, peer) = (&self.hosts[node_index(at.node)], &self.hosts[node_index(to)].directory);
+        let host = &self.hosts[node_index(at.node)];
         ensure(
-            host.process.is_incarnation_durable,
+            host.process.is_incarnation_durable || !host.process.is_member,
             "a node takes part only in a durable incarnation",
             || format!("host {} sends {message:?}", at.node),
         )?;
+        match message {
+            Message::Greeting(_) => return Ok(()),
+            _ if host.directory.is_foreign => return Ok(()),
+            Message::Table {
+                message: replicated::Message::Raft(raft::Message::AppendEntries { prev_log, entries, .. }),
+                ..
+            } => self.on_table_entries(at, prev_log.index, entries),
+            _ => {}
+        }
+        let (host, peer) = (&self.hosts[node_index(at.node)], &self.hosts[node_index(to)].directory);
         let witnesses = host.directory.witnesses.as_ref().filter(|_| peer.witnesses.is_none());
         let is_known = witnesses.zip(peer.id()).is_some_and(|(witnesses, peer)| witnesses.contains(&peer));
         self.ensure_within_limit(!is_known, "no ID votes or acknowledges after it has lost data", || {
@@ -527,6 +736,20 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn on_record(&mut self, at: At, record: &<Cluster<M> as Machine>::Record<'_>) -> Check {
+        match record {
+            _ if self.host(at.node).directory.is_foreign => {}
+            Record::Table(raft::Record::Append { after, entries, .. }) => {
+                self.on_table_entries(at, *after, entries)
+            }
+            Record::Table(raft::Record::Checkpoint { snapshot, entries, .. }) => {
+                self.on_table_entries(
+                    at,
+                    snapshot.map(|it| it.last_included.index).unwrap_or_default(),
+                    entries,
+                );
+            }
+            _ => {}
+        }
         let record = if let Record::Node(record) = record { Some((*record).clone()) } else { None };
         self.host(at.node).process.unsynced.push_back(record);
         Ok(())
@@ -553,7 +776,9 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         event: <Cluster<M> as Machine>::Event<'_>,
         context: &mut Context<M>,
     ) -> Check {
+        let is_foreign = self.host(at.node).directory.is_foreign;
         match event {
+            Event::Machine(_) | Event::Status(_) | Event::Problem(_) if is_foreign => {}
             Event::Machine(event) => {
                 let (group, event) = M::split(event);
                 return self.on_group_event(at, group, event, context);
@@ -564,7 +789,14 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             Event::Identity(identity) if context.rng.below(4) > 0 => {
                 self.host(at.node).directory.file = Some(IdentityFile::Member(identity.clone()));
             }
-            Event::Status(status) => self.on_status(status),
+            Event::Status(status) => return self.on_status(at, status),
+            Event::Problem(problem @ Problem::AwaitsId(Loss::Outdated { .. })) => {
+                self.hit(Path::Outdated);
+                let is_intact = self.host(at.node).directory.is_intact();
+                return self.ensure_unambiguous(!is_intact, "a healthy member keeps its vote", || {
+                    problem.to_string()
+                });
+            }
             Event::Problem(problem @ Problem::Diverged(_)) => {
                 return self.ensure_within_limit(false, "there is one history", || problem.to_string());
             }
@@ -579,22 +811,37 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn after_step(&mut self, at: At, machine: &Cluster<M>) -> Check {
-        machine.machine().map_or(Ok(()), |machine| self.inspect_guest(at.node, machine))?;
-        let mut replicas = machine.machine().into_iter().flat_map(M::replicas);
-        let has_committed = replicas.any(|replica| replica.status().commit > Index::default());
-        let Some((cluster, _)) = machine.status().member.filter(|_| has_committed) else { return Ok(()) };
+        let (Some(groups), Some((cluster, _))) = (machine.machine(), machine.status().member) else {
+            return Ok(());
+        };
+        let directory = &mut self.hosts[node_index(at.node)].directory;
+        if directory.is_foreign {
+            return Ok(());
+        }
+        for (group, replica) in groups.replicas().enumerate() {
+            let (last, members) = directory.logs.entry(group).or_default();
+            *last = replica.status().last;
+            replica.members().clone_into(members);
+        }
+        self.inspect_guest(at.node, groups)?;
+        if groups.replicas().all(|replica| replica.status().commit == Index::default()) {
+            return Ok(());
+        }
         let first = *self.cluster.get_or_insert(cluster);
         ensure(first == cluster, "at most one cluster commits", || {
             format!("host {} commits in {cluster:?}, after {first:?}", at.node)
-        })
+        })?;
+        Ok(())
     }
 
     fn take_critical_node(&mut self) -> Option<NodeId> {
         self.critical_node.take()
     }
 
-    fn on_heal(&mut self, now: Instant, _: &[NodeId], _: &mut Context<M>) {
+    fn on_heal(&mut self, now: Instant, _: &[NodeId], context: &mut Context<M>) {
         self.healed_at = Some(now);
+        self.dismiss_visitors(context);
+        self.settle_on_one_list(context);
         for host in &mut self.hosts {
             (host.mishap, host.process.miscomputes) = (None, false);
             host.served.clear();

@@ -1,0 +1,137 @@
+//! Checks that a healthy member keeps its data, its vote and its place, unless the operator has asked otherwise.
+
+use super::application::Shape;
+use super::host::Host;
+use super::workload::Site;
+use crate::world::driver::{node_id, node_index};
+use crate::world::workload::{At, Check};
+use quorate::cluster::{Command, NodeState, Proposal, Removal, Role, Status};
+use quorate::raft::{Content, Entry, Member, MemberRole};
+use quorate::replicated::{LogOperation, StampedOperation};
+use quorate::{Batch, Index, Instant, NodeId, Term};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The silence after which a node that joins loses its place.
+pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// A status may be this much later than the look at the peers that it shows.
+const STATUS_DELAY: Duration = Duration::from_millis(600);
+
+/// What the operator has asked for, and what the tables and the groups have shown so far.
+#[derive(Debug, Default)]
+pub(super) struct Roster {
+    /// IDs that the operator wants removed, and those that it wants without a vote.
+    pub(super) dismissed: BTreeSet<NodeId>,
+    pub(super) demoted: BTreeSet<NodeId>,
+    /// IDs that a table has shown as voters with all data.
+    voters: BTreeSet<NodeId>,
+    /// The IDs that each one was to replace.
+    replaces: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    pub(super) removed: BTreeMap<NodeId, Removal>,
+    /// Voters that a table has shown as gone from all groups, or has forgotten.
+    gone: BTreeSet<NodeId>,
+    /// The latest entry at each index of the table's log.
+    entries: BTreeMap<Index, (Term, Vec<Threat>)>,
+    /// The latest members that a replica has applied, for each group.
+    pub(super) groups: BTreeMap<usize, (Index, Vec<Member>)>,
+}
+
+/// A proposal that would remove a member, and what speaks against that when the leader appends it.
+#[derive(Debug)]
+struct Threat {
+    id: NodeId,
+    removal: Removal,
+    objection: Option<String>,
+}
+
+pub(super) fn votes(member: &&Member) -> bool {
+    member.role.is_member() && member.role != MemberRole::Learner
+}
+
+impl<M: Shape> Site<M> {
+    /// Judges the entries of the table that appear for the first time, which is on their leader.
+    pub(super) fn on_table_entries(
+        &mut self,
+        at: At,
+        after: Index,
+        entries: &Batch<'_, Entry<StampedOperation<Proposal>>>,
+    ) {
+        let mut index = after;
+        entries.for_each(|Entry { term, content }| {
+            index = index.next();
+            if self.roster.entries.get(&index).is_some_and(|(known, _)| known >= term) {
+                return;
+            }
+            let threats = match content {
+                Content::Command(StampedOperation {
+                    operation: LogOperation::Apply { command: Some(proposal), .. },
+                    ..
+                }) => self.threats(at, &proposal.command),
+                _ => Vec::new(),
+            };
+            self.roster.entries.insert(index, (*term, threats));
+        });
+    }
+
+    fn threats(&self, at: At, command: &Command) -> Vec<Threat> {
+        let leader = &self.hosts[node_index(at.node)];
+        let replaced = |id| self.roster.replaces.get(&id).into_iter().flatten().copied();
+        let threat = |id, removal, silence: Duration| {
+            let heard_at = leader.process.hears.get(&id).map(|heard| heard.until.unwrap_or(at.now));
+            let is_early = heard_at.is_some_and(|heard_at| at.now.since(heard_at) + STATUS_DELAY < silence);
+            let objection = match self.is_reachable(at, id) {
+                true => Some(format!("it was healthy when host {} proposed that at {:?}", at.node, at.now)),
+                false => is_early.then(|| format!("host {} had heard it at {heard_at:?}", at.node)),
+            };
+            Threat { id, removal, objection }
+        };
+        match *command {
+            Command::Replace(_, id, removal @ Removal::Silent) => {
+                vec![threat(id, removal, leader.config.replace_after)]
+            }
+            Command::Remove(id, removal @ Removal::Withdrawn) => {
+                let is_predecessor_back = replaced(id).any(|old| leader.hears_since(old).is_some());
+                vec![threat(id, removal, if is_predecessor_back { Duration::ZERO } else { JOIN_TIMEOUT })]
+            }
+            Command::Activate(id) => {
+                replaced(id).map(|id| threat(id, Removal::Replaced, Duration::ZERO)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns true if a host has long had a healthy path to the intact node with an ID, directly or over a peer.
+    fn is_reachable(&self, at: At, id: NodeId) -> bool {
+        let since =
+            Instant::from_micros(at.now.as_micros().saturating_sub(self.handshake_time().as_micros() as u64));
+        let finds = |from: NodeId, to: NodeId| {
+            let [one, other] = [from, to].map(|node| &self.hosts[node_index(node)]);
+            // A node that has moved is found only by hearsay, and an old copy knows only old addresses.
+            let is_known = !one.has_moved && !other.has_moved
+                || other.directory.id().and_then(|id| one.hears_since(id)).is_some_and(|heard| heard < since);
+            let is_connected = self.health.connected_since(&[from, to]).is_some_and(|at| at < since);
+            from == to || is_connected && is_known && self.is_intact(one) && self.is_intact(other)
+        };
+        let mut peers = (0..self.hosts.len()).map(node_id);
+        self.host_of(id).is_some_and(|host| peers.any(|peer| finds(at.node, peer) && finds(peer, host)))
+    }
+
+    /// The time within which two healthy nodes admit each other, and tell a third one.
+    pub(super) fn handshake_time(&self) -> Duration {
+        Duration::from_secs(1) + 8 * Duration::from_micros(self.health.round_trip.max + self.health.sync.max)
+    }
+
+    /// The host that has all data of an ID, and can run them.
+    pub(super) fn host_of(&self, id: NodeId) -> Option<NodeId> {
+        self.hosts
+            .iter()
+            .position(|host| host.directory.id() == Some(id) && self.is_intact(host))
+            .map(node_id)
+    }
+
+    fn is_intact(&self, host: &Host) -> bool {
+        let is_current = self.is_fixed || host.config.node.version >= self.version;
+        let is_here = host.directory.cluster() == self.cluster && host.new_file.is_none();
+        host.should_run() && host.directory.is_intact() && is_here && is_current && !host.is_name_stale
+    }
+}
