@@ -14,6 +14,7 @@ mod limit;
 mod liveness;
 mod operator;
 mod past;
+mod service;
 mod workload;
 
 pub(crate) use application::vary_snapshots;

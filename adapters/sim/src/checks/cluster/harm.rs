@@ -134,4 +134,64 @@ impl<M: Shape> Site<M> {
         let is_here = host.directory.cluster() == self.cluster && host.new_file.is_none();
         host.should_run() && host.directory.is_intact() && is_here && is_current && !host.is_name_stale
     }
+
+    /// Checks each removal that a table shows for the first time, and each node that it shows as gone.
+    pub(super) fn check_table(&mut self, status: &Status) -> Check {
+        for row in status.nodes.iter().map(|node| &node.row) {
+            let roster = &mut self.roster;
+            roster.voters.extend((row.role == Role::Voter && row.joining.is_none()).then_some(row.id));
+            roster.replaces.entry(row.id).or_default().extend(&row.replaces);
+            let Some(removal) = row.removal.filter(|_| !roster.removed.contains_key(&row.id)) else {
+                continue;
+            };
+            roster.removed.insert(row.id, removal);
+            let threats = roster.entries.values().flat_map(|(_, threats)| threats);
+            let threats = threats.filter(|threat| (threat.id, threat.removal) == (row.id, removal));
+            let objection = match removal {
+                _ if roster.dismissed.contains(&row.id) => None,
+                Removal::Requested => Some("nobody has asked for that".into()),
+                _ => threats.map(|threat| threat.objection.clone()).min().flatten(),
+            };
+            self.ensure_unambiguous(objection.is_none(), "a healthy member keeps its place", || {
+                format!("{} was removed as {removal:?}, but {}", row.id, objection.unwrap_or_default())
+            })?;
+        }
+        let last = status.nodes.last().map(|node| node.row.id).unwrap_or_default();
+        let is_gone = |id| {
+            let node = status.nodes.iter().find(|node| node.row.id == id);
+            node.map_or(id < last, |node| node.state == NodeState::Removed)
+        };
+        self.roster.gone.extend(self.roster.voters.iter().filter(|id| is_gone(**id)));
+        Ok(())
+    }
+
+    /// Checks the members of the replicas on a host.
+    pub(super) fn check_groups(&mut self, at: At, machine: &M) -> Check {
+        for (group, replica) in machine.replicas().enumerate() {
+            let Roster { voters, demoted, removed, gone, groups, .. } = &mut self.roster;
+            let (applied, members) = groups.entry(group).or_default();
+            if replica.applied() > *applied {
+                (*applied, *members) = (replica.applied(), replica.applied_members().to_vec());
+            }
+            let is_wrong = |member: &&Member| match member.role {
+                MemberRole::Incoming => !voters.contains(&member.id),
+                MemberRole::Outgoing => !removed.contains_key(&member.id),
+                MemberRole::Demoting => !demoted.contains(&member.id),
+                _ => false,
+            };
+            let wrong = replica.members().iter().find(is_wrong);
+            let needed = members.iter().filter(votes).find(|member| gone.contains(&member.id)).copied();
+            self.ensure_within_limit(
+                wrong.is_none(),
+                "a vote is given and taken only as the table says",
+                || format!("host {} has {wrong:?} in group {group}", at.node),
+            )?;
+            self.ensure_within_limit(
+                needed.is_none(),
+                "a node is cut off only after it has left all groups",
+                || format!("group {group} has {needed:?}"),
+            )?;
+        }
+        Ok(())
+    }
 }

@@ -6,6 +6,7 @@ use super::host::{Directory, Heard, Host, Process, RESTART_STEPS};
 use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
+use super::service::{PROBE_INTERVAL, Service};
 use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use crate::{Coverage, Disk, Health, NodeView, SimRng};
@@ -24,6 +25,7 @@ pub(super) type Context<M> = WorkloadContext<Cluster<M>>;
 
 const CLIENT_TIMER: u64 = 0;
 const OPERATOR_TIMER: u64 = 1;
+const PROBE_TIMER: u64 = 2;
 /// Replicas compare their states after every so many commands.
 const DIGEST_INTERVAL: u64 = 4;
 
@@ -131,6 +133,7 @@ pub struct Site<M: Shape> {
     /// The time since which all hosts in use are healthy. A duplicate is cut off when that changes.
     connected_since: Option<Instant>,
     pub(super) roster: Roster,
+    pub(super) services: Vec<Service>,
     pub(super) drill: Drill,
     /// The incarnations of each first voter before the run, if the cluster is old.
     age: Option<u64>,
@@ -172,7 +175,7 @@ impl<M: Shape> Site<M> {
     pub(crate) fn with_guest(seed: u64, Guest { commands, inspect }: Guest<M::Guest>) -> Self {
         let mut site = Self::with_commands(seed, commands);
         site.acts.retain(|act| !act.needs_visitors());
-        Self { inspect: Some(inspect), ..site }
+        Self { inspect: Some(inspect), services: Vec::new(), ..site }
     }
 
     /// A site with the same cluster and application, and without hosts or an operator. It checks only that its
@@ -182,8 +185,8 @@ impl<M: Shape> Site<M> {
         site.limit.is_exceeded = true;
         let chains = self.chains.iter().map(|_| History::default()).collect();
         let (machine, cluster, submitted) = (self.machine.clone(), self.cluster, self.submitted);
-        let acts = Vec::new();
-        Self { machine, cluster, submitted, chains, acts, is_fixed: false, ..site }
+        let (acts, services) = (Vec::new(), Vec::new());
+        Self { machine, cluster, submitted, chains, acts, services, is_fixed: false, ..site }
     }
 
     fn with_commands(seed: u64, commands: Rc<[<M::Guest as Application>::Command]>) -> Self {
@@ -209,6 +212,7 @@ impl<M: Shape> Site<M> {
             health: Health::default(),
             connected_since: None,
             roster: Roster::default(),
+            services: (0..groups).map(|_| Service::new()).collect(),
             drill: Drill::default(),
             age: None,
             lists: Vec::new(),
@@ -344,6 +348,7 @@ impl<M: Shape> Site<M> {
                     history.acknowledged = link;
                 }
                 self.host(at.node).served.insert(group);
+                self.services.get_mut(group.get() as usize).into_iter().for_each(|it| it.on_write(at.now));
                 self.ensure_within_limit(
                     link.count > seen.count && link.index > seen.index,
                     "replies are linearizable, and their tokens rise",
@@ -414,7 +419,7 @@ impl<M: Shape> Site<M> {
         if status.nodes.iter().any(|node| node.row.removal == Some(Removal::Silent)) {
             self.hit(Path::SpareUsed);
         }
-        Ok(())
+        self.check_table(status)
     }
 
     /// Checks that a node has durably recorded the incarnation of a peer that it begins to admit.
@@ -618,6 +623,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
 
     fn on_clients_start(&mut self, context: &mut Context<M>) {
         context.set_timer(Duration::ZERO, CLIENT_TIMER);
+        context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
         let delay = context.rng.choose(&[20_000, 1_500_000]);
         let delay = Duration::from_micros(context.rng.below(delay));
         if !self.acts.is_empty() {
@@ -626,6 +632,10 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<M>) -> Check {
+        if timer == PROBE_TIMER {
+            context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
+            return self.check_service(now, context);
+        }
         if self.healed_at.is_some() {
             return Ok(());
         }
@@ -684,6 +694,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
 
     fn on_health(&mut self, health: &Health) {
         self.health.clone_from(health);
+        self.services.iter_mut().for_each(|service| service.availability.on_health(health));
         if health.connected_since(&self.used_hosts()).is_none_or(|since| Some(since) != self.connected_since)
         {
             self.hosts.iter_mut().for_each(|host| host.is_name_stale |= host.is_duplicate);
@@ -822,6 +833,10 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             let (last, members) = directory.logs.entry(group).or_default();
             *last = replica.status().last;
             replica.members().clone_into(members);
+            let service = self.services.get_mut(group);
+            service
+                .into_iter()
+                .for_each(|it| it.availability.on_election_timeout(replica.election_timeout()));
         }
         self.inspect_guest(at.node, groups)?;
         if groups.replicas().all(|replica| replica.status().commit == Index::default()) {
@@ -831,7 +846,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         ensure(first == cluster, "at most one cluster commits", || {
             format!("host {} commits in {cluster:?}, after {first:?}", at.node)
         })?;
-        Ok(())
+        self.check_groups(at, groups)
     }
 
     fn take_critical_node(&mut self) -> Option<NodeId> {

@@ -1,0 +1,98 @@
+//! Checks that a healthy majority serves.
+
+use super::application::Shape;
+use super::harm::votes;
+use super::host::Host;
+use super::workload::{Context, Site};
+use crate::Availability;
+use crate::world::driver::node_index;
+use crate::world::workload::Check;
+use quorate::raft::{Member, MemberRole};
+use quorate::{GroupId, Instant, NodeId};
+use std::time::Duration;
+
+/// The time between two checks. A group without a write for twice as long gets one through each host.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
+/// The time for which a leader waits for acknowledgements, and that of the handshakes and the probes.
+const ALLOWANCE: Duration = Duration::from_secs(4);
+/// Stands for a voter that no host has intact.
+const NO_HOST: NodeId = NodeId::new(64);
+
+/// The writes to one group.
+#[derive(Debug)]
+pub(super) struct Service {
+    pub(super) availability: Availability,
+    last_write_at: Instant,
+    /// The hosts of each set of voters that may be in force.
+    quorums: Vec<Vec<NodeId>>,
+}
+
+impl Service {
+    pub(super) fn new() -> Self {
+        Self {
+            availability: Availability::new(ALLOWANCE),
+            last_write_at: Instant::default(),
+            quorums: Vec::new(),
+        }
+    }
+
+    pub(super) fn on_write(&mut self, now: Instant) {
+        self.last_write_at = now;
+        self.availability.on_write(now);
+    }
+}
+
+impl<M: Shape> Site<M> {
+    pub(super) fn check_service(&mut self, now: Instant, context: &mut Context<M>) -> Check {
+        let used = self.used_hosts();
+        for group in 0..self.services.len() {
+            let mut quorums = self.quorums(group);
+            if self.limit.has_ambiguous_copy {
+                // The accused go on once they all hear the claim.
+                quorums.push(used.clone());
+            }
+            let is_promised = !self.limit.is_exceeded && (!self.is_fixed || self.have_all_met);
+            let service = &mut self.services[group];
+            if service.quorums != quorums || quorums.is_empty() || !is_promised {
+                service.quorums = quorums;
+                service.availability.on_write(now);
+            }
+            service.availability.check(now, &Vec::from_iter(service.quorums.iter().map(Vec::as_slice)))?;
+            if now.since(service.last_write_at) > 2 * PROBE_INTERVAL && self.cluster.is_some() {
+                used.iter().for_each(|node| self.submit_command(*node, GroupId::new(group as u64), context));
+            }
+        }
+        Ok(())
+    }
+
+    /// The hosts of the committed voters of a group, and of those in any log that goes further.
+    fn quorums(&self, group: usize) -> Vec<Vec<NodeId>> {
+        let Some((applied, committed)) = self.roster.groups.get(&group).filter(|_| self.cluster.is_some())
+        else {
+            return Vec::new();
+        };
+        let logs = self.hosts.iter().filter_map(|host| host.directory.logs.get(&group));
+        let pending = logs.filter(|(last, _)| last > applied).map(|(_, members)| members);
+        let host = |member: &Member| self.host_of(member.id).filter(|host| self.is_located(*host));
+        let mut quorums = Vec::new();
+        for members in pending.chain([committed]).filter(|members| !members.is_empty()) {
+            for absent in [&[MemberRole::Incoming][..], &[MemberRole::Outgoing, MemberRole::Demoting]] {
+                let voters = members.iter().filter(votes).filter(|member| !absent.contains(&member.role));
+                quorums.push(voters.map(|voter| host(voter).unwrap_or(NO_HOST)).collect());
+            }
+        }
+        quorums.sort();
+        quorums.dedup();
+        quorums
+    }
+
+    /// Returns true unless a host has moved, and some other one may not know where.
+    fn is_located(&self, node: NodeId) -> bool {
+        let host = &self.hosts[node_index(node)];
+        let knows = |other: &Host| {
+            let contacts = other.directory.record.as_ref().map(|record| &record.identity.contacts);
+            other.route == host.route || contacts.is_some_and(|it| it.contains(&host.config.node.address))
+        };
+        !host.has_moved || self.hosts.iter().filter(|other| other.is_in_use).all(knows)
+    }
+}
