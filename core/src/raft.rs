@@ -18,15 +18,16 @@
 //!  Follower ----------> PreCandidate ------> Candidate --------------> Leader
 //!     ^                      |                   |                       |
 //!     +----------------------+-------------------+-----------------------+
-//!         message from the leader of the term,       a later term, or no
-//!         or with a later term                       contact to a quorum
+//!         message from the leader of the term,       a later term, or it
+//!         or with a later term                       cannot commit
 //! ```
 //!
 //! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
 //! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `restore` for restarts,
-//! `divergence`, `heartbeat`, and `timing` for timeouts. Every majority decision goes through [`Quorum`].
+//! `divergence`, `heartbeat`, `timing` for timeouts, and `stall` for a leader that cannot commit. Every majority
+//! decision goes through [`Quorum`].
 //!
 //! **Not included**: leader leases.
 
@@ -51,10 +52,11 @@ mod replication;
 mod restore;
 mod role;
 mod snapshot;
+mod stall;
 mod timing;
 mod transfer;
 
-pub use crate::groups::{Member, MemberRole, WantedMember, WantedRole};
+pub use crate::groups::{Member, MemberRole, Stall, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
 pub(crate) use member::TooManyMembers;
 pub use member::{ChangeRefusal, LoggedChange, MembershipChange};
@@ -80,6 +82,7 @@ pub use quiescence::QuiescentState;
 use read::Reads;
 use role::{Candidate, Follower, RoleState};
 use snapshot::{IncomingSnapshot, OutgoingChunk, PendingLoad};
+use stall::Stalls;
 use timing::Timing;
 
 /// One node of a Raft cluster.
@@ -144,6 +147,7 @@ pub struct Raft<C: Command, S: Space> {
     state: RoleState<S>,
     election_timer: ElectionTimer,
     timing: Timing,
+    stalls: Stalls,
     /// Since its last leader, this node has postponed its own election for a pre-candidate.
     has_yielded: bool,
     /// Since its last leader or election timeout, this node has refused a candidate whose log is older.

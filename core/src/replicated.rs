@@ -210,6 +210,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.election_timeout()
     }
 
+    /// The reason why this node cannot commit commands, as far as it knows: see [`Raft::stall`].
+    pub fn stall(&self) -> Option<raft::Stall> {
+        self.raft.stall()
+    }
+
     /// The last entry of the log of this node, whether it is committed or not.
     pub const fn last_entry(&self) -> Position {
         self.raft.last_entry()

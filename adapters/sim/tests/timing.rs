@@ -2,7 +2,8 @@
 
 use quorate::codec::{self, BufferFull, ByteCounter, Malformed, Sink};
 use quorate::lock_manager::Mode;
-use quorate::raft::{Config, Role, Status};
+use quorate::multi_raft::GroupMachine as _;
+use quorate::raft::{Config, Role, Stall, Status};
 use quorate::space::Heap;
 use quorate::transaction::{self, TransactionManager, Transactional};
 use quorate::{
@@ -20,7 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Round trips and syncs, in milliseconds.
 const CONDITIONS: [(u64, u64); 4] = [(1, 1), (300, 1), (800, 1), (1, 350)];
 
-type Space = Heap<3, 256>;
+type Space = Heap<5, 256>;
 type OneGroup = Replicated<Values, Space>;
 type ManyGroups = TransactionManager<Values, Space>;
 
@@ -81,6 +82,7 @@ impl Transactional for Values {
 trait Node: DurableMachine + 'static {
     fn settings(group: replicated::Settings<Space>) -> Self::Settings;
     fn groups(&self) -> Vec<(Status, Duration)>;
+    fn stall(&self) -> Option<Stall>;
     fn write(group: u64, value: String) -> Self::Request;
     fn is_success(outcome: &Self::Outcome) -> bool;
 }
@@ -91,6 +93,9 @@ impl Node for OneGroup {
     }
     fn groups(&self) -> Vec<(Status, Duration)> {
         vec![(self.status(), self.election_timeout())]
+    }
+    fn stall(&self) -> Option<Stall> {
+        self.stall()
     }
     fn write(_: u64, value: String) -> Self::Request {
         replicated::Request::Command(value)
@@ -106,6 +111,9 @@ impl Node for ManyGroups {
     }
     fn groups(&self) -> Vec<(Status, Duration)> {
         self.groups().iter().map(|(_, group)| (group.status(), group.election_timeout())).collect()
+    }
+    fn stall(&self) -> Option<Stall> {
+        self.groups().get(GroupId::new(0))?.stall()
     }
     fn write(group: u64, command: String) -> Self::Request {
         transaction::Request::Command { group: GroupId::new(group % GROUPS), command }
@@ -170,8 +178,12 @@ fn narrow_link(round_trip_millis: u64) -> Faults {
 
 /// A cluster whose groups have found their leaders, the preferred ones if they have any.
 fn start<M: Node>(seed: u64, faults: Faults) -> Cluster<M> {
-    let mut cluster = Script::with(seed, NODES.len(), faults, Observer::default());
-    cluster.run_until(30 * SECOND, |cluster| has_leaders(cluster, &NODES));
+    start_with(seed, faults, &NODES)
+}
+
+fn start_with<M: Node>(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster<M> {
+    let mut cluster = Script::with(seed, nodes.len(), faults, Observer::default());
+    cluster.run_until(30 * SECOND, |cluster| has_leaders(cluster, nodes));
     cluster.run_for(15 * SECOND);
     cluster
 }
@@ -379,7 +391,9 @@ fn snapshot_crosses_a_slow_link_once() {
         cluster
             .run_until(10 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 500_000);
         let sent_bytes = cluster.workload().sent_bytes - before;
-        assert!(sent_bytes < 600_000, "{condition:?}: {sent_bytes} bytes");
+        // The simulated disk damages a chunk now and then, and the snapshot is then sent again.
+        let transfers = 1 + cluster.machine(follower).counters().damaged_snapshots as usize;
+        assert!(sent_bytes < transfers * 600_000, "{condition:?}: {sent_bytes} bytes");
     }
 }
 
@@ -428,9 +442,187 @@ fn roles_agree_on(cluster: &Cluster<ManyGroups>, leader: NodeId) -> bool {
 
 #[test]
 fn nobody_hands_over_if_all_disks_are_slow() {
+    for sync in [3 * SECOND, 12 * SECOND] {
+        let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+        without_election(&mut cluster, "slow disks", |cluster| {
+            NODES.into_iter().for_each(|node| cluster.slow_down_syncs(node, sync));
+            load(cluster, &NODES, 30);
+        });
+    }
+}
+
+/// Only urgent messages of this node arrive.
+fn block_entries<M: Node>(cluster: &mut Cluster<M>, node: NodeId) {
+    cluster.hold(move |from, _, message| from == node && !M::is_urgent(message));
+}
+
+fn term<M: Node>(cluster: &Cluster<M>, node: NodeId) -> u64 {
+    cluster.machine(node).groups()[0].0.term.get()
+}
+
+fn assert_blocked_leader_is_replaced_once<M: Node>() {
+    for seed in 0..8 {
+        let mut cluster = start::<M>(seed, faults((1, 1)));
+        let (leader, followers) = roles(&cluster);
+        let before = term(&cluster, leader);
+        block_entries(&mut cluster, leader);
+        cluster.request(leader, 0, M::write(0, "lost".into()));
+        cluster.run_until(3 * SECOND, |cluster| cluster.machine(leader).stall() == Some(Stall::NoQuorum));
+        cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
+        cluster.run_for(SECOND);
+        // A preferred leader would return after ten seconds.
+        let succeeded = cluster.workload().succeeded;
+        let written = load(&mut cluster, &followers, 15);
+        assert_eq!(cluster.workload().succeeded - succeeded, written, "seed {seed}");
+        assert_eq!(term(&cluster, leader), before + 1, "seed {seed}");
+        assert_eq!(NODES.map(|node| cluster.machine(node).stall()), [None; 3]);
+    }
+}
+
+#[test]
+fn leader_whose_entries_are_lost_is_replaced_once() {
+    assert_blocked_leader_is_replaced_once::<OneGroup>();
+    assert_blocked_leader_is_replaced_once::<ManyGroups>();
+}
+
+fn assert_idle_leader_notices_its_disk<M: Node>() {
+    let mut cluster = start::<M>(0, faults((1, 1)));
+    let (leader, followers @ [unheard, _]) = roles(&cluster);
+    cluster.hold_syncs(leader);
+    cluster.cut(leader, unheard);
+    cluster.cut(unheard, leader);
+    cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
+}
+
+#[test]
+fn idle_leader_that_misses_a_voter_notices_its_hanging_disk() {
+    assert_idle_leader_notices_its_disk::<OneGroup>();
+    assert_idle_leader_notices_its_disk::<ManyGroups>();
+}
+
+#[test]
+fn idle_leader_stays_if_the_other_disks_are_as_slow() {
     let mut cluster = start::<OneGroup>(0, faults((1, 1)));
-    without_election(&mut cluster, "slow disks", |cluster| {
-        NODES.into_iter().for_each(|node| cluster.slow_down_syncs(node, 3 * SECOND));
-        load(cluster, &NODES, 15);
+    let (leader, [follower, crashed]) = roles(&cluster);
+    cluster.crash(crashed);
+    [leader, follower].into_iter().for_each(|node| cluster.slow_down_syncs(node, 2 * SECOND));
+    without_election(&mut cluster, "slow disks", |cluster| cluster.run_for(20 * SECOND));
+}
+
+#[test]
+fn stall_names_the_disk_or_the_missing_leader() {
+    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    let (leader, [hung, isolated]) = roles(&cluster);
+    cluster.hold_syncs(hung);
+    load(&mut cluster, &[leader], 3);
+    cluster.isolate(isolated);
+    cluster.run_for(SECOND * 2 / 3);
+    assert_eq!(
+        [hung, isolated].map(|node| cluster.machine(node).stall()),
+        [Stall::Disk, Stall::NoLeader].map(Some)
+    );
+}
+
+#[test]
+fn leader_waits_for_a_value_that_takes_seconds() {
+    let mut faults = narrow_link(20);
+    faults.network.bytes_per_second = Some(100_000);
+    let mut cluster = start::<OneGroup>(0, faults);
+    let (leader, [follower, _]) = roles(&cluster);
+    without_election(&mut cluster, "1 Mbit/s", |cluster| {
+        cluster.request(leader, 0, OneGroup::write(0, "v".repeat(800_000)));
+        cluster
+            .run_until(15 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 800_000);
     });
+}
+
+#[test]
+fn only_possible_leader_learns_to_wait_for_a_very_narrow_link() {
+    let mut faults = narrow_link(20);
+    faults.network.bytes_per_second = Some(10_000);
+    let mut cluster = start::<OneGroup>(0, faults);
+    let (leader, [follower, crashed]) = roles(&cluster);
+    cluster.crash(crashed);
+    cluster.request(leader, 0, OneGroup::write(0, "v".repeat(100_000)));
+    cluster.run_until(120 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 100_000);
+}
+
+fn assert_old_samples_do_not_count<M: Node>(slow_down: impl Fn(&mut Cluster<M>, NodeId, Duration)) {
+    for seed in 0..5 {
+        let mut cluster = start::<M>(seed, faults((1, 1)));
+        // The delay grows in steps, so that the leaders stay.
+        for millis in [100, 200, 300] {
+            NODES.into_iter().for_each(|node| slow_down(&mut cluster, node, Duration::from_millis(millis)));
+            load(&mut cluster, &NODES, 2);
+        }
+        cluster.run_for(4 * SECOND);
+        NODES.into_iter().for_each(|node| slow_down(&mut cluster, node, Duration::ZERO));
+        cluster.run_for(20 * SECOND);
+        assert!(fail_over(&mut cluster) < SECOND, "seed {seed}");
+    }
+}
+
+#[test]
+fn disks_that_were_slow_long_ago_do_not_delay_a_fail_over() {
+    assert_old_samples_do_not_count::<OneGroup>(|cluster, node, by| cluster.slow_down_syncs(node, 3 * by));
+    assert_old_samples_do_not_count::<ManyGroups>(|cluster, node, by| cluster.slow_down_syncs(node, 3 * by));
+}
+
+#[test]
+fn links_that_were_long_do_not_delay_a_fail_over() {
+    assert_old_samples_do_not_count::<OneGroup>(Script::move_away);
+    assert_old_samples_do_not_count::<ManyGroups>(Script::move_away);
+}
+
+#[test]
+fn far_voter_neither_disturbs_nor_delays_a_fail_over() {
+    let nodes = [1, 2, 3, 4, 5].map(NodeId::new);
+    for seed in 0..5 {
+        let mut cluster = start_with::<OneGroup>(seed, faults((1, 1)), &nodes);
+        let leader = cluster.machine(nodes[0]).status().leader.expect("there is a leader");
+        let mut near: Vec<_> = nodes.into_iter().filter(|node| *node != leader).collect();
+        cluster.move_away(near.remove(0), SECOND / 2);
+        cluster.run_for(3 * SECOND);
+        without_election(&mut cluster, "far voter", |cluster| _ = load(cluster, &near, 5));
+        cluster.crash(leader);
+        cluster.run_until(SECOND, |cluster| has_leaders(cluster, &near));
+    }
+}
+
+/// A cluster whose second follower has a round trip of 800 ms.
+fn with_far_follower<M: Node>(seed: u64) -> (Cluster<M>, NodeId, [NodeId; 2]) {
+    let mut cluster = start::<M>(seed, faults((1, 1)));
+    let (leader, followers) = roles(&cluster);
+    for millis in [100, 200, 300, 400] {
+        cluster.move_away(followers[1], Duration::from_millis(millis));
+        load(&mut cluster, &[leader], 2);
+    }
+    cluster.run_for(10 * SECOND);
+    (cluster, leader, followers)
+}
+
+#[test]
+fn fail_over_that_needs_the_far_voter_takes_few_round_trips() {
+    for seed in 0..10 {
+        let (mut cluster, ..) = with_far_follower::<OneGroup>(seed);
+        let time = fail_over(&mut cluster);
+        assert!(time < 7 * Duration::from_millis(800), "seed {seed}: {time:?}");
+    }
+}
+
+#[test]
+fn quiescent_leader_goes_on_with_the_far_voter() {
+    let (mut cluster, leader, [near, _]) = with_far_follower::<ManyGroups>(0);
+    let before = term(&cluster, leader);
+    cluster.crash(near);
+    load(&mut cluster, &[leader], 10);
+    assert_eq!(term(&cluster, leader), before);
+}
+
+#[test]
+fn leadership_is_transferred_to_a_far_voter() {
+    let (mut cluster, leader, [_, far]) = with_far_follower::<OneGroup>(0);
+    cluster.request(leader, 0, OneGroup::write(0, "in flight".into()));
+    cluster.act(|_, context| context.call(leader, move |node, now| _ = node.transfer_leadership(now, far)));
+    cluster.run_until(3 * SECOND, |cluster| has_leaders(cluster, &[far]));
 }

@@ -3,6 +3,7 @@
 //! A host observes and steers such a machine through `Groups` (feature `alloc`), whatever its protocol is.
 
 use crate::NodeId;
+use core::fmt;
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "alloc")]
 use {
@@ -49,6 +50,8 @@ pub struct GroupStatus {
     pub has_successor: bool,
     /// A leader has contradicted an entry that this node knows to be committed.
     pub has_diverged: bool,
+    /// The reason why this node cannot commit in the group, as far as it knows.
+    pub stall: Option<Stall>,
     /// The current election timeout.
     pub election_timeout: Duration,
 }
@@ -113,4 +116,27 @@ pub enum WantedRole {
     Learner,
     /// Not a member.
     Removed,
+}
+
+/// The reason why a node cannot commit commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Stall {
+    /// A write to the disk of this node does not complete.
+    Disk,
+    /// This node leads, and no quorum acknowledges its entries.
+    NoQuorum,
+    /// This node knows no leader. That is also the case during each election.
+    NoLeader,
+}
+
+impl fmt::Display for Stall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Disk => "a write to the disk of this node does not complete: check the disk",
+            Self::NoQuorum => {
+                "no majority acknowledges entries: check the disks of the voters and the network"
+            }
+            Self::NoLeader => "no leader is known: check that a majority of the voters runs and is connected",
+        })
+    }
 }

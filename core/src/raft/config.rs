@@ -62,12 +62,13 @@ pub struct Config<S: Space> {
     pub commit_propagation: CommitPropagation,
     /// Pre-vote: a node asks if it could win an election before it raises its term (thesis 9.6).
     pub pre_vote: bool,
-    /// A leader steps down after an election timeout without contact to a quorum (thesis 6.2). Followers with
-    /// a live leader ignore vote requests (thesis 4.2.3).
+    /// A leader steps down if no quorum answers it, or stores its entries (thesis 6.2). Followers with a live
+    /// leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
     /// A node saves its commit index when the log has become idle, with one more record. It then
-    /// [notices another history](crate::Raft::has_diverged) also in its last entries. The default is true on
-    /// the heap, and false on `Fixed`, where it would wear flash.
+    /// [notices another history](crate::Raft::has_diverged) also in its last entries. An idle leader that
+    /// misses a voter also writes a record in each election timeout, to notice a disk that hangs. The default is
+    /// true on the heap, and false on `Fixed`, where it would wear flash.
     pub saves_idle_commit: bool,
 }
 

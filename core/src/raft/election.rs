@@ -144,6 +144,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let RoleState::Candidate(candidate) = &mut self.state else { return };
         let is_pre_vote = candidate.campaign == Campaign::PreVote;
+        // Rule raft.timeout.late-vote: A vote that arrives after the end of its election measures the round trip.
+        if is_pre_vote && !pre_vote && term == self.term {
+            self.timing.on_vote(self.now);
+            return self.adapt_election_timer();
+        }
         let election_term = if is_pre_vote { self.term.next() } else { self.term };
         if pre_vote != is_pre_vote || term != election_term {
             return;
@@ -159,9 +164,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let has_next_term = self.term < self.term.next();
         let can_stand = has_next_term && !self.has_diverged && self.has_room_to_lead() && self.may_lead();
         self.blocks_candidate = false;
-        if can_stand {
+        if can_stand && self.stalls.abstentions == 0 {
             return self.become_candidate(campaign);
         }
+        self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
         // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot stand itself.
         if self.leader().is_some() || matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
@@ -200,6 +206,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             candidate.votes.insert(self.me);
             // The requests for votes leave only now.
             self.election_timer.started_at = self.now;
+            if candidate.campaign != Campaign::PreVote {
+                self.timing.votes_requested_at = self.now;
+            }
+            // A candidate expects the voters to sync as slowly as it just has.
+            self.adapt_election_timer();
             self.tally_votes();
         }
     }
@@ -217,7 +228,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     fn become_leader(&mut self) {
         let first_entry = self.make_room_to_lead();
-        self.timing.on_elected(self.election_timer.started_at, self.now);
+        self.timing.on_vote(self.now);
+        self.stalls.on_disk_recovered();
         self.update_timeout();
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
@@ -234,6 +246,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             chunk_reads_due: NodeSet::EMPTY,
             recently_active: NodeSet::EMPTY,
             previously_active: NodeSet::EMPTY,
+            silent: NodeSet::EMPTY,
             quorum_check_at: self.now.after_micros(self.timing.timeout_micros),
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
@@ -263,7 +276,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // alone did, a candidate that cannot win would keep delaying those who can.
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
             self.reset_election_timer();
-            (self.blocks_candidate, self.has_yielded) = (false, false);
+            (self.blocks_candidate, self.has_yielded, self.stalls.abstentions) = (false, false, 0);
         }
         self.state = RoleState::Follower(Follower::new(leader));
         self.reads.abort_batch();
@@ -287,12 +300,21 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn reset_election_timer(&mut self) {
         self.update_timeout();
-        let min_timeout_micros = self.timing.timeout_micros;
-        self.election_timer = ElectionTimer {
-            started_at: self.now,
-            postponed_at: self.now,
-            timeout_micros: min_timeout_micros.saturating_add(self.rng.below(min_timeout_micros)),
-        };
+        let timeout_micros = self.random_timeout_micros();
+        self.election_timer = ElectionTimer { started_at: self.now, postponed_at: self.now, timeout_micros };
+    }
+
+    /// Applies a new election timeout to the timer that runs.
+    pub(super) fn adapt_election_timer(&mut self) {
+        let before_micros = self.timing.timeout_micros;
+        self.update_timeout();
+        if self.timing.timeout_micros != before_micros {
+            self.election_timer.timeout_micros = self.random_timeout_micros();
+        }
+    }
+
+    fn random_timeout_micros(&mut self) -> u64 {
+        self.timing.timeout_micros.saturating_add(self.rng.below(self.timing.timeout_micros))
     }
 
     pub(super) fn on_wake(&mut self) {
@@ -308,8 +330,9 @@ impl<C: Command, S: Space> Raft<C, S> {
                     self.on_heartbeat_due();
                     self.save_commit_if_idle();
                 }
-                self.check_quorum();
+                self.note_silent_peers();
                 self.expire_transfer();
+                self.step_down_if_stalled();
                 self.complete_change();
             }
             RoleState::Follower(_) | RoleState::Candidate(_) if is_election_due => self.on_election_timeout(),
@@ -340,8 +363,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.start_election(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election });
     }
 
-    /// A leader that cannot reach a quorum steps down, so clients do not wait for it.
-    fn check_quorum(&mut self) {
+    /// Once in each election timeout, a leader notes the peers that have not replied in it.
+    fn note_silent_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         if self.now < leader.quorum_check_at {
             return;
@@ -356,10 +379,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;
-        // Rule raft.leader.quorum: A leader that does not hear from a quorum steps down (thesis 6.2).
-        if self.config.check_quorum && !self.quorum.is_met(active) {
-            self.become_follower(self.term, None);
-        }
+        leader.silent = self.quorum.all_voters().difference(active);
         self.release_former_members();
     }
 

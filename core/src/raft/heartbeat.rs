@@ -25,7 +25,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress.append_due |= !is_caught_up && active.contains(at);
         }
         self.peers_due = self.other_peers();
-        self.check_disk();
+        self.count_waits();
     }
 
     /// The heartbeat that is due for a follower.
@@ -38,7 +38,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let index = progress.matched;
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
-        // A learner may be farther away than all voters.
+        // Rule raft.timeout.far: A follower that is farther away than the quorum gets its own round trip.
         let round_trip_micros = self.timing.round_trip_micros.max(progress.round_trip_micros);
         Some(MessagePlan::Heartbeat { matched, round: leader.round, round_trip_micros })
     }

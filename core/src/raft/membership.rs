@@ -195,7 +195,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             if self.change_membership(now, change) == Err(Reason::Membership(ChangeRefusal::IsLeader)) {
                 self.resigned_until = self.resigned_until.max(now.after_micros(self.timing.timeout_micros));
                 // A leader that stops voting as well would return the leadership.
-                self.transfer_to_any(now, |id| !stops_voting(id));
+                let mut staying = self.other_voters();
+                let leaving = self.members.iter().enumerate().filter(|(_, member)| stops_voting(member.id));
+                leaving.for_each(|(at, _)| staying.remove(at));
+                self.transfer_to_any(now, staying);
             }
         }
         steps_left && matches!(self.state, RoleState::Leader(_))
@@ -364,6 +367,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             RoleState::Leader(leader) => {
                 leader.recently_active.remove(at);
                 leader.previously_active.remove(at);
+                leader.silent.remove(at);
                 leader.refusals.remove(at);
                 leader.chunk_reads_due.remove(at);
                 if let Some(progress) = leader.progress.get_mut(at) {

@@ -3,6 +3,7 @@
 use super::Raft;
 use super::message::Round;
 use super::role::RoleState;
+use super::stall::Backlog;
 use crate::{Command, Index, NodeId, SnapshotId, Space};
 use core::time::Duration;
 
@@ -39,6 +40,7 @@ pub(super) struct Progress {
     pub(super) round_trip_micros: u32,
     /// The duration of a sync, as the follower last reported it.
     pub(super) sync_micros: u32,
+    pub(super) backlog: Backlog,
     /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
     pub(super) heartbeat_due: bool,
@@ -90,6 +92,7 @@ impl Progress {
             probe_round: Round::default(),
             round_trip_micros: 0,
             sync_micros: 0,
+            backlog: Backlog::default(),
             sent_commit: Index::default(),
             heartbeat_due: true,
             append_due: true,
@@ -114,6 +117,11 @@ impl Progress {
         let advanced = matched > self.matched;
         if advanced {
             self.matched_round = round;
+            // Rule raft.stall.progress: A follower that acknowledges entries counts, however far it is behind.
+            self.backlog.heartbeats = 0;
+            if matched.next() >= self.next {
+                self.backlog.largest_bytes = 0;
+            }
         }
         // Rule raft.acknowledge.matched: A late acknowledgement does not move the matched index back.
         self.matched = self.matched.max(matched);
@@ -124,6 +132,7 @@ impl Progress {
 
     /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives nothing else.
     pub(super) fn on_silence(&mut self) {
+        self.backlog.heartbeats = 0;
         if matches!(self.state, ProgressState::Replicate) {
             self.state = ProgressState::Probe { sent: true };
             self.next = self.matched.next();

@@ -50,8 +50,18 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(crate) fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
         self.advance_clock(now);
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
+        let is_round_trip_old = self.has_aged(self.election_timer.started_at);
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
+        // Rule quiesce.resume.timeout: A node that wakes up does not count samples that have aged meanwhile.
+        self.adapt_election_timer();
+        // Rule raft.timeout.old-round-trip: An old round trip does not delay the election after a silent leader.
+        if is_round_trip_old && leader_heard_at < self.now {
+            self.shorten_election_timer();
+        }
+        let farthest = self.other_voters().iter().map(|at| self.timeout_micros_with(at)).max();
+        // Rule quiesce.resume.far: A leader that wakes up waits for its farthest voter, since nearer ones may be gone.
+        let timeout_micros = self.timing.timeout_micros.max(farthest.unwrap_or(0));
         // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now
         // needs.
         if let RoleState::Follower(Follower { leader: Some(leader), wake_due, .. }) = &mut self.state {
@@ -59,14 +69,24 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.peers_due.insert(*leader);
         }
         if let RoleState::Leader(leader) = &mut self.state {
-            (leader.recently_active, leader.refusals) = (NodeSet::EMPTY, NodeSet::EMPTY);
+            (leader.recently_active, leader.silent, leader.refusals) = Default::default();
             // Rule quiesce.resume.active: A leader that wakes up counts on no peer before it has heard it
             // again.
             leader.previously_active = NodeSet::EMPTY;
             // Rule quiesce.resume.leader: A leader that wakes up has an election timeout to hear from a
             // quorum.
-            leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
+            leader.quorum_check_at = self.now.after_micros(timeout_micros);
         }
+    }
+
+    /// Ends the wait for the leader as if the election timeout were the shortest one. The election keeps its
+    /// timeouts, since the network may still be as slow.
+    fn shorten_election_timer(&mut self) {
+        let shortest_micros = self.timeout_micros_for(0, 0);
+        let (timer, timeout_micros) = (&mut self.election_timer, self.timing.timeout_micros);
+        let growth_micros = timeout_micros.saturating_sub(shortest_micros);
+        timer.started_at = Instant::from_micros(timer.started_at.as_micros().saturating_sub(growth_micros));
+        timer.timeout_micros = timeout_micros.saturating_add(self.rng.below(shortest_micros));
     }
 
     pub(crate) fn shrink_to_fit(&mut self) {
@@ -109,6 +129,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                     && all_caught_up
                     // A group does not keep a timeout that a passing delay has raised.
                     && !self.timing.is_shrinking
+                    // A leader that waits for its disk does not quiesce, so that it hands over.
+                    && !self.stalls.waits_for_disk
                     // Rule quiesce.former: A leader quiesces after removed nodes have learned of their
                     // removal, or stopped to answer.
                     && !self.has_former_replicas()

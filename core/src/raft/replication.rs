@@ -300,7 +300,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if progress.matched == last && leader.transfer == (Transfer::CatchingUp { to }) {
             leader.transfer = Transfer::Requested { to };
             // The election has a timeout of its own, however long the follower took to catch up.
-            leader.transfer_expires_at = self.now.after_micros(self.timing.timeout_micros);
+            self.restart_transfer_timer(to);
             return Some(MessagePlan::TimeoutNow { last });
         }
         if let Some(snapshot) = self.snapshot
@@ -309,6 +309,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         {
             // The next entry was compacted.
             progress.state = ProgressState::Snapshot { snapshot, received_bytes: 0 };
+            progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
             leader.chunk_reads_due.insert(to);
         }
         let after = match progress.state {
@@ -341,6 +342,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let reply_now = progress.append_due || probe_due && last_sent == after;
         progress.append_due = false;
+        progress.backlog.on_sent(self.log.bytes_between(after, last_sent));
         progress.sent_commit = commit;
         if !matches!(progress.state, ProgressState::Snapshot { .. }) {
             progress.next = last_sent.next();
@@ -363,7 +365,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let round = follower.round;
         if let Some(sent_at) = follower.heartbeat_sent_at {
             follower.heartbeat_sent_at = None;
-            let sync_micros = self.timing.sync_micros(&self.ledger, self.now);
+            let sync_micros = self.timing.sync_micros(self.now);
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });
         }
         if let Some((prev_index, hint, round)) = follower.conflict.take() {

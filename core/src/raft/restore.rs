@@ -81,6 +81,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             last_applied: Index::default(),
             state: RoleState::Follower(Follower::new(None)),
             election_timer: ElectionTimer { started_at: now, postponed_at: now, timeout_micros: 0 },
+            stalls: super::Stalls::default(),
             timing: Timing::default(),
             has_yielded: false,
             blocks_candidate: false,

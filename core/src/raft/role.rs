@@ -123,6 +123,8 @@ pub(super) struct Leader<S: Space> {
     pub(super) recently_active: NodeSet,
     /// Peers that replied in the period before that check.
     pub(super) previously_active: NodeSet,
+    /// Voters that did not reply in that period.
+    pub(super) silent: NodeSet,
     pub(super) quorum_check_at: Instant,
     pub(super) transfer: Transfer,
     /// The time at which the leader gives up its transfer.
@@ -157,6 +159,11 @@ impl<S: Space> Leader<S> {
         if let Some(progress) = self.progress.get_mut(to) {
             progress.probe_round = self.round;
         }
+    }
+
+    /// Voters that have not replied for at least an election timeout.
+    pub(super) fn silent_voters(&self) -> NodeSet {
+        self.silent.difference(self.recently_active)
     }
 
     /// Peers that replied in this period or the one before the last quorum check.

@@ -14,12 +14,14 @@ use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
 use super::progress::{Progress, ProgressState};
 use super::role::RoleState;
-use super::timing::MAX_DISK_LAG_MICROS;
 use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
 use crate::durable_machine::RestoreError;
 use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, SnapshotId, Space, Term};
+
+/// A follower's disk hangs if a sync takes this long.
+const HANGING_SYNC_MICROS: u32 = 2_000_000;
 
 /// A snapshot that is being received.
 #[derive(Debug)]
@@ -197,7 +199,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub fn is_log_needed(&self, index: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
-        let can_store = |peer: &Progress| !peer.has_lost_entries && peer.sync_micros < MAX_DISK_LAG_MICROS;
+        let can_store = |peer: &Progress| !peer.has_lost_entries && peer.sync_micros < HANGING_SYNC_MICROS;
         followers.any(|at| leader.progress.get(at).is_some_and(|peer| peer.next <= index && can_store(peer)))
     }
 
@@ -357,6 +359,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             && offset != *received_bytes
         {
             *received_bytes = offset;
+            // A follower that stores the chunks of a snapshot makes progress.
+            progress.backlog.heartbeats = 0;
             leader.chunk_reads_due.insert(from);
         }
         self.on_round_reply(from, round);

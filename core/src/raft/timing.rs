@@ -1,20 +1,20 @@
-//! Timeouts that follow the network and the disk, and what a leader does about a slow disk.
+//! Timeouts that follow the network and the disk.
 //!
 //! The election timeout of a node is three round trips plus two syncs, within the limits of its
-//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and passes the
-//! round trip of its farthest voter on with them. Without a leader nobody measures the network, so an election
-//! that fails doubles the timeout.
+//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and passes on the
+//! round trip in which it reaches a quorum. A follower that is farther away gets its own. Without a leader nobody
+//! measures the network, so an election that fails doubles the timeout.
 //!
-//! Followers report the duration of their syncs. A leader hands over if a quorum without it is much faster, and it
-//! does not hand over to a follower that is much slower.
+//! A sample ages after the longest election timeout. An old sync does not count. A round trip ages only in a
+//! quiescent group, where it then does not delay the election after the leader's node has gone silent.
 //!
 //! All of this decides when a node acts, and never what it may do. Safety does not depend on it.
 
 use super::Raft;
 use super::role::RoleState;
 use crate::durable::{Epoch, Ledger};
-use crate::quorum::NodeSet;
 use crate::{Command, Instant, Space, time};
+use core::cmp::Reverse;
 use core::time::Duration;
 
 /// Round trips and syncs in an election timeout. A candidate waits for one round trip and one sync of a voter,
@@ -29,10 +29,6 @@ const DECAY_DIVISOR: u32 = 8;
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN_MICROS: u32 = 100_000;
 
-/// The time for which a leader waits for a much slower disk before it hands over. A follower's disk that
-/// takes as long counts as hanging.
-pub(super) const MAX_DISK_LAG_MICROS: u32 = 2_000_000;
-
 /// What a node knows about the speed of the network and of its disk.
 #[derive(Debug, Default)]
 pub(super) struct Timing {
@@ -42,37 +38,54 @@ pub(super) struct Timing {
     pub(super) round_trip_micros: u32,
     /// On a leader: the timeout is still much longer than its measurements require.
     pub(super) is_shrinking: bool,
-    /// On a leader: the time for which it has waited for its disk, since that became much slower than a quorum.
-    disk_lag_micros: u32,
+    /// The time at which this node last requested votes.
+    pub(super) votes_requested_at: Instant,
     /// The durations of the latest timed write, and of the one before.
     last_sync_micros: u32,
     previous_sync_micros: u32,
+    /// The end of the latest one.
+    synced_at: Instant,
     /// The write that is being timed, and when it was issued.
     timed_write: Option<(Epoch, Instant)>,
+    /// The write that is timed next, if it is still pending then.
+    latest_write: (Epoch, Instant),
 }
 
 impl Timing {
-    /// Times the latest write, unless an earlier one is being timed.
-    pub(super) const fn on_write(&mut self, ledger: &Ledger, now: Instant) {
-        if self.timed_write.is_none() {
-            self.timed_write = Some((ledger.epoch(), now));
-        }
+    /// Times a write, unless an earlier one is being timed.
+    pub(super) fn on_write(&mut self, ledger: &Ledger, now: Instant) {
+        self.latest_write = (ledger.epoch(), now);
+        self.timed_write.get_or_insert(self.latest_write);
     }
 
     pub(super) fn on_receipt(&mut self, ledger: &Ledger, now: Instant) {
         if let Some((_, issued_at)) = self.timed_write.take_if(|(epoch, _)| ledger.is_durable(*epoch)) {
             self.previous_sync_micros = self.last_sync_micros;
             self.last_sync_micros = micros_between(issued_at, now);
+            self.synced_at = now;
+            // A disk is timed as long as any write is pending.
+            self.timed_write = Some(self.latest_write).filter(|(epoch, _)| !ledger.is_durable(*epoch));
         }
     }
 
+    /// Returns true while a write is being timed.
+    pub(super) const fn is_writing(&self) -> bool {
+        self.timed_write.is_some()
+    }
+
+    /// The age of the write that is being timed.
+    pub(super) fn pending_micros(&self, now: Instant) -> u32 {
+        self.timed_write.map_or(0, |(_, issued_at)| micros_between(issued_at, now))
+    }
+
     /// The duration of the latest sync, or the age of a pending write if that is more.
-    pub(super) fn sync_micros(&mut self, ledger: &Ledger, now: Instant) -> u32 {
-        if !ledger.is_durable(ledger.epoch()) {
-            self.on_write(ledger, now);
-        }
-        let pending_micros = self.timed_write.map_or(0, |(_, issued_at)| micros_between(issued_at, now));
-        self.last_sync_micros.max(pending_micros)
+    pub(super) fn sync_micros(&self, now: Instant) -> u32 {
+        self.last_sync_micros.max(self.pending_micros(now))
+    }
+
+    /// Returns true if no sync has ended for an election timeout.
+    pub(super) fn is_disk_idle(&self, now: Instant) -> bool {
+        now >= self.synced_at.after_micros(self.timeout_micros)
     }
 
     /// Doubles the timeout after an election that has failed.
@@ -80,10 +93,9 @@ impl Timing {
         self.round_trip_micros = (saturate(self.timeout_micros) / ROUND_TRIPS).saturating_mul(2);
     }
 
-    /// An election that was won in this time is the first measurement of a leader. It includes a sync.
-    pub(super) fn on_elected(&mut self, requested_at: Instant, now: Instant) {
-        self.round_trip_micros = self.round_trip_micros.max(micros_between(requested_at, now) / 2);
-        self.disk_lag_micros = 0;
+    /// The time that a vote has taken is a measurement without a leader. It includes a sync.
+    pub(super) fn on_vote(&mut self, now: Instant) {
+        self.round_trip_micros = self.round_trip_micros.max(micros_between(self.votes_requested_at, now) / 2);
     }
 }
 
@@ -123,67 +135,50 @@ impl<C: Command, S: Space> Raft<C, S> {
         u64::from(needed).min(max).max(time::duration_to_micros(self.config.election_timeout))
     }
 
+    /// On a leader, the election timeout for the round trip to one follower and for its syncs.
+    pub(super) fn timeout_micros_with(&self, at: usize) -> u64 {
+        let RoleState::Leader(leader) = &self.state else { return 0 };
+        leader
+            .progress
+            .get(at)
+            .map_or(0, |peer| self.timeout_micros_for(peer.round_trip_micros, peer.sync_micros))
+    }
+
     /// Derives the election timeout from the latest estimates.
     pub(super) fn update_timeout(&mut self) {
+        let Timing { last_sync_micros, previous_sync_micros, synced_at, round_trip_micros, .. } = self.timing;
+        // Rule raft.timeout.old-sync: An old sync does not count.
+        let is_recent = !self.has_aged(synced_at);
         // The election timeout follows the syncs, but a single slow one does not count.
-        let sync_micros = self.timing.last_sync_micros.min(self.timing.previous_sync_micros);
-        self.timing.timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, sync_micros);
+        let sync_micros = if is_recent { last_sync_micros.min(previous_sync_micros) } else { 0 };
+        self.timing.timeout_micros = self.timeout_micros_for(round_trip_micros, sync_micros);
+    }
+
+    /// Returns true if a sample of this time is old.
+    pub(super) fn has_aged(&self, sampled_at: Instant) -> bool {
+        self.now >= sampled_at.after(self.config.max_election_timeout)
     }
 
     /// Updates the leader's estimate of the round trip, before each heartbeat. It rises at once, and falls slowly.
     pub(super) fn estimate_round_trip(&mut self) {
         let RoleState::Leader(leader) = &self.state else { return };
-        let voters = leader.active_peers().intersection(self.other_voters());
-        let measured =
-            voters.iter().filter_map(|at| leader.progress.get(at)).map(|peer| peer.round_trip_micros);
-        let (measured, estimate) = (measured.max().unwrap_or(0), self.timing.round_trip_micros);
-        // The estimate of the election holds until a voter has answered a heartbeat.
-        if measured > 0 || self.other_voters().is_empty() {
-            let limit = saturate(self.timeout_micros_for(u32::MAX, 0)) / ROUND_TRIPS + 1;
-            // Rule raft.timeout.round-trip: The election timeout follows the round trip to the farthest voter.
-            self.timing.round_trip_micros = measured.max(estimate - estimate / DECAY_DIVISOR).min(limit);
+        let round_trip = |at: usize| {
+            let micros = leader.progress.get(at)?.round_trip_micros;
+            (at == self.me || micros > 0 && leader.active_peers().contains(at)).then_some(Reverse(micros))
+        };
+        // Rule raft.timeout.quorum: The nearest quorum sets the round trip, and not the farthest voter.
+        let measured = self.quorum.highest_agreed(round_trip).map(|Reverse(micros)| micros);
+        // The estimate holds until a quorum has answered a heartbeat.
+        if let Some(measured) = measured {
+            let (estimate, limit) = (self.timing.round_trip_micros, self.timeout_micros_for(u32::MAX, 0));
+            let micros =
+                measured.max(estimate - estimate / DECAY_DIVISOR).min(saturate(limit) / ROUND_TRIPS + 1);
+            // Rule raft.timeout.round-trip: The election timeout follows the round trip.
+            self.timing.round_trip_micros = micros;
         }
+        let measured = measured.unwrap_or(0);
         self.timing.is_shrinking = self.timeout_micros_for(self.timing.round_trip_micros, 0)
             > self.timeout_micros_for(measured.saturating_add(measured / 4), 0);
         self.update_timeout();
-    }
-
-    /// Gives up the leadership if the disk of this node has been much slower than those of a quorum for a while.
-    /// A leader does this before each heartbeat.
-    pub(super) fn check_disk(&mut self) {
-        let own_micros = self.timing.sync_micros(&self.ledger, self.now);
-        let RoleState::Leader(leader) = &self.state else { return };
-        let mut faster = NodeSet::EMPTY;
-        for at in leader.active_peers().iter() {
-            // Rule raft.disk.equal: A leader does not hand over to disks that are as slow as its own.
-            if leader.progress.get(at).is_some_and(|peer| is_much_slower(own_micros, peer.sync_micros)) {
-                faster.insert(at);
-            }
-        }
-        let has_tried_transfer = self.timing.disk_lag_micros >= MAX_DISK_LAG_MICROS;
-        if !self.quorum.is_met(faster) {
-            self.timing.disk_lag_micros = 0;
-        } else if self.timing.timed_write.is_some() {
-            let waited_micros = saturate(self.config.heartbeat_interval_micros());
-            self.timing.disk_lag_micros = self.timing.disk_lag_micros.saturating_add(waited_micros);
-        }
-        // Rule raft.disk.leader: A leader whose disk hangs or crawls hands over.
-        if self.timing.disk_lag_micros < MAX_DISK_LAG_MICROS {
-            return;
-        }
-        if !has_tried_transfer {
-            self.transfer_to_any(self.now, |_| true);
-        }
-        // A leader with a slow disk steps down if its transfer cannot start, or fails.
-        if !self.is_transferring() {
-            self.become_follower(self.term, None);
-        }
-    }
-
-    /// Writes a small record unless a write is pending, so that a disk which hangs is noticed without new entries.
-    pub(crate) fn probe_disk(&mut self) {
-        if self.ledger.is_durable(self.ledger.epoch()) {
-            self.stage_hard_state();
-        }
     }
 }

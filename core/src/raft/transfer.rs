@@ -21,6 +21,7 @@ use super::progress::{Progress, ProgressState};
 use super::role::{RoleState, Transfer};
 use super::timing::is_much_slower;
 use super::{MemberRole, Raft};
+use crate::quorum::NodeSet;
 use crate::{Command, Index, Instant, NodeId, Position, Space};
 
 /// Election timeouts in which a node refuses to take over after it has resigned.
@@ -37,15 +38,13 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
-        let expires_at = self.now.after_micros(self.timing.timeout_micros);
         // Rule raft.transfer.members: Leadership is not transferred during a membership change.
         let is_voter = self.quorum.has_voter(to) && !self.is_changing_members();
         let RoleState::Leader(leader) = &mut self.state else { return false };
         let Some(target) = leader.progress.get(to) else { return false };
         let may_stay = self.now >= self.resigned_until;
         // Rule raft.disk.target: A leader that may stay does not hand over to a node whose disk hangs or crawls.
-        let is_slow =
-            may_stay && is_much_slower(target.sync_micros, self.timing.sync_micros(&self.ledger, self.now));
+        let is_slow = may_stay && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
             && (!is_slow || target.matched == self.log.last().index);
         let can_start = to != self.me && is_ready && is_voter && leader.transfer == Transfer::Inactive;
@@ -55,7 +54,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.append_entry(Content::Noop);
         } else if can_start {
             leader.transfer = Transfer::CatchingUp { to };
-            leader.transfer_expires_at = expires_at;
+            self.restart_transfer_timer(to);
             self.peers_due.insert(to);
         }
         self.assert_invariants();
@@ -71,7 +70,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.advance_clock(now);
         let micros = self.timing.timeout_micros.saturating_mul(RESIGNATION_TIMEOUTS);
         self.resigned_until = self.now.after_micros(micros);
-        self.transfer_to_any(now, |_| true);
+        self.transfer_to_any(now, self.other_voters());
     }
 
     /// Returns true if this node is the leader, and another voter has not refused to take over within the last election
@@ -80,7 +79,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.successors().next().is_some()
     }
 
-    fn successors(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
+    fn successors(&self) -> impl Iterator<Item = (usize, &Progress)> {
         let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
         let peers = leader.into_iter().flat_map(|leader| {
             let progress = self.members.iter().zip(leader.progress.iter()).enumerate();
@@ -88,17 +87,29 @@ impl<C: Command, S: Space> Raft<C, S> {
         });
         peers
             .filter(|(_, (peer, _))| peer.role == MemberRole::Voter)
-            .map(|(_, (peer, progress))| (peer.id, progress))
+            .map(|(at, (_, progress))| (at, progress))
     }
 
-    /// Transfers the leadership to the voter with the most complete log that `may_lead` allows.
-    pub(super) fn transfer_to_any(&mut self, now: Instant, may_lead: impl Fn(NodeId) -> bool) {
-        let is_ready = |(id, peer): &(NodeId, &Progress)| {
-            may_lead(*id) && matches!(peer.state, ProgressState::Replicate)
+    /// Transfers the leadership to the one of these voters that answers and has the most complete log.
+    pub(super) fn transfer_to_any(&mut self, now: Instant, among: NodeSet) {
+        let RoleState::Leader(leader) = &self.state else { return };
+        let among = among.difference(leader.silent_voters());
+        let is_ready = |(at, peer): &(usize, &Progress)| {
+            among.contains(*at) && matches!(peer.state, ProgressState::Replicate)
         };
-        let target =
-            self.successors().filter(is_ready).max_by_key(|(_, peer)| peer.matched).map(|(id, _)| id);
-        target.into_iter().for_each(|target| _ = self.transfer_leadership(now, target));
+        let target = self.successors().filter(is_ready).max_by_key(|(_, peer)| peer.matched);
+        if let Some(target) = target.and_then(|(at, _)| self.peer_id(at)) {
+            self.transfer_leadership(now, target);
+        }
+    }
+
+    /// Gives the target of a transfer one election timeout for its next step.
+    pub(super) fn restart_transfer_timer(&mut self, to: usize) {
+        // Rule raft.transfer.far: The target of a transfer may be farther away than the quorum.
+        let micros = self.timing.timeout_micros.max(self.timeout_micros_with(to));
+        if let RoleState::Leader(leader) = &mut self.state {
+            leader.transfer_expires_at = self.now.after_micros(micros);
+        }
     }
 
     /// Returns true if this node is the leader, and refuses commands because another one is about to lead.

@@ -19,6 +19,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
+            stall: self.stall(),
             election_timeout: self.election_timeout(),
         }
     }

@@ -493,6 +493,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.world.nodes[node_index(node)].sync_state.crawl_micros = by.as_micros() as u64;
     }
 
+    /// Makes each further frame from and to a node take this much longer.
+    pub fn move_away(&mut self, node: NodeId, by: Duration) {
+        self.world.environment.network.move_away(node_index(node), by.as_micros() as u64, u64::MAX / 2);
+    }
+
     /// Ends [`hold_syncs`](Self::hold_syncs).
     pub fn release_syncs(&mut self, node: NodeId) {
         self.set_syncs_held(node_index(node), false);
