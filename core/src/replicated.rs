@@ -448,6 +448,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
+/// Returns true for the messages that only a leader sends or receives, also without new entries.
+const fn is_sign_of_a_leader<C>(message: &raft::Message<'_, C>) -> bool {
+    matches!(
+        message,
+        raft::Message::Heartbeat { .. }
+            | raft::Message::HeartbeatReply { .. }
+            | raft::Message::TimeoutNow { .. }
+    )
+}
+
 /// Maximum size of an entry without its command.
 const ENVELOPE_BYTES: usize = 64;
 
@@ -506,8 +516,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         self.advance_clock(now);
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
-                if let raft::Message::Heartbeat { .. } | raft::Message::HeartbeatReply { .. } = message {
-                    self.clock.on_heartbeat(self.now);
+                // Rule clock.heard: Cluster time counts up to the last message of a leader, which may be a transfer.
+                if is_sign_of_a_leader(&message) {
+                    self.clock.on_leader_heard(self.now);
                 }
                 self.raft.handle(now, Input::Message { from, message });
             }

@@ -643,6 +643,69 @@ fn new_leader_adds_no_time_to_an_entry_that_it_has_not_applied() {
     assert!(after.since(before) < Duration::from_secs(1), "{before:?}, {after:?}");
 }
 
+/// Starts a transfer of the leadership to the next node, and returns that node.
+fn start_transfer(cluster: &mut Cluster) -> u64 {
+    let (leader, now) = (cluster.leader(), cluster.now);
+    let next = leader % 3 + 1;
+    assert!(cluster.hosts[leader as usize - 1].node.transfer_leadership(now, NodeId::new(next)));
+    cluster.drain(leader);
+    next
+}
+
+#[test]
+fn time_passes_while_leaders_change_faster_than_heartbeats() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let (began, lease) = (cluster.now, Duration::from_secs(2));
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(lease)));
+    while cluster.hosts[0].notifications.is_empty() {
+        assert!(cluster.now.since(began) < lease + lease / 10, "the alarm is late");
+        cluster.advance(Duration::from_millis(40));
+        start_transfer(&mut cluster);
+        cluster.run();
+    }
+    assert!(cluster.now.since(began) >= lease);
+}
+
+#[test]
+fn entry_without_a_timestamp_does_not_discard_time() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.advance(Duration::from_secs(60));
+    // A transfer that fails ends with an empty entry.
+    let leader = cluster.leader();
+    start_transfer(&mut cluster);
+    cluster.in_flight.clear();
+    cluster.advance(Duration::from_secs(1));
+    cluster.partitioned = vec![NodeId::new(leader)];
+    cluster.advance(Duration::from_secs(41));
+    assert_eq!(cluster.hosts[cluster.leader() as usize - 1].notifications.len(), 1);
+}
+
+#[test]
+fn command_in_the_batch_of_the_last_vote_gets_the_current_time() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let sender = (cluster.leader() + 1) % 3 + 1;
+    cluster.request_outcome(sender, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.advance(Duration::from_secs(30));
+    let ticket = cluster.request(sender, Request::Command(SumCommand::Add(1)));
+    let (from, _, forward) = cluster.in_flight.pop().expect("the command is forwarded");
+    let next = start_transfer(&mut cluster);
+    // The new leader is not polled between the vote and the command.
+    while cluster.hosts[next as usize - 1].node.status().role != Role::Leader {
+        (1..=3).for_each(|id| cluster.drain(id));
+        let (from, to, bytes) = cluster.in_flight.remove(0);
+        let message = Node::decode_message(&bytes).expect("a message");
+        cluster.hosts[to.get() as usize - 1].node.handle(cluster.now, Input::Message { from, message });
+    }
+    let message = Node::decode_message(&forward).expect("a message");
+    cluster.hosts[next as usize - 1].node.handle(cluster.now, Input::Message { from, message });
+    cluster.drain(next);
+    cluster.run();
+    let outcome = cluster.hosts[sender as usize - 1].outcomes.remove(&ticket);
+    let Some(Outcome::Applied { entry, .. }) = outcome else { panic!("{outcome:?}") };
+    assert!(entry.time.as_micros() >= 30_000_000, "{entry:?}");
+}
+
 #[test]
 fn lost_command_is_repeated_after_the_forward_timeout() {
     let timeout = |id| Settings { forward_timeout: Some(Duration::from_millis(10)), ..settings(id) };

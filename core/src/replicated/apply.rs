@@ -25,7 +25,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.application.tick(entry);
             self.apply(entry, &operation);
         }
-        self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), at.index);
+        self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), at.index, self.now);
         true
     }
 

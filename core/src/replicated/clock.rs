@@ -8,14 +8,10 @@
 //! A leader does not restart its estimate with each entry that it applies. Otherwise cluster time would lose
 //! the duration of every commit.
 //!
-//! Time also passes without entries: a new leader that has applied its whole log continues from its estimate
-//! at the last heartbeat. `docs/decisions/0001-cluster-time.md` has the proof.
+//! Time also passes without entries: a new leader that has applied all timestamps in its log continues from its
+//! estimate at the last sign of a leader. `docs/decisions/0001-cluster-time.md` has the proof.
 
 use crate::{Index, Instant, Term, Timestamp};
-use core::time::Duration;
-
-/// Less time than this is not worth an entry, and is lost with the leader.
-const MIN_UNLOGGED_TIME: Duration = Duration::from_secs(1);
 
 /// A node's knowledge of cluster time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +22,7 @@ pub(super) struct ClusterClock {
     anchor: (Timestamp, Instant),
     /// The term in which this node leads and keeps its anchor.
     leading_term: Option<Term>,
-    /// The local time of the last heartbeat, or of the last reply to one.
+    /// The local time of the last message between this node and a leader or, if it led, a follower.
     heard_at: Instant,
 }
 
@@ -64,13 +60,13 @@ impl ClusterClock {
     }
 
     /// The cluster had a leader at this local time.
-    pub(super) const fn on_heartbeat(&mut self, now: Instant) {
+    pub(super) const fn on_leader_heard(&mut self, now: Instant) {
         self.heard_at = now;
     }
 
-    /// The time that the cluster had reached at the last heartbeat, if the log is far behind it.
+    /// The time that the cluster had reached at the last sign of a leader, if the log is behind it.
     pub(super) fn unlogged_time(&self) -> Option<Timestamp> {
-        Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied.after(MIN_UNLOGGED_TIME))
+        Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied)
     }
 
     /// Processes the timestamp of an applied entry. Returns the time at which the entry is applied.
@@ -79,21 +75,26 @@ impl ClusterClock {
         // Rule clock.monotonic: Replicated time never goes back.
         self.applied = self.applied.max(stamp.unwrap_or_default());
         assert!(self.applied >= before, "replicated time never goes back");
+        self.leading_term.take_if(|leading| *leading != term);
         // Rule clock.leader: The entries of a leader do not slow its own clock.
-        if self.leading_term != Some(term) {
-            self.leading_term = None;
-            self.anchor = (self.applied, now);
-        } else if self.applied > self.anchor.0.after(now.since(self.anchor.1)) {
-            // The entry has the time that passed under the previous leader.
+        let is_follower = self.leading_term.is_none();
+        // On a leader, an entry is ahead if it has the time that passed under the previous one.
+        let is_ahead = self.applied > self.anchor.0.after(now.since(self.anchor.1));
+        // Rule clock.unstamped: An entry without a timestamp does not discard the time since the last one.
+        if stamp.is_some() && (is_follower || is_ahead) {
             self.anchor = (self.applied, now);
         }
         self.applied
     }
 
     /// Updates the role of this node. `first` is the index of its first entry as leader.
-    pub(super) fn on_role(&mut self, term: Term, first: Option<Index>, applied: Index) {
+    pub(super) fn on_role(&mut self, term: Term, first: Option<Index>, applied: Index, now: Instant) {
         // Rule clock.new-leader: A new leader advances the clock only after it applies its first entry.
         let leads = first.is_some_and(|first| first <= applied);
+        // Rule clock.start: The clock of a new leader starts at the time of the last applied entry.
+        if leads && self.leading_term != Some(term) {
+            self.anchor = (self.applied, now);
+        }
         self.leading_term = leads.then_some(term);
     }
 }
@@ -111,10 +112,10 @@ mod tests {
     fn clock_stands_still_until_the_leader_applies_its_first_entry() {
         let mut clock = ClusterClock::default();
         clock.on_applied(Term::new(1), Some(Timestamp::from_micros(100)), at(0));
-        clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(8));
+        clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(8), at(0));
         assert_eq!(clock.stamp(at(50)).as_micros(), 100);
         clock.on_applied(Term::new(2), None, at(60));
-        clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(9));
+        clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(9), at(60));
         assert_eq!(clock.stamp(at(70)).as_micros(), 110);
     }
 
@@ -122,7 +123,7 @@ mod tests {
     fn leader_entries_do_not_slow_the_cluster_clock() {
         let mut clock = ClusterClock::default();
         clock.on_applied(Term::new(1), None, at(0));
-        clock.on_role(Term::new(1), Some(Index::new(1)), Index::new(1));
+        clock.on_role(Term::new(1), Some(Index::new(1)), Index::new(1), at(0));
         for step in 1..=10 {
             let stamp = clock.stamp(at(step * 100));
             clock.on_applied(Term::new(1), Some(stamp), at(step * 100 + 90));

@@ -269,7 +269,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// Sends all pending commands again when the leader changes.
+    /// Follows a change of the leader: pending commands are sent again, and a new leader sets its clock.
     fn update_route(&mut self) {
         let status = self.raft.status();
         let route = (status.leader, status.term);
@@ -280,7 +280,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.note_progress();
             self.propose_unlogged_time();
         }
-        self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index);
+        self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index, self.now);
         if self.raft.leader_first_index().is_none() {
             self.last_stamp = Timestamp::default();
         }
@@ -341,8 +341,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// On a new leader, logs the time that has passed under its predecessor since the last entry.
     #[cold]
     fn propose_unlogged_time(&mut self) {
-        // Rule clock.unlogged: A new leader adds time only if it has applied all entries before its own.
-        let is_current = self.raft.leader_first_index() == Some(self.applied.index.next());
+        let Some(first) = self.raft.leader_first_index() else { return };
+        let is_stamped = |count| {
+            let entry = self.raft.entry(self.applied.index.forward(count));
+            entry.is_none_or(|entry| matches!(entry.content, Content::Command(_)))
+        };
+        // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
+        let is_current = !(1..first.since(self.applied.index)).any(is_stamped);
         if let Some(time) = self.clock.unlogged_time()
             && is_current
             && self.application.deadline().is_some()
@@ -364,6 +369,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) {
             return;
         }
+        // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an entry.
+        self.update_route();
         let _ = operations.try_for_each_owned(|mut operation| {
             if let LogOperation::Apply { command, .. } = &mut operation {
                 // Rule replicated.forward.size: The leader skips the number of a command that is too large
