@@ -4,6 +4,8 @@ mod commits;
 mod configuration;
 mod history;
 mod replayed_log;
+mod timing;
 
 pub(crate) use configuration::Configuration;
 pub use history::History;
+pub(crate) use timing::{Observation, TimingChecker};

@@ -96,9 +96,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         // A poll loop that stops early is delayed again.
         let poll = faults.max_batch_micros + u64::from(faults.partial_polls > 0) * 4 * MAX_POLL_DELAY_MICROS;
         let round_trip = MicrosRange::new(2 * latency.min, 2 * (latency.max + poll));
-        // A write may wait for the sync before its own.
-        let sync =
-            MicrosRange::new(disk.sync_time.min, 2 * disk.sync_time.max + disk.receipt_delay.max + poll);
+        // A write may join a sync that is about to end, or wait for the sync before its own.
+        let shortest = if disk.batched { 0 } else { disk.sync_time.min };
+        let sync = MicrosRange::new(shortest, 2 * disk.sync_time.max + disk.receipt_delay.max + poll);
         let is_as_fast = (round_trip, sync) == (before.round_trip, before.sync);
         // `ends` is the end of the known faults, and `drains` that of the work which earlier ones have delayed.
         let since = |before: Option<&Option<Instant>>, ends: u64, drains: u64| {

@@ -105,8 +105,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
             }
         }
+        workload.on_crash(at, context)?;
         self.update_health();
-        self.workload.on_crash(at, &mut self.context)
+        Ok(())
     }
 
     /// Stops a node for good, with an empty disk.

@@ -2,8 +2,11 @@
 //! outcomes. The application brings its model and its clients.
 
 use super::{Model, Reference, random_elections, random_limits, random_settings};
-use crate::checks::raft::History;
-use crate::{At, BrokenInvariant, Check, Coverage, NodeView, SubmitResult, Workload, WorkloadContext};
+use crate::checks::raft::{History, Observation, TimingChecker};
+use crate::{
+    At, BrokenInvariant, Check, Coverage, Health, NodeView, SubmitResult, Workload, WorkloadContext,
+};
+use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{Config, Record};
 use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
@@ -18,6 +21,8 @@ type Context<A, const REPLIES: usize> = WorkloadContext<Node<A, REPLIES>>;
 
 /// The timer of the erratic client. That of another client is its position.
 const ERRATIC_TIMER: u64 = 1_000;
+/// The timer of the operator who transfers the leadership.
+const TRANSFER_TIMER: u64 = 1_001;
 
 /// An application whose commands and replies the [`Reference`] can keep and compare.
 pub(crate) trait Comparable:
@@ -38,6 +43,9 @@ pub(crate) trait ReplicatedClients<const REPLIES: usize> {
 
     /// The time that the nodes and the clients have to finish, once the faults have stopped.
     const LIVENESS_TIMEOUT: Duration;
+
+    /// The longest time in which the clients of a working cluster send no command.
+    const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
 
     fn replicas(&self) -> &Replicas<Self::Application, Self::Model, REPLIES>;
 
@@ -103,6 +111,7 @@ pub(crate) struct Replicas<A: Application, M, const REPLIES: usize> {
     /// The nodes that clients use.
     nodes: Vec<NodeId>,
     history: History,
+    timing: TimingChecker,
     pub(crate) reference: Reference<A, M, 10, REPLIES>,
     /// The tag of each request that a node has accepted and not ended.
     pub(crate) tags: BTreeMap<(NodeId, Ticket), u64>,
@@ -116,11 +125,25 @@ impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
             seed,
             nodes: Vec::new(),
             history: History::default(),
+            timing: TimingChecker::default(),
             reference: Reference::new(model),
             tags: BTreeMap::new(),
             is_healed: false,
             coverage: Coverage::of(paths),
         }
+    }
+
+    /// Transfers the leadership to a random node, more often than a lease lasts, until the faults stop.
+    fn transfer(&mut self, now: Instant, context: &mut Context<A, REPLIES>) {
+        if self.is_healed {
+            return;
+        }
+        let (to, pause_micros) = (context.rng.choose(&self.nodes), context.rng.below(1_500_000));
+        if let Some(leader) = self.history.leader() {
+            self.timing.on_transfer_requested(now);
+            context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, to));
+        }
+        context.set_timer(Duration::from_micros(pause_micros), TRANSFER_TIMER);
     }
 
     /// Sends a request to a random node.
@@ -152,10 +175,22 @@ where
         for timer in (0..self.client_count() as u64).chain([ERRATIC_TIMER]) {
             context.set_timer(Duration::from_millis(100), timer);
         }
+        if context.rng.below(3) == 0 {
+            context.set_timer(Duration::from_millis(100), TRANSFER_TIMER);
+        }
+        let nodes = self.replicas().nodes.clone();
+        let configs: Vec<_> = nodes.iter().map(|&node| self.settings(node, &nodes).raft).collect();
+        self.replicas_mut().timing.start(&configs, &nodes, C::LONGEST_PAUSE);
+    }
+
+    fn on_health(&mut self, health: &Health) {
+        self.replicas_mut().timing.on_health(health);
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<A, REPLIES>) -> Check {
-        if timer != ERRATIC_TIMER {
+        if timer == TRANSFER_TIMER {
+            self.replicas_mut().transfer(now, context);
+        } else if timer != ERRATIC_TIMER {
             let next = Duration::from_micros(1_000 + context.rng.below(60_000));
             context.set_timer(next, timer);
             self.step(timer as usize, now.as_micros(), context);
@@ -189,6 +224,11 @@ where
         if history.leader_count() > leaders.max(1) {
             self.on_milestone(Milestone::LeaderChanged);
         }
+        Ok(())
+    }
+
+    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_, A::Command>) -> Check {
+        self.replicas_mut().reference.on_delivered(at, message);
         Ok(())
     }
 
@@ -227,7 +267,8 @@ where
     }
 
     fn on_crash(&mut self, at: At, _: &mut Context<A, REPLIES>) -> Check {
-        let Replicas { history, reference, tags, .. } = self.replicas_mut();
+        let Replicas { history, timing, reference, tags, .. } = self.replicas_mut();
+        timing.on_crash(at);
         history.on_crash(at);
         reference.on_crash(at);
         tags.retain(|(node, _), _| *node != at.node);
@@ -239,9 +280,11 @@ where
     }
 
     fn after_step(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
-        let Replicas { history, reference, .. } = self.replicas_mut();
+        let Replicas { history, timing, reference, .. } = self.replicas_mut();
         History::check_one_history(at, machine.has_diverged())?;
         history.after_step(at, &machine.status())?;
+        timing.on_writes(at.now, machine.applied().get());
+        timing.after_step(at, Observation::of(machine))?;
         reference.after_step(at, machine, history)
     }
 
@@ -256,6 +299,7 @@ where
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], context: &mut Context<A, REPLIES>) {
         let replicas = self.replicas_mut();
         (replicas.is_healed, replicas.nodes) = (true, healthy.to_vec());
+        replicas.timing.on_clients_stopped();
         self.on_faults_stopped(context);
     }
 

@@ -16,6 +16,7 @@ use quorate::replicated::{
     Event, Failure, LogOperation, Outcome, Request, Sequence, SessionId, Settings, StampedOperation, Ticket,
 };
 use quorate::{Application, EntryMeta, Index, Machine, NodeId, Replicated, Space, Term, Timestamp};
+use quorate::{raft, replicated};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -54,6 +55,7 @@ enum Expectation<A: Application> {
 #[derive(Debug)]
 struct AppliedEntry<A: Application> {
     time: Timestamp,
+    is_stamped: bool,
     executed: Option<(A::Command, A::Reply)>,
     /// Number of notifications of all entries up to this one.
     notifications: usize,
@@ -118,6 +120,7 @@ where
     pub(crate) fn new(model: M) -> Self {
         let initial = AppliedEntry {
             time: Timestamp::default(),
+            is_stamped: false,
             executed: None,
             notifications: 0,
             hashes: (None, None),
@@ -206,6 +209,7 @@ where
             Event::Notification(_) => replica.notifications += 1,
             Event::SnapshotLoaded { last_included } => {
                 (replica.loaded, replica.notifications) = (last_included.index, 0);
+                self.time.on_timestamp_applied(at, None);
             }
             Event::Status(_)
             | Event::WriteSnapshot { .. }
@@ -214,6 +218,14 @@ where
             | Event::ReadSnapshot { .. } => {}
         }
         Ok(())
+    }
+
+    pub(crate) fn on_delivered(&mut self, at: At, message: &replicated::Message<'_, A::Command>) {
+        if let replicated::Message::Raft(raft::Message::Heartbeat { .. } | raft::Message::TimeoutNow { .. }) =
+            message
+        {
+            self.time.on_leader_heard(at);
+        }
     }
 
     pub(crate) fn on_crash(&mut self, at: At) {
@@ -236,10 +248,23 @@ where
             self.check_outcome(at, ticket, &outcome)?;
         }
         let status = machine.status();
-        if std::mem::replace(&mut self.replicas[node_index(at.node)].applied, status.applied)
-            != status.applied
-        {
+        let before = std::mem::replace(&mut self.replicas[node_index(at.node)].applied, status.applied);
+        if before != status.applied {
             self.check_state(at, machine)?;
+            let entries = &self.log[before.get() as usize + 1..=status.applied.get() as usize];
+            if let Some(entry) = entries.iter().rfind(|entry| entry.is_stamped) {
+                self.time.on_timestamp_applied(at, Some(entry.time));
+            }
+        }
+        if status.role == Role::Candidate && machine.application().deadline().is_some() {
+            let is_stamped = |index| self.written.keys().any(|(written, _)| written.get() == index);
+            let unapplied = status.applied.get() + 1..=status.last.get();
+            let has_stamp = |index| {
+                self.log.get(index as usize).is_some_and(|entry| entry.is_stamped) || is_stamped(index)
+            };
+            if !unapplied.into_iter().any(has_stamp) {
+                self.time.on_current_candidate(at, status.term);
+            }
         }
         let is_clock_running = history.committed_term(status.applied) == Some(status.term);
         self.time.after_step(at, &status, is_clock_running.then(|| machine.time()));
@@ -261,9 +286,10 @@ where
     /// Applies the next committed entry, which is of this term.
     fn apply_next(&mut self, term: Term) -> Check {
         let (index, &AppliedEntry { time, notifications, .. }) = (self.applied().next(), self.last());
-        let mut entry = AppliedEntry { time, executed: None, notifications, hashes: (None, None) };
+        let mut entry =
+            AppliedEntry { time, is_stamped: false, executed: None, notifications, hashes: (None, None) };
         if let Some((StampedOperation { time, operation }, stamped)) = self.written.remove(&(index, term)) {
-            entry.time = entry.time.max(time);
+            (entry.time, entry.is_stamped) = (entry.time.max(time), true);
             self.time.on_applied(entry.time, stamped)?;
             let now = EntryMeta { index, time: entry.time };
             self.application.tick(now);

@@ -1,5 +1,5 @@
-//! Checks cluster time: it is never faster than real time, and as fast as the clock of a leader.
-//! `docs/decisions/0001-cluster-time.md` states both.
+//! Checks cluster time: it is never faster than real time, it is as fast as the clock of a leader, and a new
+//! leader keeps the time of its predecessor. `docs/decisions/0001-cluster-time.md` states all three.
 
 use crate::world::driver::node_index;
 use crate::world::workload::{At, Check, ensure};
@@ -27,8 +27,22 @@ struct Leader {
     anchor: Option<(Timestamp, Instant)>,
 }
 
+/// What a node knows of the time that passes under other leaders.
+#[derive(Clone, Copy, Debug, Default)]
+struct Follower {
+    /// The end of its last step.
+    stepped_at: Instant,
+    /// The last timestamp that it applied, and its clock then.
+    anchor: Option<(Timestamp, Instant)>,
+    /// Its clock at the last message of a leader.
+    heard_at: Instant,
+    /// The least timestamp that it may assign if it wins this term.
+    owed: Option<(Term, Timestamp)>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct ClusterTime {
+    followers: Vec<Follower>,
     leaders: Vec<Option<Leader>>,
     /// The least lead of cluster time over the fastest clock, of all applied entries.
     least_lead_micros: Option<i64>,
@@ -36,15 +50,38 @@ pub(super) struct ClusterTime {
 
 impl ClusterTime {
     pub(super) fn of(nodes: usize) -> Self {
-        Self { leaders: vec![None; nodes], least_lead_micros: None }
+        Self {
+            followers: vec![Follower::default(); nodes],
+            leaders: vec![None; nodes],
+            least_lead_micros: None,
+        }
     }
 
     /// A node has no more outputs. `time` is its cluster time, if it has applied an entry of its current term.
     pub(super) fn after_step(&mut self, at: At, status: &Status, time: Option<Timestamp>) {
+        let follower = &mut self.followers[node_index(at.node)];
+        follower.stepped_at = at.now;
+        follower.anchor.take_if(|_| status.role == Role::Leader);
         let leader = &mut self.leaders[node_index(at.node)];
         let anchor = leader.filter(|leader| leader.term == status.term).and_then(|leader| leader.anchor);
         let anchor = anchor.or(time.zip(at.clock));
         *leader = (status.role == Role::Leader).then_some(Leader { term: status.term, at, anchor });
+    }
+
+    pub(super) fn on_leader_heard(&mut self, at: At) {
+        self.followers[node_index(at.node)].heard_at = at.clock.unwrap_or_default();
+    }
+
+    /// A node has applied an entry with this time, or has loaded a snapshot.
+    pub(super) fn on_timestamp_applied(&mut self, at: At, time: Option<Timestamp>) {
+        self.followers[node_index(at.node)].anchor = time.zip(at.clock);
+    }
+
+    /// A candidate has applied all timestamps in its log, and its application waits for a time.
+    pub(super) fn on_current_candidate(&mut self, at: At, term: Term) {
+        let follower = &mut self.followers[node_index(at.node)];
+        follower.owed =
+            follower.anchor.map(|(time, since)| (term, time.after(follower.heard_at.since(since))));
     }
 
     /// A node is the first to write an entry of `term`.
@@ -63,10 +100,13 @@ impl ClusterTime {
                 format!("{} stamps {stamp:?}, its clock has reached {expected:?}", at.node)
             })?;
         }
-        Ok(StampInterval {
-            earliest: leader.map_or(Instant::default(), |leader| leader.at.now),
-            latest: at.now,
-        })
+        let Follower { stepped_at, owed, .. } = self.followers[node_index(at.node)];
+        ensure(
+            owed.is_none_or(|owed| (term, stamp) >= owed),
+            "a new leader keeps the time of its predecessor",
+            || format!("{} stamps {stamp:?} instead of {owed:?}", at.node),
+        )?;
+        Ok(StampInterval { earliest: stepped_at, latest: at.now })
     }
 
     /// The next stamped entry of the log is applied at `time`.
@@ -82,5 +122,6 @@ impl ClusterTime {
 
     pub(super) fn on_crash(&mut self, at: At) {
         self.leaders[node_index(at.node)] = None;
+        self.followers[node_index(at.node)] = Follower { stepped_at: at.now, ..Follower::default() };
     }
 }

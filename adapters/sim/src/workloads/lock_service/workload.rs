@@ -236,6 +236,7 @@ impl ReplicatedClients<8> for Clients {
     type Model = Comparison;
 
     const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+    const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 
     fn replicas(&self) -> &Replicas<Table, Comparison, 8> {
         &self.replicas

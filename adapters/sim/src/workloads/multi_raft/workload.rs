@@ -3,14 +3,14 @@
 
 use super::checker::CounterChecker;
 use super::counter::{CounterApplication, CounterCommand};
-use crate::NodeView;
-use crate::checks::raft::History;
+use crate::checks::raft::{History, Observation, TimingChecker};
 use crate::checks::replicated::{GroupHistories, random_settings};
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use crate::checks::views;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::{Health, NodeView};
 use quorate::codec::ByteCounter;
 use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
@@ -89,6 +89,10 @@ struct GroupState {
     /// The target of the last leadership transfer, until another node leads.
     transfer_target: Option<NodeId>,
     checker: CounterChecker,
+    timing: TimingChecker,
+    /// The greatest total on any node, and its value at the last pause of the clients.
+    total: u64,
+    total_at_pause: u64,
     /// The status of each node that was quiescent after its last step.
     quiescent: BTreeMap<NodeId, raft::Status>,
     /// The nodes that received a quiesce message since their last step.
@@ -373,6 +377,9 @@ impl Workload<Machine> for BurstClients {
             id,
             nodes: group,
             checker: CounterChecker::default(),
+            timing: TimingChecker::quiescing(self.liveness_timeout),
+            total: 0,
+            total_at_pause: 0,
             quiescent: BTreeMap::new(),
             quiesce_received: Vec::new(),
             last_sent_micros: 0,
@@ -384,11 +391,27 @@ impl Workload<Machine> for BurstClients {
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         (0..self.groups.len() as u64).for_each(|group| context.set_timer(Duration::from_millis(100), group));
+        let settings: Vec<_> = self.nodes.iter().map(|&node| self.settings(node, &self.nodes)).collect();
+        for group in &mut self.groups {
+            let config = |(node, settings): (&NodeId, &Settings<replicated::Settings<Space>>)| {
+                let hosted = settings.groups.iter().find(|(id, _)| *id == group.id);
+                hosted.map_or_else(|| Config::new(*node, &[]), |(_, settings)| settings.raft.clone())
+            };
+            let configs: Vec<_> = self.nodes.iter().zip(&settings).map(config).collect();
+            group.timing.start(&configs, &group.nodes, Duration::from_secs(4));
+        }
     }
 
-    fn on_timer(&mut self, _: Instant, group: u64, context: &mut WorkloadContext<Machine>) -> Check {
-        // Pauses between the bursts are long enough for most groups to become quiescent.
-        let next = if context.rng.below(8) == 0 {
+    fn on_health(&mut self, health: &Health) {
+        self.groups.iter_mut().for_each(|group| group.timing.on_health(health));
+    }
+
+    fn on_timer(&mut self, now: Instant, group: u64, context: &mut WorkloadContext<Machine>) -> Check {
+        // Pauses between the bursts are long enough for most groups to become quiescent. A burst goes on until
+        // a write succeeds.
+        let seen = &mut self.groups[group as usize];
+        let next = if context.rng.below(8) == 0 && seen.total > seen.total_at_pause {
+            seen.total_at_pause = seen.total;
             500_000 + context.rng.below(2_500_000)
         } else {
             context.rng.below(30_000)
@@ -398,6 +421,7 @@ impl Workload<Machine> for BurstClients {
             self.probe(group as usize, context);
         } else {
             if context.rng.below(200) == 0 {
+                self.groups.iter_mut().for_each(|group| group.timing.on_transfer_requested(now));
                 self.resign(context);
             }
             self.submit(group as usize, context);
@@ -542,6 +566,7 @@ impl Workload<Machine> for BurstClients {
         self.histories.on_crash(at);
         self.timeouts.on_crash(at.node);
         for seen in &mut self.groups {
+            seen.timing.on_crash(at);
             seen.quiescent.remove(&at.node);
             seen.quiesce_received.retain(|node| *node != at.node);
         }
@@ -569,6 +594,11 @@ impl Workload<Machine> for BurstClients {
             history.after_step(at, &status)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
+            let seen = self.group(group);
+            seen.total = seen.total.max(member.application().total);
+            seen.timing.on_writes(at.now, seen.total);
+            let is_quiescent = machine.is_quiescent(group);
+            seen.timing.after_step(at, Observation { is_quiescent, ..Observation::of(member) })?;
             if status.role == Role::Follower && machine.is_quiescent(group) {
                 check_deadline(at, deadline, self.liveness_timeout, "check of a quiescent leader")?;
             }
@@ -588,6 +618,7 @@ impl Workload<Machine> for BurstClients {
         self.liveness = Some(LivenessPhase { healthy: healthy.to_vec(), round: 0 });
         for seen in &mut self.groups {
             seen.probes_answered = 0;
+            seen.timing.on_clients_stopped();
         }
     }
 

@@ -4,8 +4,7 @@
 //! deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a machine has places for peers.
 
 use super::explored::{explored_config, is_obsolete};
-use crate::NodeView;
-use crate::checks::raft::{Configuration, History};
+use crate::checks::raft::{Configuration, History, Observation, TimingChecker};
 use crate::checks::replicated::random_settings;
 use crate::explore::{ExploredWorkload, RequestKind};
 use crate::workloads::multi_raft::checker::CounterChecker;
@@ -13,6 +12,7 @@ use crate::workloads::multi_raft::{CounterApplication, CounterCommand};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::{Health, NodeView};
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Record, Role,
@@ -93,6 +93,7 @@ pub struct Operators {
     /// The greatest ID that a leader has added.
     greatest: NodeId,
     history: History,
+    timing: TimingChecker,
     counter: CounterChecker,
     pending: BTreeMap<(NodeId, Ticket), Pending>,
     /// Requests that were submitted and not accepted yet, by tag.
@@ -116,6 +117,7 @@ impl Operators {
             first_voters: Vec::new(),
             greatest: NodeId::default(),
             history: History::default(),
+            timing: TimingChecker::default(),
             counter: CounterChecker::default(),
             pending: BTreeMap::new(),
             submitted: BTreeMap::new(),
@@ -250,9 +252,16 @@ impl Workload<Machine> for Operators {
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         context.set_timer(Duration::from_millis(100), CLIENT_TIMER);
         context.set_timer(Duration::from_millis(300), MEMBERS_TIMER);
+        let configs: Vec<_> = self.nodes.iter().map(|&node| self.settings(node, &self.nodes).raft).collect();
+        // A request may time out before the next one of its session can be applied.
+        self.timing.start(&configs, &self.first_voters, Duration::from_secs(2));
     }
 
-    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_health(&mut self, health: &Health) {
+        self.timing.on_health(health);
+    }
+
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
         if self.is_healed {
             return Ok(());
         }
@@ -266,7 +275,11 @@ impl Workload<Machine> for Operators {
         }
         // Half of the steps follow before the last one can be committed.
         let longest_micros = if context.rng.below(2) == 0 { 2_000 } else { 150_000 };
-        let next = Duration::from_micros(1 + context.rng.below(longest_micros));
+        // A long run also has long times with the same members.
+        let rests = now.since(Instant::default()) > Duration::from_secs(8) && context.rng.below(50) == 0;
+        let next =
+            Duration::from_micros(1 + context.rng.below(if rests { 20_000_000 } else { longest_micros }));
+        self.timing.on_transfer_requested(now);
         context.set_timer(next, MEMBERS_TIMER);
         self.operate(context);
         Ok(())
@@ -358,6 +371,7 @@ impl Workload<Machine> for Operators {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
+        self.timing.on_crash(at);
         self.pending.retain(|(node, _), _| *node != at.node);
         Ok(())
     }
@@ -371,6 +385,15 @@ impl Workload<Machine> for Operators {
         History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
         self.history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
+        if status.role == Role::Leader && self.history.leader() == Some(at.node) {
+            let members = Configuration::of_members(machine.members());
+            let is_stable =
+                !members.is_joint() && members == Configuration::of_members(&machine.applied_members());
+            let voters = self.nodes.iter().copied().filter(|node| members.has_voter(*node));
+            self.timing.on_voters(at.now, is_stable.then(|| voters.collect()));
+        }
+        self.timing.on_writes(at.now, machine.application().total);
+        self.timing.after_step(at, Observation::of(machine))?;
         if status.role != Role::Leader {
             return Ok(());
         }
@@ -391,6 +414,7 @@ impl Workload<Machine> for Operators {
 
     fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
         self.is_healed = true;
+        self.timing.on_clients_stopped();
     }
 
     fn check_liveness(

@@ -54,6 +54,7 @@ impl Proposals {
             }
             self.pending[node_index(at.node)].proposals.pop_front();
             if position == applied {
+                self.completed += 1;
                 let same = matches!(content, Content::Command(command) if command == payload);
                 ensure(same, "a committed proposal has its original content", || {
                     format!("{} proposed {payload} at {applied}, but applied {content:?}", at.node)

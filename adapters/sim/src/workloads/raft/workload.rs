@@ -6,10 +6,11 @@ use super::explored::explored_config;
 use super::liveness::LivenessPhase;
 use super::rounds::ReadRounds;
 use super::timers::Timers;
-use crate::NodeView;
+use crate::checks::raft::{Observation, TimingChecker};
 use crate::checks::replicated::random_elections;
 use crate::world::coverage::Coverage;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::{Health, NodeView};
 use quorate::raft::{
     CommitPropagation, Config, Event, Message, ReadTicket, Reason, Record, Request, Role, Ticket,
 };
@@ -78,6 +79,8 @@ pub(super) struct PendingRequests {
 pub struct Proposals {
     rng: Rng,
     interval_micros: u64,
+    /// One in this many steps of the clients transfers the leadership, and one makes a node resign.
+    transfer_odds: u64,
     pub(super) snapshot_every: u64,
     /// The settings are those of a search.
     pub(super) is_explored: bool,
@@ -87,6 +90,9 @@ pub struct Proposals {
     pub(super) applied: AppliedHistory,
     pub(super) rounds: ReadRounds,
     timers: Timers,
+    pub(super) timing: TimingChecker,
+    /// Number of proposals that their nodes have applied.
+    pub(super) completed: u64,
     pub(super) nodes: Vec<NodeId>,
     pub(super) pending: Vec<PendingRequests>,
     last_payload: u64,
@@ -101,6 +107,7 @@ impl Proposals {
         let mut rng = Rng::new(seed ^ 0x0BAF_F1ED);
         Self {
             interval_micros: 1_000 + rng.below(40_000),
+            transfer_odds: [200, 20_000][(seed % 2) as usize],
             snapshot_every: 4 + rng.below(20),
             rng,
             is_explored: false,
@@ -109,6 +116,8 @@ impl Proposals {
             applied: AppliedHistory::default(),
             rounds: ReadRounds::default(),
             timers: Timers::default(),
+            timing: TimingChecker::default(),
+            completed: 0,
             nodes: Vec::new(),
             pending: Vec::new(),
             last_payload: 0,
@@ -208,9 +217,15 @@ impl Workload<Machine> for Proposals {
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         context.set_timer(Duration::from_millis(100), CLIENT_TIMER);
         context.set_timer(Duration::from_millis(200), COMPACTION_TIMER);
+        let configs: Vec<_> = self.nodes.iter().map(|&node| self.settings(node, &self.nodes)).collect();
+        self.timing.start(&configs, &self.nodes, Duration::ZERO);
     }
 
-    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_health(&mut self, health: &Health) {
+        self.timing.on_health(health);
+    }
+
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
         if timer == COMPACTION_TIMER {
             self.compact(context);
             return Ok(());
@@ -222,7 +237,11 @@ impl Workload<Machine> for Proposals {
         context.set_timer(next, CLIENT_TIMER);
         let any = self.any_node(context);
         let leader = self.history.leader().unwrap_or(any);
-        match context.rng.below(200) {
+        let call = context.rng.below(self.transfer_odds);
+        if call < 2 {
+            self.timing.on_transfer_requested(now);
+        }
+        match call {
             0 => context.call(leader, move |raft, now| _ = raft.transfer_leadership(now, any)),
             1 => context.call(any, Machine::resign),
             _ => {}
@@ -332,6 +351,7 @@ impl Workload<Machine> for Proposals {
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
+        self.timing.on_crash(at);
         self.applied.crash(at.node);
         self.rounds.on_crash(at.node);
         self.pending[node_index(at.node)] = PendingRequests::default();
@@ -360,7 +380,17 @@ impl Workload<Machine> for Proposals {
         ensure(counters.invalid_messages == 0, "a correct peer sends no invalid message", || {
             format!("{} has {counters:?}", at.node)
         })?;
-        self.timers.after_step(at, machine)
+        let seen = Observation {
+            status,
+            timeout: machine.election_timeout(),
+            stall: machine.stall(),
+            is_transferring: machine.is_transferring(),
+            is_quiescent: false,
+            followers: Observation::of_followers(machine.followers()),
+        };
+        self.timing.on_writes(at.now, self.completed);
+        self.timing.after_step(at, seen)?;
+        self.timers.after_step(at, machine, self.timing.is_healthy(at, Duration::from_secs(8)))
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
@@ -372,6 +402,7 @@ impl Workload<Machine> for Proposals {
     }
 
     fn on_heal(&mut self, now: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
+        self.timing.on_clients_stopped();
         self.liveness = Some(LivenessPhase::new(now));
     }
 
