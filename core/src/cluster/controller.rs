@@ -229,13 +229,13 @@ impl Controller {
 
     /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
     fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
-        let greeting = peer.greeting.as_ref().filter(|_| peer.is_live(node.now))?;
         match peer.relation {
+            _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
                 // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
                 // empty node has to dial this cluster, or to list the same nodes as a member once did.
-                let knows_list = greeting.list.is_none_or(|hash| self.table().lists.contains(&hash));
-                let is_meant = knows_list || peer.caller == Some(greeting.process);
+                let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
+                let is_meant = knows_list || peer.caller == peer.process();
                 request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
             }),
             // A node that is accused itself cannot tell whether the accuser is right.
@@ -268,8 +268,7 @@ impl Controller {
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
         let rejoins = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
         let as_new = role.filter(|_| previous.is_none()).or(rejoins);
-        let (node, process, max_members) =
-            (peer.info().clone(), peer.greeting.as_ref()?.process, self.config.max_members);
+        let (node, process, max_members) = (peer.info().clone(), peer.process()?, self.config.max_members);
         let command = Command::Join(Join { node, process, previous, as_new, relieves, max_members });
         Some(self.table().after(&command).map(|_| command))
     }
@@ -303,7 +302,7 @@ impl Controller {
 
     /// The identity that was granted to a joiner: as a first voter, or by the table.
     fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
-        let (own, process) = (&node.record.identity, peer.greeting.as_ref()?.process);
+        let (own, process) = (&node.record.identity, peer.process()?);
         let nonce = self.request_of(node, peer)?.nonce;
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.

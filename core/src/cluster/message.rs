@@ -45,17 +45,21 @@ pub enum Message<'a, V> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
     pub(super) node: NodeInfo,
-    /// A random number for the sender's process.
-    pub(super) process: u64,
-    /// Counts the greetings of that process.
-    pub(super) sequence: u64,
-    /// The process that the sender has last heard at the receiver's address.
-    pub(super) heard_process: Option<u64>,
+    pub(super) stamp: Stamp,
+    /// The greeting that the sender has last received from the receiver's address.
+    pub(super) echo: Option<Stamp>,
     /// The sender wants a greeting in return.
     pub(super) asks: bool,
     /// The hash of the list of addresses in its settings.
     pub(super) list: Option<u64>,
     pub(super) sender: Sender,
+}
+
+/// Names a greeting: a random number for the process that sends it, and its number in that process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    pub(super) process: u64,
+    pub(super) sequence: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

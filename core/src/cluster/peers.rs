@@ -1,7 +1,7 @@
 //! The addresses with which a node exchanges greetings, and the latest greeting from each.
 
 use super::admission::Relation;
-use super::message::{Greeting, JoinRequest, MemberGreeting, Sender};
+use super::message::{Greeting, JoinRequest, MemberGreeting, Sender, Stamp};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
 use crate::rng::mix;
@@ -40,8 +40,8 @@ pub(super) struct Peer {
     pub(super) relation: Relation,
     /// This node has a reason of its own to dial the address.
     is_wanted: bool,
-    /// The process that has greeted last, and when.
-    seen: Option<(u64, Instant)>,
+    /// The greeting that has arrived last, and when.
+    seen: Option<(Stamp, Instant)>,
     /// The process that has last dialled this node of its own accord, under whichever address.
     pub(super) caller: Option<u64>,
     /// The latest greeting that answers this process.
@@ -64,6 +64,10 @@ impl Peer {
 
     pub(super) fn as_joiner(&self) -> Option<&JoinRequest> {
         if let Sender::Joiner(request) = &self.greeting.as_ref()?.sender { Some(request) } else { None }
+    }
+
+    pub(super) fn process(&self) -> Option<u64> {
+        Some(self.greeting.as_ref()?.stamp.process)
     }
 
     /// The hash of its list of addresses.
@@ -181,16 +185,22 @@ impl Peers {
             if is_own_address { self.add(&greeting.node.address) } else { None }
         };
         let Some(peer) = peer else { return false };
+        let Greeting { stamp, echo, .. } = greeting;
         let is_new_process =
-            peer.seen.replace((greeting.process, now)).is_none_or(|(process, _)| process != greeting.process);
+            peer.seen.replace((stamp, now)).is_none_or(|(seen, _)| seen.process != stamp.process);
         if greeting.asks {
-            peer.caller = Some(greeting.process);
+            peer.caller = Some(stamp.process);
         }
-        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.process == greeting.process);
+        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.stamp.process == stamp.process);
+        let echoed = |echo: Option<Stamp>| echo.filter(|it| it.process == own_process).map(|it| it.sequence);
+        let is_later = match earlier {
+            Some(earlier) => earlier.stamp.sequence < stamp.sequence,
+            // Rule cluster.greeting.late: A late greeting of a dead process does not displace its successor.
+            None => peer.greeting.as_ref().and_then(|other| echoed(other.echo)) < echoed(echo),
+        };
         // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has
         // run since this one began, and is reachable at its address.
-        let counts = greeting.heard_process == Some(own_process)
-            && earlier.is_none_or(|earlier| earlier.sequence < greeting.sequence);
+        let counts = echoed(echo).is_some() && is_later;
         let is_news = counts && earlier.is_none_or(|earlier| earlier.sender != greeting.sender);
         let is_due = is_new_process || is_news || greeting.asks;
         if is_due {
@@ -223,19 +233,18 @@ impl Peers {
     /// Completes the greeting that is due to a peer.
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
         let peer = self.by_route.get_mut(&to);
-        let heard_process = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
-        let answered_process = peer.as_ref().and_then(|peer| Some(peer.greeting.as_ref()?.process));
+        let echo = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
         // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
         // address.
         if let Sender::Member(member) = &mut sender
-            && heard_process != answered_process
+            && echo.map(|echo| echo.process) != peer.as_deref().and_then(Peer::process)
         {
             member.answer = None;
         }
         let asks = peer.and_then(|peer| peer.due.take()).unwrap_or_default();
         self.sequence += 1;
-        let Self { process, sequence, list, .. } = *self;
-        Greeting { node: self.own.clone(), process, sequence, heard_process, asks, list, sender }
+        let stamp = Stamp { process: self.process, sequence: self.sequence };
+        Greeting { node: self.own.clone(), stamp, echo, asks, list: self.list, sender }
     }
 
     /// All addresses by their routes, if they have changed since the last call.

@@ -325,13 +325,12 @@ fn address(index: usize) -> String {
     format!("host{}", index + 1)
 }
 
-/// A greeting as its sender would repeat it: with another sequence number, and with the request for an answer.
+/// A greeting as its sender would repeat it: with later sequence numbers, and with the request for an answer.
 fn repeated(mut greeting: &[u8], sequence: u64) -> Vec<u8> {
-    let (tag, node, process, _, heard_process, _): (u8, NodeInfo, u64, u64, Option<u64>, bool) =
+    let (tag, node, process, _, echo, _): (u8, NodeInfo, u64, u64, Option<(u64, u64)>, bool) =
         codec::decode(&mut greeting).expect("a node without sessions sends only greetings");
-    let mut bytes = Vec::new();
-    codec::encode(&(tag, node, process, sequence, heard_process, true), &mut bytes)
-        .expect("a vector is never full");
+    let (echo, mut bytes) = (echo.map(|(process, _)| (process, sequence)), Vec::new());
+    codec::encode(&(tag, node, process, sequence, echo, true), &mut bytes).expect("a vector is never full");
     [&bytes, greeting].concat()
 }
 
