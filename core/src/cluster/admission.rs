@@ -11,7 +11,7 @@ use super::status::Loss;
 use crate::NodeId;
 use crate::groups::{Member, MemberRole};
 use crate::rng::mix;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -129,9 +129,10 @@ impl Node {
         let is_forked = theirs.places.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.places);
         // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
         let is_forked = is_forked || others.clone().any(conflicts);
+        let mut addresses =
+            self.addresses_of(id, others.copied()).chain(self.info_of(id).map(|it| &*it.address));
         // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
-        let is_duplicate =
-            is_new && self.addresses_of(id, others.copied()).any(|at| at != peer.info().address);
+        let is_duplicate = !self.has_session(peer) && addresses.any(|at| at != peer.info().address);
         if is_forked {
             Relation::Forked
         } else if is_duplicate {
@@ -192,23 +193,23 @@ impl Node {
     pub(super) fn update_standing(&mut self, members: &[Member], has_leader: bool) {
         let agreeing = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
         let agreeing = agreeing.filter(|(peer, _)| self.agrees_with(peer));
-        let accusers = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
-        let mut accusers: Vec<_> = accusers.map(|(_, theirs)| theirs.id).collect();
-        // Fixed members get no new ID, so a node stops once no majority can agree with it.
-        let is_hopeless =
-            self.record.lineage.is_new() || !is_quorum(members, &accusers, |id| !accusers.contains(&id));
-        let final_accuser = accusers.first().filter(|_| self.peers.is_fixed && is_hopeless).copied();
-
+        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
+        let running = running.map(|(peer, theirs)| (theirs.id, peer.route));
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let is_withdrawn = |id| is_serving || agreeing.clone().any(|(_, theirs)| theirs.id == id);
+        let is_withdrawn = |&(id, route): &(NodeId, NodeId)| {
+            let is_emptied = self.peers.get(route).is_some_and(|peer| peer.as_joiner().is_some());
+            is_serving || is_emptied || agreeing.clone().any(|(_, theirs)| theirs.id == id)
+        };
         // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
-        accusers.extend(self.record.accuser.filter(|id| !is_withdrawn(*id) && !accusers.contains(id)));
+        let earlier = self.record.accuser.filter(|accuser| !is_withdrawn(accuser));
+        let accuser = running.clone().next().or(earlier);
+        let accusers: BTreeSet<_> = running.clone().chain(accuser).map(|(id, _)| id).collect();
         let has_quorum = |one: NodeId, counts: &dyn Fn(&Peer, &MemberGreeting) -> bool| {
             let is_counted =
                 |id| agreeing.clone().any(|(peer, theirs)| theirs.id == id && counts(peer, theirs));
             is_quorum(members, &accusers, |id| id == one || is_counted(id))
         };
-        let standing = accusers.first().map_or(Standing::Undisputed, |&accuser| {
+        let standing = accuser.map_or(Standing::Undisputed, |(accuser, _)| {
             // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
             let outvotes = has_quorum(self.id(), &|peer, theirs| {
                 peer.is_live(self.now) && theirs.condition.standing != Standing::Undisputed
@@ -219,13 +220,17 @@ impl Node {
                 && !has_quorum(accuser, &|_, theirs| theirs.contacts().any(|(id, _)| id == accuser));
             if outvotes || is_needed { Standing::Disputed } else { Standing::Suspended }
         });
-        drop(agreeing);
+        // Fixed members get no new ID, so a node stops once no majority can agree with it.
+        let is_hopeless =
+            self.record.lineage.is_new() || !is_quorum(members, &accusers, |id| !accusers.contains(&id));
+        drop((agreeing, running));
         self.condition.standing = standing;
-        if self.record.accuser != accusers.first().copied() {
-            self.record.accuser = accusers.first().copied();
+        if core::mem::replace(&mut self.record.accuser, accuser) != accuser {
             self.save();
         }
-        final_accuser.into_iter().for_each(|known_to| self.lose(Loss::Outdated { known_to }));
+        if let Some((known_to, _)) = accuser.filter(|_| self.peers.is_fixed && is_hopeless) {
+            self.lose(Loss::Outdated { known_to });
+        }
     }
 
     /// The claim for a member of this cluster. It vouches only for a peer that may get a session.
@@ -284,7 +289,7 @@ impl Node {
 
 /// Returns true if the nodes that `counts` selects are a majority of the old voters, and one of the new ones. An old
 /// copy does not know the nodes that have joined since, so such `accusers` count as voters.
-fn is_quorum(members: &[Member], accusers: &[NodeId], counts: impl Fn(NodeId) -> bool) -> bool {
+fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, counts: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
     let known = members.iter().filter(|member| member.role != MemberRole::Stranger);
     let later = accusers.iter().filter(|id| known.clone().all(|member| member.id < **id));
