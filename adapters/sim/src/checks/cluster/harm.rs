@@ -90,7 +90,8 @@ impl<M: Shape> Site<M> {
                 vec![threat(id, removal, leader.config.replace_after)]
             }
             Command::Remove(id, removal @ Removal::Withdrawn) => {
-                let is_predecessor_back = replaced(id).any(|old| leader.hears_since(old).is_some());
+                let is_predecessor_back =
+                    replaced(id).any(|old| self.hosts.iter().any(|host| host.directory.id() == Some(old)));
                 vec![threat(id, removal, if is_predecessor_back { Duration::ZERO } else { JOIN_TIMEOUT })]
             }
             Command::Activate(id) => {

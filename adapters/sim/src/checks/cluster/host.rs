@@ -24,6 +24,8 @@ pub(super) struct Directory {
     pub(super) was_alone: bool,
     /// Its node has reported a wrong digest.
     pub(super) differs: bool,
+    /// Its node has applied an entry.
+    pub(super) has_data: bool,
     /// Its node has stopped because of a loss.
     pub(super) is_given_up: bool,
     /// It belongs to another cluster, or is a copy that runs apart from the history of this one.
@@ -85,6 +87,8 @@ pub(super) struct Process {
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
     pub(super) started_at: Instant,
     pub(super) is_member: bool,
+    /// The time since which its first group has had no leader.
+    pub(super) leaderless_since: Option<Instant>,
     pub(super) is_incarnation_durable: bool,
     pub(super) hears: BTreeMap<NodeId, Heard>,
     /// The peers that its status has shown as admitted.

@@ -97,7 +97,11 @@ impl<M: Shape> Site<M> {
         for &(node, machine) in machines {
             let has_begun = self.cluster.is_some();
             let host = self.host(node);
-            if host.directory.is_foreign {
+            // An old copy from before a move looks like the original of a copy that runs elsewhere.
+            let is_forked =
+                machine.status().problems.iter().any(|it| matches!(it, Problem::OtherHistory { .. }));
+            if host.directory.is_foreign || is_forked && host.has_moved && host.directory.witnesses.is_some()
+            {
                 host.next_directory = Some(Default::default());
                 context.restart(node, Duration::ZERO);
             }

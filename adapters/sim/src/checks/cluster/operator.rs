@@ -476,8 +476,7 @@ impl<M: Shape> Site<M> {
     /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then,
     /// because listed nodes that are all empty cannot know of their cluster.
     fn exceed_limit(&mut self, node: NodeId) -> bool {
-        let is_possible =
-            |keeper| keeper != node && self.hosts[node_index(keeper)].directory.record.is_some();
+        let is_possible = |keeper| keeper != node && self.hosts[node_index(keeper)].directory.has_data;
         let exceeds = self.cluster.is_some() && self.keeper.is_some_and(is_possible);
         self.limit.is_exceeded |= exceeds;
         exceeds

@@ -175,7 +175,11 @@ impl<M: Shape> Site<M> {
         let Some((directory, disk)) = &original.backup else { return };
         let is_heard = |other: &NodeId| {
             let heard = directory.id().and_then(|id| self.hosts[node_index(*other)].hears_since(id));
-            heard.is_some() && self.health.connected_since(&used).is_some_and(|since| since < now)
+            heard.is_some()
+                && self
+                    .health
+                    .connected_since(&used)
+                    .is_some_and(|since| since.after(self.handshake_time()) < now)
         };
         if used.iter().all(is_heard) && directory.id() == original.directory.id() && !directory.was_alone {
             let mut config =

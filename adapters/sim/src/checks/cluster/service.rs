@@ -6,7 +6,8 @@ use super::host::Host;
 use super::workload::{Context, Site};
 use crate::Availability;
 use crate::world::driver::node_index;
-use crate::world::workload::Check;
+use crate::world::workload::{At, Check, ensure};
+use quorate::cluster::Problem;
 use quorate::raft::{Member, MemberRole};
 use quorate::{GroupId, Instant, NodeId};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use std::time::Duration;
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 /// The time for which a leader waits for acknowledgements, and that of the handshakes and the probes.
 const ALLOWANCE: Duration = Duration::from_secs(4);
+/// The time within which a node reports that it has no leader.
+const REPORT_TIME: Duration = Duration::from_secs(3);
 /// Stands for a voter that no host has intact.
 const NO_HOST: NodeId = NodeId::new(64);
 
@@ -63,6 +66,19 @@ impl<M: Shape> Site<M> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a node which has long known no leader says so.
+    pub(super) fn check_report(&mut self, at: At, machine: &M, problems: &[Problem]) -> Check {
+        let is_led = machine.replicas().next().is_some_and(|replica| replica.status().leader.is_some());
+        let since = &mut self.hosts[node_index(at.node)].process.leaderless_since;
+        *since = (!is_led).then(|| since.unwrap_or(at.now));
+        let since = since.zip(self.health.healthy_since(at.node)).map(|(one, other)| one.max(other));
+        let is_overdue = since.is_some_and(|since| at.now.since(since) > REPORT_TIME);
+        let is_reported = problems.iter().any(|problem| matches!(problem, Problem::Stalled { .. }));
+        ensure(is_reported || !is_overdue, "the status names the cause while writes fail", || {
+            format!("host {} has no leader since {since:?}, and reports {problems:?}", at.node)
+        })
     }
 
     /// The hosts of the committed voters of a group, and of those in any log that goes further.

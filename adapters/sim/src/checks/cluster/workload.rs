@@ -489,7 +489,7 @@ impl<M: Shape> Site<M> {
         host.new_file = Some(file.clone());
         let (directory, rejoins) = (&host.directory, host.config.rejoins);
         let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
-        let (had_id, removal) = (directory.id().is_some(), old.and_then(|id| self.roster.removed.get(&id)));
+        let removal = old.and_then(|id| self.roster.removed.get(&id));
         let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
         self.ensure_unambiguous(
             old.is_none() || removal.is_some(),
@@ -505,7 +505,10 @@ impl<M: Shape> Site<M> {
                 self.on_id_given(at, identity, context)
             }
             IdentityFile::Empty { .. } => {
-                had_id.then(|| self.hit(Path::StartedOver));
+                if let Some(id) = self.host(at.node).directory.id() {
+                    self.limit.lose_early(id);
+                    self.hit(Path::StartedOver);
+                }
                 Ok(())
             }
         }
@@ -525,6 +528,17 @@ impl<M: Shape> Site<M> {
         self.ensure_within_limit(is_new, "no ID is given to two directories", || {
             format!("host {} gets {} again", at.node, identity.id)
         })
+    }
+
+    /// Counts the first voters that have not got their ID as lost, until they have.
+    fn on_first_commit(&mut self, node: NodeId, cluster: ClusterId) {
+        self.cluster = Some(cluster);
+        let record = self.hosts[node_index(node)].directory.record.as_ref();
+        for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
+            if self.host_of(id).is_none() && !self.is_fixed {
+                self.limit.lose_early(id);
+            }
+        }
     }
 
     /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.
@@ -830,6 +844,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             return Ok(());
         }
         for (group, replica) in groups.replicas().enumerate() {
+            directory.has_data |= replica.applied() > Index::default();
             let (last, members) = directory.logs.entry(group).or_default();
             *last = replica.status().last;
             replica.members().clone_into(members);
@@ -839,10 +854,16 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 .for_each(|it| it.availability.on_election_timeout(replica.election_timeout()));
         }
         self.inspect_guest(at.node, groups)?;
+        if machine.deadline().is_some() {
+            self.check_report(at, groups, &machine.status().problems)?;
+        }
         if groups.replicas().all(|replica| replica.status().commit == Index::default()) {
             return Ok(());
         }
-        let first = *self.cluster.get_or_insert(cluster);
+        if self.cluster.is_none() {
+            self.on_first_commit(at.node, cluster);
+        }
+        let first = self.cluster.unwrap_or(cluster);
         ensure(first == cluster, "at most one cluster commits", || {
             format!("host {} commits in {cluster:?}, after {first:?}", at.node)
         })?;
