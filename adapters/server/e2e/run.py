@@ -398,7 +398,8 @@ def status(claims, cluster):
             for source in cluster.nodes:
                 view = cluster.view(source)
                 assert view, "it shows nothing"
-                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters", "redundancy"])
+                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters", "other_histories",
+                                     "redundancy", "refuses_data", "stalls"])
                 equal([group["group"] for group in view["groups"]], list(range(GROUPS)))
                 equal(led_by(view, 0), leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])

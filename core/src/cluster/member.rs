@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 const LISTED_INCARNATIONS: usize = 256;
 /// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
 const MAX_QUEUED_DIGESTS: usize = 4096;
+/// A stall is reported after this long, which an election does not take.
+const STALL_TIME: Duration = Duration::from_secs(2);
 
 /// What a node stores about itself in its log. Each record replaces the one before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +34,8 @@ pub struct NodeRecord {
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
     pub(super) places: Places,
-    /// A peer that remembers an incarnation which this directory lacks.
-    pub(super) accuser: Option<NodeId>,
+    /// A peer that remembers an incarnation which this directory lacks: its ID and its route.
+    pub(super) accuser: Option<(NodeId, NodeId)>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
 }
@@ -51,6 +53,8 @@ pub(super) struct Node {
     /// The time since the previous tick, for which this node has listened to its peers.
     pub(super) elapsed: Duration,
     ticked_at: Instant,
+    /// For how long this node has been unable to commit in some group.
+    stalled: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<Session>,
@@ -96,6 +100,7 @@ impl Member {
             now,
             elapsed: Duration::ZERO,
             ticked_at: now,
+            stalled: Duration::ZERO,
             record,
             peers,
             sessions: Vec::new(),
@@ -131,6 +136,8 @@ impl Member {
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
+        let is_stalled = node.groups.iter().any(|group| group.stall.is_some());
+        node.stalled = if is_stalled { node.stalled + node.elapsed } else { Duration::ZERO };
         let table = controller.as_mut().map(Controller::look);
         let all = || node.groups.iter().chain(table.as_ref());
         node.condition = Condition {
@@ -217,7 +224,7 @@ impl Member {
         let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
-        if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
+        if let (Standing::Suspended, Some((known_to, _))) = (node.condition.standing, node.record.accuser) {
             let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
             problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });
         }
@@ -251,6 +258,10 @@ impl Member {
             let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
             problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.route).collect()));
         }
+        let stalls =
+            node.groups.iter().filter_map(|it| Some(Problem::Stalled { group: it.group, stall: it.stall? }));
+        // Rule cluster.status.stalled: The status has a problem while writes fail.
+        problems.extend(stalls.take(usize::from(node.stalled >= STALL_TIME)));
         Status {
             member: Some((identity.cluster, identity.id)),
             groups: identity.groups,

@@ -3,6 +3,7 @@
 use super::health::DiskState;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Row};
+use crate::groups::Stall;
 use crate::{ClusterId, GroupId, Index, NodeId};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -133,6 +134,13 @@ pub enum Problem {
         /// Its address.
         address: String,
     },
+    /// This node has not been able to commit for two seconds.
+    Stalled {
+        /// The first group in which it cannot.
+        group: GroupId,
+        /// The reason.
+        stall: Stall,
+    },
     /// This member has lost data, and does not vote.
     LostData(NodeId),
     /// This member has committed entries that its leader lacks: acknowledged commands were lost.
@@ -184,6 +192,7 @@ impl fmt::Display for Problem {
                 "the node at {address} has another history, because copies of data directories have run: stop the \
                  nodes whose data should not count, and empty their directories or keep them off this network"
             ),
+            Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(
                 f,

@@ -1,7 +1,7 @@
 //! A replicated application as a machine with one group.
 
 use super::Replicated;
-use crate::groups::{GroupStatus, Groups, WantedMember};
+use crate::groups::{GroupStatus, Groups, Stall, WantedMember};
 use crate::{Application, GroupId, Index, Instant, NodeId, Space};
 use alloc::vec::Vec;
 
@@ -10,6 +10,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     pub(crate) fn group_status(&self) -> GroupStatus {
         let status = self.status();
+        // Leaders that commit nothing may follow each other, before any has waited for long.
+        let is_untried = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
         GroupStatus {
             group: GroupId::default(),
             term: status.term,
@@ -19,7 +21,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
-            stall: self.stall(),
+            stall: self.stall().or(is_untried.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }
     }

@@ -1,6 +1,6 @@
 //! Nodes change their addresses, and addresses change their nodes.
 
-use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use crate::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
 use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, route};
 
 #[test]
@@ -196,5 +196,5 @@ fn invited_node_that_hears_nobody_says_so() {
     hosts.until(|hosts| hosts.id(4).is_some());
     hosts.cuts = (1..=3).flat_map(|other| [(4, other), (other, 4)]).collect();
     hosts.run(10);
-    assert_eq!(hosts.problems(4), [Problem::Unanswered]);
+    assert_eq!(hosts.problems(4), [Problem::Unanswered, NO_LEADER]);
 }

@@ -1,6 +1,6 @@
 //! Members that never change.
 
-use crate::hosts::{Disk, Hosts, address, id};
+use crate::hosts::{Disk, Hosts, NO_LEADER, address, id};
 use quorate::ClusterId;
 use quorate::cluster::{DiskSpace, Fact, Loss, Operation, Problem, Reason, Request, Stop};
 
@@ -16,7 +16,7 @@ fn new_nodes_wait_for_all_their_peers_once() {
     let mut hosts = Hosts::default();
     (1..=2).for_each(|host| hosts.start_fixed(host, 7));
     assert_eq!(hosts.add(1, 1), None);
-    assert_eq!(hosts.problems(1), [Problem::AwaitsNodes(vec![id(3)])]);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsNodes(vec![id(3)]), NO_LEADER]);
     hosts.start_fixed(3, 7);
     assert_eq!(hosts.add(3, 1), Some(1));
     hosts.kill(3);
@@ -107,5 +107,6 @@ fn node_that_knows_of_overwritten_entries_is_reported_by_all() {
     assert_eq!(hosts.add(3, 1), Some(2), "nobody who runs can know");
     hosts.restart(1);
     hosts.run(5);
-    (1..=3).for_each(|host| assert_eq!(hosts.problems(host), [Problem::Diverged(id(1))]));
+    assert_eq!(hosts.problems(1), [Problem::Diverged(id(1)), NO_LEADER]);
+    (2..=3).for_each(|host| assert_eq!(hosts.problems(host), [Problem::Diverged(id(1))]));
 }

@@ -1,9 +1,10 @@
 //! Nodes lose their data, and return.
 
-use crate::hosts::{Disk, Hosts, Packet, address, id, joining};
+use crate::hosts::{Disk, Hosts, NO_LEADER, Packet, address, id, joining};
 use quorate::cluster::{
     Config, Digest, DiskSpace, Fact, Loss, Operation, Problem, Rejection, Request, Role, Start, Stop,
 };
+use quorate::raft::Stall;
 use quorate::{GroupId, Index};
 
 #[test]
@@ -40,7 +41,7 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
         hosts.step();
     }
     assert_eq!(hosts.id(3), Some(4));
-    assert_eq!(hosts.problems(1), [Problem::LostData(id(3))]);
+    assert_eq!(hosts.problems(1), [Problem::LostData(id(3)), NO_LEADER]);
     hosts.settle(1, &[1, 2, 4]);
     hosts.until(|hosts| hosts.problems(1).is_empty());
 }
@@ -56,7 +57,7 @@ fn loss_is_reported_by_a_node_whose_table_lacks_the_successor() {
         hosts.in_flight.retain(|packet| packet.to != 1 || !packet.is_of_table() && !packet.is_of_machine());
         hosts.step();
     }
-    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(6), &[Problem::LostData(id(3))][..]));
+    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(6), &[Problem::LostData(id(3)), NO_LEADER][..]));
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn loss_of_a_removed_node_is_reported_while_a_group_counts_on_it() {
     hosts.host(3).disk = Disk::default();
     hosts.start(3, joining(3, 1, Role::Voter, None));
     run_without_the_machine(&mut hosts);
-    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(4), &[Problem::LostData(id(3))][..]));
+    assert_eq!((hosts.id(3), hosts.problems(1)), (Some(4), &[Problem::LostData(id(3)), NO_LEADER][..]));
 }
 
 #[test]
@@ -326,4 +327,27 @@ fn data_are_refused_once_the_voters_with_space_are_no_majority() {
     let freed = DiskSpace { free_bytes: 1 << 29, has_rejected_write: false, ..full };
     hosts.submit(leader, Request::Fact(Fact::DiskSpace(freed))).expect("a fact");
     hosts.until(|hosts| !hosts.node(other).status().refuses_data);
+}
+
+#[test]
+fn late_greeting_of_the_predecessor_does_not_withdraw_its_successor() {
+    let (mut hosts, mut late) = (Hosts::three(), Vec::new());
+    for _ in 0..30 {
+        hosts.step();
+        late.extend(hosts.in_flight.iter().filter(|packet| packet.from == 3).cloned());
+    }
+    hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+    hosts.in_flight.extend(late);
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
+fn node_whose_disk_hangs_says_so() {
+    let mut hosts = Hosts::three();
+    hosts.host(1).is_disk_stuck = true;
+    assert_eq!(hosts.add(2, 1), Some(1));
+    hosts.run(5);
+    assert_eq!(hosts.problems(1), [Problem::Stalled { group: GroupId::default(), stall: Stall::Disk }]);
+    assert_eq!(hosts.problems(2), []);
 }

@@ -15,6 +15,8 @@ use std::time::Duration;
 pub type App = Replicated<Sum, Heap<12, 64>>;
 pub type Node = Cluster<App>;
 
+pub const NO_LEADER: Problem =
+    Problem::Stalled { group: GroupId::new(0), stall: quorate::raft::Stall::NoLeader };
 const STEP: Duration = Duration::from_millis(10);
 
 pub fn address(host: u64) -> String {

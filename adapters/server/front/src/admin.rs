@@ -13,6 +13,7 @@ use crate::node::{DiskStatus, Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::{join_all, try_join_all};
 use quorate::cluster::{self, Problem};
+use quorate::groups::{Groups, Stall};
 use quorate::raft::{Member, MemberRole, Role, Status};
 use quorate::transaction::InDoubt;
 use quorate::{GroupId, NodeId, TxId};
@@ -37,8 +38,12 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Clients => Value::text(&clients.describe()),
         NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
         NodeCommand::Status => {
+            let groups = node.inspect_or_default(|machine| {
+                let groups = machine.groups().iter().zip(machine.groups().statuses());
+                groups.map(|((id, group), status)| (id, group.status(), status.stall)).collect()
+            });
             let format = |groups| format_status(groups, &node.cluster(), node.host.disk());
-            status(node).await.map_or_else(Value::from, format)
+            groups.await.map_or_else(Value::from, format)
         }
         NodeCommand::Cluster(query) => slots::query(node, query).await,
         NodeCommand::Sentinel(query) => sentinel::query(node, query).await,
@@ -102,11 +107,18 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
 }
 
 fn format_status(
-    groups: Vec<(GroupId, Status)>,
+    groups: Vec<(GroupId, Status, Option<Stall>)>,
     cluster: &cluster::Status,
     disk: Option<DiskStatus>,
 ) -> Value {
-    let group = |(group, status): (GroupId, Status)| {
+    let stalls = groups.iter().filter_map(|(group, _, stall)| {
+        Some(Value::map([
+            ("group", Value::integer(group.get())),
+            ("cause", Value::text(&(*stall)?.to_string())),
+        ]))
+    });
+    let stalls = Value::Array(stalls.collect());
+    let group = |(group, status, _): (GroupId, Status, _)| {
         Value::map([
             ("group", Value::integer(group.get())),
             ("role", Value::text(&status.role.to_string())),
@@ -123,8 +135,8 @@ fn format_status(
             ("almost-full", Value::integer(almost_full.into())),
         ])
     };
-    let (mut lost, mut differing, mut diverged, mut others) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut lost, mut differing, mut diverged, mut others, mut histories) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let number = |node: &NodeId| Value::integer(node.get());
     let voters = cluster
         .nodes
@@ -137,15 +149,16 @@ fn format_status(
                 differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
             }
             Problem::Diverged(node) => diverged.push(number(node)),
-            Problem::OtherCluster { address, .. } | Problem::OtherHistory { address } => {
-                others.push(Value::text(address));
-            }
+            Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
+            Problem::OtherHistory { address } => histories.push(Value::text(address)),
+            // The groups say that without a delay.
+            Problem::Stalled { .. } => {}
+            Problem::AwaitsId(_) => lost.extend(cluster.member.iter().map(|(_, id)| number(id))),
             // A node with these has no ID, and reports them when it is asked for the members.
             Problem::AwaitsNodes(_)
             | Problem::NoCluster
             | Problem::Unanswered
             | Problem::AwaitsMajority
-            | Problem::AwaitsId(_)
             | Problem::ListsDiffer { .. }
             | Problem::Unlisted { .. } => {}
         }
@@ -159,6 +172,9 @@ fn format_status(
         ("state-differs", Value::Array(differing)),
         ("diverged", Value::Array(diverged)),
         ("other-clusters", Value::Array(others)),
+        ("other-histories", Value::Array(histories)),
+        ("stalls", stalls),
+        ("refuses-data", Value::integer(cluster.refuses_data.into())),
         ("disk", disk.map_or(Value::Null, format_disk)),
     ])
 }

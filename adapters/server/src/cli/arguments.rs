@@ -104,8 +104,8 @@ pub(crate) enum Command {
     /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
     /// that the node has executed.
     ///
-    /// Exit status: 0 if each group has a leader; 3 if one has none; 1 if no member answers, or if the nodes
-    /// have met another cluster or another history of their own.
+    /// Exit status: 0 if each group takes writes; 3 if one has no leader or cannot commit, or if disks are too
+    /// full; 1 if no member answers, or if the nodes have met another cluster or another history of their own.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///

@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate::cluster::Problem;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ const CONTENT_SECURITY_POLICY: &str =
     "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 const PATHS: &str = "/         status page\n\
                      /livez    does this node work?\n\
-                     /readyz   can it confirm reads in all groups?\n\
+                     /readyz   can it read and commit in all groups?\n\
                      /metrics  values for Prometheus\n\
                      With ?verbose, the first two list their checks.\n";
 
@@ -138,8 +139,12 @@ async fn check_liveness(monitor: &Monitor) -> Vec<Check> {
 
 async fn check_readiness(monitor: &Monitor) -> Vec<Check> {
     let groups = monitor.readable_groups().await.into_iter();
+    // A node whose disk hangs still confirms reads of what it has applied.
+    let problems = monitor.front.cluster().problems.clone();
+    let stall = problems.into_iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
     let failure = |readable: bool| (!readable).then(|| "no majority confirmed a read within 1 s".to_owned());
-    groups.map(|(group, readable)| (format!("group {group}"), failure(readable))).collect()
+    let writes = stall.map(|stall| ("writes".to_owned(), Some(stall.to_string())));
+    groups.map(|(group, readable)| (format!("group {group}"), failure(readable))).chain(writes).collect()
 }
 
 /// Lists the failed checks, or all of them.

@@ -588,7 +588,7 @@ fn status_members_and_info_describe_the_cluster() {
     assert_eq!(groups.len(), 4);
     let status = format!(
         "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"voters\" [1] \"data-lost\" [] \"state-differs\" [] \"diverged\" [] \
-         \"other-clusters\" [] \"disk\" nil]",
+         \"other-clusters\" [] \"other-histories\" [] \"stalls\" [] \"refuses-data\" 0 \"disk\" nil]",
         groups.join(" ")
     );
     assert_eq!(shown, status);

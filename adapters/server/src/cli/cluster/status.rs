@@ -16,8 +16,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Exit status if a group has no leader.
-const NO_LEADER_STATUS: u8 = 3;
+/// Exit status if writes fail.
+const NO_WRITES_STATUS: u8 = 3;
 /// Pause between two looks at the nodes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,6 +43,19 @@ struct Findings {
     diverged_nodes: BTreeSet<u64>,
     /// Peer addresses at which nodes of other clusters run.
     other_clusters: BTreeSet<String>,
+    /// Peer addresses at which nodes run that descend from other copies of the directories.
+    other_histories: BTreeSet<String>,
+    stalls: Vec<Stall>,
+    /// Writes that add data are refused, because disks are almost full.
+    refuses_data: bool,
+}
+
+/// A node that cannot commit in a group.
+#[derive(Debug, Serialize)]
+struct Stall {
+    node: u64,
+    group: u64,
+    cause: String,
 }
 
 /// How many voters run.
@@ -147,15 +160,20 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     if !nodes.iter().any(|node| node.reachable) {
         return Err(no_member_answers(&node, &members).into());
     }
-    for node in nodes.iter_mut().filter(|node| !node.reachable) {
+    for node in &mut nodes {
         node.data_lost = findings.lost.contains(&node.id);
     }
     let (groups, redundancy) = (group_leaders(&nodes), Redundancy::of(&findings.voters, &nodes));
     let leaderless: Vec<_> =
         groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
-    let has_two_histories = !findings.diverged_nodes.is_empty() || !findings.other_clusters.is_empty();
-    let exit_code = match leaderless.is_empty() {
-        false => ExitCode::from(NO_LEADER_STATUS),
+    let has_two_histories = !findings.diverged_nodes.is_empty()
+        || !findings.other_clusters.is_empty()
+        || !findings.other_histories.is_empty();
+    let leads =
+        |stall: &Stall| groups.iter().any(|it| (it.group, it.leader) == (stall.group, Some(stall.node)));
+    let takes_writes = leaderless.is_empty() && !findings.refuses_data && !findings.stalls.iter().any(leads);
+    let exit_code = match takes_writes {
+        false => ExitCode::from(NO_WRITES_STATUS),
         true if has_two_histories => ExitCode::FAILURE,
         true => ExitCode::SUCCESS,
     };
@@ -185,6 +203,12 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
             nodes.len()
         ));
     }
+    // One line for each node is enough, and the lack of a leader was named above.
+    let led = findings.stalls.iter().filter(|stall| !leaderless.contains(&stall.group.to_string()));
+    for (node, Stall { group, cause, .. }) in BTreeMap::from_iter(led.rev().map(|stall| (stall.node, stall)))
+    {
+        lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));
+    }
     for node in nodes.iter().filter(|node| node.data_lost) {
         lines.push(format!(
             "\nnode {} restarted without its data: its data directory is empty or an old copy.\n\
@@ -208,6 +232,13 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
             "\nthe node at {address} belongs to another cluster, with other data and\n\
              locks. Stop the nodes of the cluster that should not exist, and empty their\n\
              directories. If both should exist, correct their peer addresses."
+        ));
+    }
+    for address in &findings.other_histories {
+        lines.push(format!(
+            "\nthe node at {address} has another history: copies of data directories\n\
+             have run. Stop the nodes whose data should not count, and empty their\n\
+             directories or keep them off this network."
         ));
     }
     for DifferingStates { group, nodes: [one, other] } in &findings.differing_states {
@@ -249,6 +280,15 @@ fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findi
     findings.lost.extend(list("data-lost").filter_map(number));
     findings.diverged_nodes.extend(list("diverged").filter_map(number));
     findings.other_clusters.extend(list("other-clusters").filter_map(text));
+    findings.other_histories.extend(list("other-histories").filter_map(text));
+    findings.stalls.extend(list("stalls").filter_map(|stall| {
+        Some(Stall {
+            node: node.id,
+            group: number(field(stall, "group")?)?,
+            cause: text(field(stall, "cause")?)?,
+        })
+    }));
+    findings.refuses_data |= field(reply, "refuses-data").and_then(number) == Some(1);
     findings.differing_states.extend(list("state-differs").filter_map(|differing| {
         let [group, other] = ["group", "node"].map(|name| field(differing, name).and_then(number));
         Some(DifferingStates { group: group?, nodes: [node.id.min(other?), node.id.max(other?)] })
