@@ -212,11 +212,11 @@ impl<'s, S: StateMachine> Applier<'s, S> {
         }
         self.send_replies();
         let Some(open) = &mut self.open else { return Ok(()) };
-        open.commit()?;
-        if self.shared.applied.swap(open.applied.get(), Ordering::Relaxed) != open.applied.get() {
-            self.waiting.retain_mut(|read| !read(Ok(&open.state)));
+        let (applied, state) = (open.applied.get(), open.commit()?);
+        if self.shared.applied.swap(applied, Ordering::Relaxed) != applied {
+            self.waiting.retain_mut(|read| !read(Ok(state)));
         }
-        let deadline = open.state.deadline();
+        let deadline = state.deadline();
         if std::mem::replace(&mut self.deadline, deadline) != deadline {
             self.shared.send(Input::Deadline(deadline));
         }
@@ -258,10 +258,11 @@ impl<'s, S: StateMachine> Applier<'s, S> {
                 let reply = self.last_reply.take_if(|(of, _)| *of == index).map(|(_, reply)| reply);
                 self.replies.push((sender, reply.ok_or_else(Error::reply_lost)));
             }
-            (Job::Read(mut read), Some(open)) => {
-                if !read(Ok(&open.state)) {
-                    self.waiting.push(read);
-                }
+            (Job::Read(read), Some(open)) => {
+                // The reader outlives a failure of the commit, so that its caller learns the reason.
+                self.waiting.push(read);
+                let state = open.commit()?;
+                self.waiting.pop_if(|read| read(Ok(state)));
             }
             (Job::Read(mut read), None) => {
                 read(Err(Error::new(

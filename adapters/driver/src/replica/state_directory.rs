@@ -46,7 +46,8 @@ pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {
 }
 
 pub(super) struct OpenState<S> {
-    pub(super) state: S,
+    /// Others see it through [`commit`](Self::commit) only.
+    state: S,
     pub(super) applied: Index,
     committed: Index,
 }
@@ -112,14 +113,17 @@ impl<S: StateMachine> OpenState<S> {
         Ok(command.zip(reply))
     }
 
-    pub(super) fn commit(&mut self) -> Result<(), StateError> {
+    /// Commits all that is applied, and returns the state. Until then a read may miss it, as one outside the
+    /// write transaction of a database does.
+    pub(super) fn commit(&mut self) -> Result<&S, StateError> {
+        // Rule replica.read.committed: A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
             self.state
                 .commit(self.applied)
                 .map_err(|error| format!("its state cannot be stored: {error}"))?;
             self.committed = self.applied;
         }
-        Ok(())
+        Ok(&self.state)
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StateError> {

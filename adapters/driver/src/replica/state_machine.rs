@@ -19,9 +19,11 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 /// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each
 /// [`State`] is one. All methods run on one thread, and may block.
 ///
-/// The node applies commands in batches, each followed by [`commit`](Self::commit). After a restart it
-/// resumes at [`applied`](Self::applied). It streams the whole state only to a node that is new or far
-/// behind, and to backups. `examples/sqlite.rs` of `quorate-tokio` replicates a database.
+/// The node applies commands in batches, each followed by [`commit`](Self::commit). A read through the
+/// replica ends the batch, so it sees a committed state. Replies and changes do not wait for the commit.
+///
+/// After a restart the node resumes at [`applied`](Self::applied). It streams the whole state only to a node
+/// that is new or far behind, and to backups. `examples/sqlite.rs` of `quorate-tokio` replicates a database.
 ///
 /// It has to be deterministic, and is upgraded, as [`State`] describes.
 ///

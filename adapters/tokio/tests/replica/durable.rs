@@ -16,6 +16,8 @@ pub struct Sum {
     file: PathBuf,
     applied: Index,
     pub sum: u64,
+    /// The sum at the last commit.
+    committed: u64,
     /// What has happened since the start of this node.
     applies: u64,
     copies: u64,
@@ -45,7 +47,7 @@ impl StateMachine for Sum {
     }
 
     fn commit(&mut self, applied: Index) -> Result<(), StateError> {
-        self.applied = applied;
+        (self.applied, self.committed) = (applied, self.sum);
         Ok(())
     }
 
@@ -92,6 +94,29 @@ async fn add_until_snapshot(node: &Replica<Sum>) -> u64 {
         sum = node.command(1).await.expect("a majority runs");
     }
     sum
+}
+
+#[tokio::test]
+async fn reads_between_commands_see_a_committed_state() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<Sum>(0).alone()).await;
+    let (release, released) = std::sync::mpsc::channel();
+    let is_committed = |state: &Sum| state.committed == state.sum;
+    // The first read blocks the application, so the jobs behind it form one batch.
+    let blocking = node.read_stale(move |_| released.recv().expect("it is released"));
+    let behind = async {
+        let last = || node.node().inspect(|log| log.applied());
+        let before = last().await.expect("it runs");
+        let reads = async {
+            while last().await.expect("it runs") == before {}
+            // The reads are jobs after two more steps of the node.
+            let release = async { (last().await.and(last().await), release.send(()).expect("it waits")).1 };
+            tokio::join!(biased; node.read_stale(is_committed), node.wait_for(move |state| Some(is_committed(state))), release)
+        };
+        tokio::join!(node.command(1), reads).1
+    };
+    let (_, (stale, awaited, ())) = within(async { tokio::join!(biased; blocking, behind) }).await;
+    assert!(stale.expect("it runs") && awaited.expect("it runs"));
 }
 
 #[tokio::test]
