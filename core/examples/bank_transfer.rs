@@ -178,7 +178,9 @@ fn on_event(
             println!("  {node} locks the account for {tx} again");
             None
         }
-        ByRole::Participant(Event::Recovered | Event::HeuristicMixed { .. }) => None,
+        ByRole::Participant(
+            Event::Recovered | Event::OrphanDecision { .. } | Event::HeuristicMixed { .. },
+        ) => None,
     }
 }
 

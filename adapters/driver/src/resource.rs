@@ -71,7 +71,7 @@ pub trait Resource: Send + Sync + 'static {
     /// an error.
     fn abort(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Lists the prepared transactions. The node calls it regularly, and aborts those for which it has not
-    /// voted.
+    /// Lists the prepared transactions. The node calls it regularly, and asks the coordinator about those
+    /// of which it has no record.
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 }

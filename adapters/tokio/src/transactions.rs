@@ -1,5 +1,6 @@
 //! Two-phase commit between the resources of several nodes.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -21,6 +22,8 @@ use crate::{Error, ErrorKind, Handle, Node, RequestError, Resource, ResourceErro
 
 /// Pause after a commit or an abort that has failed, and between two searches for orphans.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A transaction is reported when that many searches in a row have found it prepared.
+const SEARCHES_IN_DOUBT: u32 = 40;
 
 type Machine<W> = two_phase::Node<Write<W>, Heap<32, 1024>>;
 
@@ -36,7 +39,8 @@ impl<W: Clone + std::fmt::Debug + Serialize + serde::de::DeserializeOwned + 'sta
 /// transactions, up to 1,024 at once. `examples/transfers.rs` moves money between PostgreSQL and SQLite.
 ///
 /// **A prepared transaction keeps its locks while its coordinator is down.** So a node has to come back, with
-/// its directory. [`quorate::two_phase`] has the guarantees. Dropping the value stops the node as in a crash.
+/// its directory. If that is lost or an old copy, the transactions that it lacks stay prepared.
+/// [`quorate::two_phase`] has the guarantees. Dropping the value stops the node as in a crash.
 #[derive(Debug)]
 pub struct Transactions<R: Resource> {
     node: Node<Machine<R::Write>>,
@@ -90,7 +94,12 @@ impl<R: Resource> TransactionsBuilder<R> {
         let peers: Vec<_> = (1..).map(NodeId::new).zip(addresses.iter().cloned()).collect();
         let (id, ids) =
             (id_of(&addresses, &address, ErrorKind::Setup)?, Vec::from_iter(peers.iter().map(|(id, _)| *id)));
-        let config = Config { vote_timeout: timeout, allows_one_phase: false, ..Config::new(id, &ids) };
+        let config = Config {
+            vote_timeout: timeout,
+            allows_one_phase: false,
+            has_resources: true,
+            ..Config::new(id, &ids)
+        };
         let worker = Arc::new(Worker { resource, calls: Mutex::default(), changed: Notify::new(), timeout });
         let observer = Arc::clone(&worker);
         let cluster = SnapshotId::of(Position::ORIGIN, format!("{name}/{}", ids.len()).as_bytes()).digest;
@@ -108,7 +117,7 @@ impl<R: Resource> TransactionsBuilder<R> {
         tokio::spawn(async move {
             tokio::select! {
                 _ = handle.stopped() => {}
-                _ = async { tokio::join!(worker.call_resource(&handle), worker.find_orphans(&handle, ids.len())) } => {}
+                _ = async { tokio::join!(worker.call_resource(&handle), worker.find_orphans(&handle)) } => {}
             }
         });
         Ok(Transactions { node, addresses })
@@ -235,26 +244,36 @@ impl<R: Resource> Worker<R> {
         (tx, result.is_ok())
     }
 
-    async fn find_orphans(&self, node: &Handle<Machine<R::Write>>, nodes: usize) {
+    async fn find_orphans(&self, node: &Handle<Machine<R::Write>>) {
+        let mut searches = BTreeMap::<TxId, u32>::new();
         loop {
-            let prepared = self.limit(async { self.resource.prepared().await }).await;
-            let admitted = node.status().borrow().admitted.clone();
-            // A node aborts no orphan before its peers have confirmed that it has its log.
-            let is_confirmed = |tx: &TxId| {
-                admitted.contains(&tx.coordinator)
-                    || tx.coordinator == node.id() && admitted.len() >= nodes.min(2) - 1
-            };
-            match prepared {
+            match self.limit(async { self.resource.prepared().await }).await {
                 Ok(prepared) => {
-                    prepared.into_iter().filter(is_confirmed).for_each(|tx| lock(&self.calls).on_prepared(tx))
+                    let count = |tx| (tx, searches.get(&tx).map_or(1, |count| count.saturating_add(1)));
+                    searches = prepared.into_iter().map(count).collect();
+                    for (&tx, &count) in &searches {
+                        self.on_prepared(node, tx, count).await;
+                    }
                 }
                 Err(error) => {
                     warn!(code = "Q208", "the resource cannot list its prepared transactions: {error}")
                 }
             }
-            self.changed.notify_one();
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    async fn on_prepared(&self, node: &Handle<Machine<R::Write>>, tx: TxId, searches: u32) {
+        if searches == SEARCHES_IN_DOUBT {
+            warn!(
+                code = "Q209", %tx,
+                "a transaction stays prepared: start its coordinator; if the log of that node is lost or an old \
+                 copy, commit or abort it in the database, as the other databases have"
+            );
+        }
+        let Some(inquiry) = lock(&self.calls).on_prepared(tx) else { return };
+        // The next search repeats it.
+        let _ = node.request(ByRole::Participant(inquiry)).await;
     }
 
     async fn limit<T>(

@@ -9,12 +9,15 @@
 //! - The calls for one transaction never overlap. Those for different ones may.
 //! - A commit follows only a vote for which the resource has prepared the transaction.
 //! - A commit or an abort is repeated until it succeeds, also after a restart.
-//! - An *orphan* is aborted: the resource has prepared it, but no vote was recorded.
+//! - An *orphan* gets the decision of its coordinator: the resource has prepared it, but no vote is recorded.
+//! - A transaction is not aborted because a log is lost or an old copy. It stays prepared if no log can
+//!   decide it. The exception is a copy of the coordinator's log from a moment at which it collected the
+//!   votes for that very transaction, which looks like a crash.
 //!
 //! # Assumptions
 //!
 //! A prepared transaction survives a crash of the resource. Committing or aborting one that is not prepared
-//! succeeds without an effect. No coordinator [commits in one phase](super::Config::allows_one_phase).
+//! succeeds without an effect. All nodes set [`has_resources`](super::Config::has_resources).
 
 use super::participant::{Event, Request};
 use crate::TxId;
@@ -39,7 +42,6 @@ pub enum Call<W> {
 /// use quorate::{NodeId, TxId, TxTimestamp};
 ///
 /// let (mut calls, tx) = (Calls::default(), TxId { coordinator: NodeId::new(1), number: 8 });
-/// calls.on_event(&Event::Recovered);
 /// calls.on_event(&Event::Prepare { tx, timestamp: TxTimestamp::new(1), write_set: &100 });
 /// assert_eq!(calls.next_call(), Some((tx, Call::Prepare(100))));
 ///
@@ -53,8 +55,6 @@ pub enum Call<W> {
 pub struct Calls<W> {
     /// Bounded by the participant, and by the number of transactions that the resource can have prepared.
     transactions: BTreeMap<TxId, Transaction<W>>,
-    /// All transactions with a recorded vote are known.
-    is_recovered: bool,
 }
 
 /// A transaction without calls waits for its decision.
@@ -70,22 +70,18 @@ impl<W: Clone> Calls<W> {
     pub fn on_event(&mut self, event: &Event<'_, W>) {
         match *event {
             Event::ReacquireLocks { tx, .. } => _ = self.transaction(tx),
-            Event::Recovered => self.is_recovered = true,
             Event::Prepare { tx, write_set, .. } => self.push(tx, Call::Prepare(write_set.clone())),
-            Event::Decision { tx, commit, .. } => {
+            Event::Decision { tx, commit, .. } | Event::OrphanDecision { tx, commit } => {
                 self.push(tx, if commit { Call::Commit } else { Call::Abort })
             }
-            Event::HeuristicMixed { .. } => {}
+            Event::Recovered | Event::HeuristicMixed { .. } => {}
         }
     }
 
-    /// Reports a transaction that the resource lists as prepared. Do so regularly, because a call that was
-    /// given up may succeed later. Do not while the node may have lost its records.
-    pub fn on_prepared(&mut self, tx: TxId) {
-        // Rule 2pc.resource.orphan: Only a transaction without a recorded vote is aborted without a decision.
-        if self.is_recovered && !self.transactions.contains_key(&tx) {
-            self.push(tx, Call::Abort);
-        }
+    /// Returns the request for a transaction that the resource lists as prepared, if it may be an orphan.
+    /// List them regularly, because a call that was given up may succeed later.
+    pub fn on_prepared(&self, tx: TxId) -> Option<Request> {
+        (!self.transactions.contains_key(&tx)).then_some(Request::Inquire(tx))
     }
 
     /// Reports that the participant has refused a request. No decision follows then.
@@ -145,7 +141,7 @@ impl<W: Clone> Calls<W> {
 
 impl<W> Default for Calls<W> {
     fn default() -> Self {
-        Self { transactions: BTreeMap::new(), is_recovered: false }
+        Self { transactions: BTreeMap::new() }
     }
 }
 
@@ -193,13 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn only_orphans_are_aborted_and_only_after_the_recovery() {
+    fn orphan_waits_for_the_decision_of_its_coordinator() {
         let mut calls = after(&[]);
-        calls.on_prepared(TX);
-        calls.on_event(&Event::ReacquireLocks { tx: TX, timestamp: TxTimestamp::new(1), write_set: &7 });
-        calls.on_event(&Event::Recovered);
-        let orphan = TxId { number: 9, ..TX };
-        [TX, orphan].into_iter().for_each(|tx| calls.on_prepared(tx));
-        assert_eq!([calls.next_call(), calls.next_call()], [Some((orphan, Call::Abort)), None]);
+        assert_eq!((calls.on_prepared(TX), calls.next_call()), (Some(Request::Inquire(TX)), None));
+        calls.on_event(&Event::OrphanDecision { tx: TX, commit: true });
+        assert_eq!(calls.on_prepared(TX), None);
+        assert_eq!(call(&mut calls, true), Some((Call::Commit, Some(Request::Acknowledge(TX)))));
     }
 }

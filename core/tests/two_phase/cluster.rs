@@ -197,6 +197,9 @@ impl Cluster {
                             member.heuristic_mixed += 1
                         }
                         ByRole::Participant(participant::Event::Recovered) => {}
+                        ByRole::Participant(participant::Event::OrphanDecision { .. }) => {
+                            panic!("there are no resources")
+                        }
                     },
                 }
             }

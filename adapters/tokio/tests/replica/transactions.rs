@@ -154,3 +154,30 @@ async fn node_that_has_lost_its_log_stops_and_aborts_nothing() {
     assert!(within(two.stopped()).await.expect_err("its log is lost").to_string().contains("lost data"));
     assert!(bank.accounts[1].stored().prepared.values().any(|amount| *amount == 60));
 }
+
+#[tokio::test]
+async fn coordinator_with_an_old_log_aborts_nothing_and_goes_on() {
+    let bank = Bank::new(4);
+    let (one, two) = (bank.start(0).await, bank.start(1).await);
+    bank.transfer(&one, 1).await;
+    assert_eq!(bank.balances().await, [-1, 1]);
+    let (log, copy) = (bank.root.path().join("0"), bank.root.path().join("copy"));
+    std::fs::create_dir(&copy).expect("it is new");
+    for file in std::fs::read_dir(&log).expect("it exists").flatten() {
+        // The node may delete a file meanwhile.
+        let _ = std::fs::copy(file.path(), copy.join(file.file_name()));
+    }
+    bank.accounts[1].stored().fails_to_commit = true;
+    bank.transfer(&one, 60).await;
+    assert_eq!(bank.accounts[0].settled().await, -61);
+    for node in [one, two] {
+        node.shutdown().await.expect("it ran");
+    }
+    std::fs::remove_dir_all(&log).and_then(|()| std::fs::rename(&copy, &log)).expect("it is closed");
+    bank.accounts[1].stored().fails_to_commit = false;
+    let (one, _two) = (bank.start(0).await, bank.start(1).await);
+    // The participant asks about the older transaction before it votes in this one.
+    bank.transfer(&one, 2).await;
+    assert_eq!(bank.accounts[0].settled().await, -63);
+    assert!(bank.accounts[1].stored().prepared.values().any(|amount| *amount == 60));
+}
