@@ -12,6 +12,7 @@ use crate::resp::{Request, Value};
 use crate::sync::Timers;
 use quorate_kv::keyspace::Blob;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -96,7 +97,9 @@ impl Caller {
                 "NOPERM User {name} has no permissions to run the '{command}' command"
             )));
         }
-        if row.has(Order::AUDITED) {
+        let is_next_block =
+            || row.name == "quorate.backup" && self.client.is_backing_up.load(Ordering::Relaxed);
+        if row.has(Order::AUDITED) && !is_next_block() {
             tracing::info!(target: "audit", user = self.name, client = self.client.describe(), "{}", describe(request));
         }
         let mut checked = Ok(());

@@ -23,12 +23,15 @@ pub(crate) struct Client {
     pub(crate) certificate: Option<Certificate>,
     /// It waits for an element, a lock or a step.
     pub(crate) is_blocked: AtomicBool,
+    /// It has received a part of a backup, and asks for each further block with the same command.
+    pub(crate) is_backing_up: AtomicBool,
     name: Mutex<Option<Blob>>,
 }
 
 impl Client {
     pub(crate) const fn new(id: i64, address: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
-        Self { id, address, certificate, is_blocked: AtomicBool::new(false), name: Mutex::new(None) }
+        let (is_blocked, is_backing_up) = (AtomicBool::new(false), AtomicBool::new(false));
+        Self { id, address, certificate, is_blocked, is_backing_up, name: Mutex::new(None) }
     }
 
     pub(crate) fn ip(&self) -> IpAddr {

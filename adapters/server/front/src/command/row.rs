@@ -146,7 +146,7 @@ pub(super) const AT_ONCE: u8 = 1 << 3;
 pub(super) const CAUGHT_UP: u8 = 1 << 4;
 /// Never in a script, since it would not wait for the writes of that.
 pub(super) const NO_SCRIPT: u8 = 1 << 5;
-/// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users.
+/// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users, or needs all keys.
 pub(super) const AUDITED: u8 = 1 << 6 | NO_SCRIPT;
 
 impl Order {

@@ -57,8 +57,8 @@ pub(crate) static ROWS: &[Row] = &[
     row("type",                 (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::type_of),
     row("scan",                 (2, 8),   NONE,                       READ | KEYSPACE, USUAL, keys::scan),
     row("keys",                 (2, 2),   NONE,                       READ | KEYSPACE | DANGEROUS, USUAL, keys::keys),
-    row("flushdb",              (1, 2),   found(0, every_key),        WRITE | KEYSPACE | DANGEROUS, USUAL, keys::flush),
-    row("flushall",             (1, 2),   found(0, every_key),        WRITE | KEYSPACE | DANGEROUS, USUAL, keys::flush),
+    row("flushdb",              (1, 2),   ALL_KEYS,                   WRITE | KEYSPACE | DANGEROUS, AUDITED, keys::flush),
+    row("flushall",             (1, 2),   ALL_KEYS,                   WRITE | KEYSPACE | DANGEROUS, AUDITED, keys::flush),
     row("dump",                 (2, 4),   key(R),                     READ | KEYSPACE, USUAL, keys::dump),
     row("restore",              (4, 6),   key(W),                     WRITE | KEYSPACE, USUAL, keys::restore),
     row("rename",               (3, 3),   keys(1, 2, RW, W),          WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
@@ -162,8 +162,8 @@ pub(crate) static ROWS: &[Row] = &[
     row("quorate.leadership",   (3, 3),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::leadership),
     row("quorate.transfer",     (2, 2),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::transfer),
     row("quorate.transactions", (1, 1),   NONE,                       ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Transactions))),
-    row("quorate.backup",       (1, 1),   NONE,                       ADMIN | DANGEROUS, USUAL, |_, _| Ok(Connection(C::Backup))),
-    row("quorate.force",        (3, 3),   NONE,                       ADMIN | DANGEROUS, AUDITED, server::decide_heuristically),
+    row("quorate.backup",       (1, 1),   ALL_KEYS,                   ADMIN | DANGEROUS, AUDITED, |_, _| Ok(Connection(C::Backup))),
+    row("quorate.force",        (3, 3),   ALL_KEYS,                   ADMIN | DANGEROUS, AUDITED, server::decide_heuristically),
     row("hset",                 (4, ANY), key(W),                     WRITE | HASH, USUAL, |r, _| write(r, Hash(H::Set), Plain, &[])),
     row("hget",                 (3, 3),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Get), Plain, &[])),
     row("hgetall",              (2, 2),   key(R),                     READ | HASH, USUAL, |r, _| read(r, Hash(H::Items), Map, &[])),
@@ -271,6 +271,8 @@ const fn row(
 }
 
 const NONE: Keys = Keys { kind: NameKind::Key, positions: (0, 0, 0), access: (R, R), find: None };
+/// The command reveals or changes keys that it does not name.
+const ALL_KEYS: Keys = found(0, |_, visit| visit(EVERY_KEY, RW));
 /// Keys, each before its value.
 const PAIRS: Keys = Keys { positions: (1, -1, 2), access: (W, W), ..NONE };
 /// Clients choose a node by these channels, and need no permission.
@@ -299,10 +301,6 @@ const fn found(first: usize, find: fn(&Request<'_>, &mut Visit<'_>)) -> Keys {
 }
 
 type Visit<'v> = dyn FnMut(usize, Access) + 'v;
-
-fn every_key(_: &Request<'_>, visit: &mut Visit<'_>) {
-    visit(EVERY_KEY, RW);
-}
 
 fn of_set(request: &Request<'_>, visit: &mut Visit<'_>) {
     let reveals = |at| ["get", "ifeq", "ifne"].iter().any(|option| request.is(at, option));
@@ -383,6 +381,17 @@ pub fn command_table() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn command_that_needs_all_keys_is_audited() {
+        let mut parts = crate::resp::Parts::default();
+        parts.push(b"command");
+        for row in ROWS {
+            row.keys.visit(&parts.request(), &mut |at, _| {
+                assert!(at != EVERY_KEY || row.has(Order::AUDITED), "{}", row.name);
+            });
+        }
+    }
 
     #[test]
     fn each_row_is_found_by_its_name() {

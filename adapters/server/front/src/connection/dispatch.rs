@@ -351,6 +351,7 @@ impl Connection {
                 self.reply(Value::OK, info);
             }
             Done::Block(block, rest, info) => {
+                self.state.client().is_backing_up.store(rest.is_some(), Ordering::Relaxed);
                 self.backup = rest;
                 self.reply(block, info);
             }

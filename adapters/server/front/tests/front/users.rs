@@ -120,6 +120,17 @@ fn keys_of_each_command_are_checked() {
 }
 
 #[test]
+fn commands_about_all_keys_need_the_permission_for_all() {
+    for keys in ["~ann:*", "%R~*", "%W~* ~ann:*"] {
+        let (server, _admin) = serve_ann(&format!("{keys} +@all"));
+        let mut ann = log_in(&server);
+        for request in ["QUORATE.BACKUP", "QUORATE.FORCE 1.1 COMMIT", "FLUSHALL", "FLUSHDB"] {
+            assert_eq!(ann.request(request), NO_KEY, "{keys}: {request}");
+        }
+    }
+}
+
+#[test]
 fn commands_in_scripts_and_transactions_are_checked() {
     let (server, mut admin) = serve_ann("~ann:* +@read +set +@scripting +@transaction");
     assert_eq!(admin.request("SET other 1"), "OK");
