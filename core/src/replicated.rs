@@ -36,7 +36,7 @@ mod request;
 mod session;
 mod snapshot_check;
 
-pub use detached::DetachedState;
+pub use detached::{DetachedState, WallClock, WrongClock};
 pub use durable_machine::Settings;
 pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message, StateSnapshot};

@@ -8,6 +8,7 @@ use quorate::multi_raft::GroupMachine;
 use quorate::raft::Role;
 use quorate::replicated::{
     DetachedState, Failure, Message, Outcome, Reason, Request, Sequence, SessionId, Settings, Ticket,
+    WallClock,
 };
 use quorate::space::Heap;
 use quorate::{
@@ -1105,7 +1106,8 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
         let loaded = quorate::SnapshotResult::Loaded { snapshot, bytes };
         survivor.handle_snapshot_result(cluster.now, loaded).expect("a valid snapshot");
     }
-    let mut state = DetachedState::new(survivor, quorate::Index::default(), drop);
+    let clock = WallClock { now: Duration::from_secs(1_800_000_000), written_at: Duration::ZERO };
+    let mut state = DetachedState::new(survivor, clock, drop).expect("the clock is right");
     assert_eq!(state.apply(&SumCommand::Add(5)), 1_405, "an entry that is not committed counts too");
 
     let (new, mut bytes, mut record) = (NodeId::new(4), Vec::new(), Vec::new());

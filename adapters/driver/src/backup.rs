@@ -9,7 +9,7 @@ mod file;
 mod recovery;
 
 pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
-pub use recovery::{FirstNode, from_snapshot, load_snapshot, next_index, read_node};
+pub use recovery::{FirstNode, from_snapshot, load_snapshot, read_node, wall_clock};
 
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;

@@ -5,9 +5,9 @@
 //! written as a snapshot that has a new node as its only member. Other new nodes join that one.
 //!
 //! - Every entry of the log takes effect, also if it may not be committed: it may have been acknowledged.
-//! - The new log continues far beyond the old one. So the indexes that the lost nodes have given out, as fencing
-//!   tokens or IDs of sessions, are not given out again. If the old data are a backup, which may be used several times,
-//!   the caller chooses an index that rises with each use.
+//! - The new log continues at an index that the [time of day](WallClock) gives, and that rises faster than
+//!   any log. So the new cluster gives out no fencing token or ID of a session that an earlier one has,
+//!   whichever data each had.
 //! - Cluster time continues with the last entry, so no lease ends early.
 
 use super::output::StateSnapshot;
@@ -16,10 +16,84 @@ use crate::application::{Application, EntryMeta};
 use crate::raft::{Member, MemberRole, Record};
 use crate::space::List;
 use crate::{Batch, Index, NodeId, Position, SnapshotId, Space};
+use core::fmt;
+use core::time::Duration;
 
-/// More entries than a cluster appends in months. Indexes fit into 53 bits, as some clients need, for a few thousand
-/// recoveries.
-const SKIPPED_ENTRIES: u64 = 1 << 40;
+/// More entries than a group appends in a second.
+const ENTRIES_PER_SECOND: u64 = 1 << 20;
+/// The beginning of 2025, in seconds. A clock that shows less was never set.
+const EARLIEST: u64 = 1_735_689_600;
+/// In the year 2242 an index exceeds 53 bits, and is no longer exact in Lua and JavaScript.
+const LATEST: u64 = (1 << 53) / ENTRIES_PER_SECOND;
+
+/// The time of day at which a new cluster begins with old data. Both times count from 1970.
+///
+/// The data cannot show what other clusters have made of them, so only the clock orders these clusters. A
+/// clock that is behind the data is refused. One that is only behind an earlier restore goes unnoticed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WallClock {
+    /// The reading of this machine's clock.
+    pub now: Duration,
+    /// A time that had come when the data were written, such as that of a backup. Zero if none is known.
+    pub written_at: Duration,
+}
+
+impl WallClock {
+    /// A log of a cluster that has begun with old data is beyond this index, and no other log reaches it.
+    pub const MIN_INDEX: Index = Index::new(EARLIEST * ENTRIES_PER_SECOND);
+
+    /// The index after which the new log continues, if the old one ends with `last`.
+    ///
+    /// # Errors
+    /// The clock is behind the data, or not set.
+    pub fn index_after(self, last: Index) -> Result<Index, WrongClock> {
+        if !(EARLIEST..LATEST).contains(&self.now.as_secs()) {
+            return Err(WrongClock::NotSet);
+        }
+        let fraction = u64::from(self.now.subsec_nanos()) * ENTRIES_PER_SECOND / 1_000_000_000;
+        // Rule recover.indexes: The clock alone gives the index, so that no log gets ahead of a later
+        // restore.
+        let index = Index::new(self.now.as_secs() * ENTRIES_PER_SECOND + fraction);
+        // Rule recover.clock: A clock that is behind the data begins no cluster.
+        if index <= last || self.now < self.written_at {
+            let written = self.written_at.as_secs().max(last.get() / ENTRIES_PER_SECOND);
+            return Err(WrongClock::Behind {
+                seconds: written.saturating_sub(self.now.as_secs()).saturating_add(1),
+            });
+        }
+        Ok(index)
+    }
+}
+
+/// A clock by which fencing tokens would not rise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WrongClock {
+    /// It shows a time before 2025 or after 2242.
+    NotSet,
+    /// The data are from a later time.
+    Behind {
+        /// The difference, rounded up.
+        seconds: u64,
+    },
+}
+
+impl fmt::Display for WrongClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotSet => f.write_str(
+                "the clock of this machine is not set, and new fencing tokens are derived from it: set the clock",
+            ),
+            Self::Behind { seconds } => write!(
+                f,
+                "the clock of this machine is {seconds} s behind the data, so fencing tokens could repeat: set the \
+                 clock. If it is right, an earlier one was ahead: wait that long, or set this one ahead for the \
+                 restore"
+            ),
+        }
+    }
+}
+
+impl core::error::Error for WrongClock {}
 
 /// The state of a group after the last entry of a log, and the commands that were applied to it since.
 #[derive(Debug)]
@@ -30,25 +104,28 @@ pub struct DetachedState<A: Application, S: Space, const SESSIONS: usize, const 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     DetachedState<A, S, SESSIONS, REPLIES>
 {
-    /// Applies the whole log of a restored node, which must have loaded its snapshot. The new log continues after `index`,
-    /// if that is far enough. `notify` receives the notifications of the application.
+    /// Applies the whole log of a restored node, which must have loaded its snapshot. `notify` receives the
+    /// notifications of the application.
+    ///
+    /// # Errors
+    /// The clock is behind the data, or not set. Nothing was applied.
     ///
     /// # Panics
     /// The node still waits for its snapshot.
     pub fn new(
         mut node: Replicated<A, S, SESSIONS, REPLIES>,
-        index: Index,
+        clock: WallClock,
         mut notify: impl FnMut(A::Notification),
-    ) -> Self {
+    ) -> Result<Self, WrongClock> {
         let last = node.last_entry();
+        let index = clock.index_after(last.index)?;
         node.commit_index = last.index;
         while node.apply_next() {
             core::iter::from_fn(|| node.application.next_notification()).for_each(&mut notify);
         }
         assert!(node.applied == last, "a node loads its snapshot before it applies its log");
-        // Rule recover.indexes: A new cluster gives out no index that a lost node may have given out.
-        node.applied.index = last.index.forward(SKIPPED_ENTRIES).max(index);
-        Self(node)
+        node.applied.index = index;
+        Ok(Self(node))
     }
 
     /// The application.

@@ -6,17 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
 use quorate::raft::Record;
-use quorate::replicated::Settings;
+use quorate::replicated::{Settings, WallClock};
 use quorate::{
-    Application, Batch, ClusterId, DurableMachine, GroupId, Index, Instant, NodeId, Output, Position,
-    Replicated, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
+    Application, Batch, ClusterId, DurableMachine, GroupId, Instant, NodeId, Output, Position, Replicated,
+    Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
 
 use crate::storage::body;
 use crate::{Contents, DiskReader, DiskStorage, Storage, StorageError};
-
-/// More entries than a group appends in a second.
-const MAX_ENTRIES_PER_SECOND: u128 = 1 << 20;
 
 /// The identity of a node that does not run, and its machine without the snapshots.
 ///
@@ -91,13 +88,10 @@ pub fn from_snapshot<A: Application, S: Space, const SESSIONS: usize, const REPL
     load_snapshot(&mut machine, |_| Ok(state)).map(|_| machine)
 }
 
-/// The index after which the log of a new cluster begins. It rises faster than any log. So a second cluster
-/// from the same old data has greater indexes, and greater fencing tokens, than the first one.
+/// The clock of this machine, for data that were written at a time since 1970, or at an unknown one (zero).
 #[must_use]
-pub fn next_index() -> Index {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let entries = now.as_nanos().saturating_mul(MAX_ENTRIES_PER_SECOND) / Duration::from_secs(1).as_nanos();
-    Index::new(u64::try_from(entries).unwrap_or(u64::MAX))
+pub fn wall_clock(written_at: Duration) -> WallClock {
+    WallClock { now: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), written_at }
 }
 
 /// The data directory of the only node of a new cluster.

@@ -18,7 +18,7 @@ use super::log::{self, Delivery, Detached, Log};
 use super::shared::Input;
 use super::state_directory::{OpenState, state_directory};
 use super::{Builder, Error, ErrorKind, Handle, Runtime, StateError, StateMachine};
-use crate::backup::{self, BackupKey, FirstNode, NewBackup, next_index};
+use crate::backup::{self, BackupKey, FirstNode, NewBackup, wall_clock};
 use crate::storage::body;
 use crate::{DiskReader, random_seed};
 
@@ -77,12 +77,12 @@ impl<S: StateMachine> Handle<S> {
 
 impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The
-    /// directory has to be empty. Its indexes, and so its fencing tokens, are greater than all of the old
-    /// cluster.
+    /// directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock of this
+    /// machine, and are greater than those of all earlier clusters.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or
-    /// belongs to another application.
+    /// belongs to another application, or the clock is behind the backup.
     pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
         let file = file.as_ref();
         let explain = |error| backup::explain(file, &error);
@@ -90,7 +90,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let mut blocks =
                 File::open(file).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
             let header = serde_json::from_slice::<Header>(&blocks.next_block().map_err(explain)?).ok();
-            let Some(Header { last, .. }) =
+            let Some(Header { last, created, .. }) =
                 header.filter(|one| (one.format, &one.application) == (FORMAT, &builder.name))
             else {
                 return Err(
@@ -103,7 +103,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let identity = builder.identity_after(&log, log.application().version())?;
             let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
             let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
-            builder.write_first_node(identity, &DetachedState::new(log, next_index(), drop), copy)
+            let state = DetachedState::new(log, wall_clock(Duration::from_secs(created)), drop)?;
+            builder.write_first_node(identity, &state, copy)
         })
     }
 
@@ -116,7 +117,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     ///
     /// # Errors
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
-    /// damaged, or belongs to another cluster.
+    /// damaged, or belongs to another cluster, or the clock is behind their data.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
         self.begin_cluster(|builder| {
             let survivors =
@@ -132,11 +133,11 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
             let mut open = best.copy_state::<S>(snapshot, &directory)?;
             let mut applied = Ok(());
-            let state = DetachedState::new(best.log, next_index(), |delivery| {
+            let state = DetachedState::new(best.log, wall_clock(Duration::ZERO), |delivery| {
                 if let (Delivery::Entry(entry, command), Ok(())) = (delivery, &applied) {
                     applied = open.apply(entry, command.as_ref()).map(drop);
                 }
-            });
+            })?;
             applied.and_then(|()| open.sync())?;
             let version = state.application().version();
             let identity = Identity { version: identity.version.max(version), ..identity };

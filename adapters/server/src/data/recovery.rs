@@ -8,7 +8,7 @@ use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::{ClusterId, GroupId, NodeId, Position};
 use quorate_disk::Error;
 use quorate_front::{Group, GroupState, group_settings};
-use quorate_tokio::backup::{FirstNode, from_snapshot, load_snapshot, next_index, read_node};
+use quorate_tokio::backup::{FirstNode, from_snapshot, load_snapshot, read_node, wall_clock};
 use quorate_tokio::{DiskReader, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -85,11 +85,12 @@ impl SurvivingState {
     /// peers. Returns the ID of the node, which no node in the old data has had.
     ///
     /// # Errors
-    /// The old data are damaged, or the new directory cannot be written.
+    /// The old data are damaged, the clock is behind them, or the new directory cannot be written.
     pub fn write(self, cluster: ClusterId, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
+        let clock = wall_clock(Duration::ZERO);
         let detach = |(id, SurvivingGroup { mut machine, reader })| {
             load_snapshot(&mut machine, |snapshot| reader.read_snapshot(snapshot.in_group(id)))?;
-            Ok((id, GroupState::new(machine, next_index(), drop)))
+            Ok((id, GroupState::new(machine, clock, drop).map_err(StorageError::new)?))
         };
         let groups = self.groups.into_iter().map(detach).collect::<Result<BTreeMap<_, _>, StorageError>>()?;
         let identity = FirstNode::identity(self.nodes, cluster, address, groups.len() as u64, self.version);
@@ -114,7 +115,7 @@ pub fn check_backup(mut backup: BackupReader<impl Read>) -> io::Result<()> {
 /// [`SurvivingState::write`].
 ///
 /// # Errors
-/// The backup is damaged, or the new directory cannot be written.
+/// The backup is damaged, the clock is behind it, or the new directory cannot be written.
 pub fn restore_backup(
     mut backup: BackupReader<impl Read>,
     cluster: ClusterId,
@@ -122,31 +123,36 @@ pub fn restore_backup(
     directory: &Path,
 ) -> Result<NodeId, StorageError> {
     let header = backup.header().clone();
+    let clock = wall_clock(Duration::from_secs(header.created));
+    // Before anything is written.
+    let last = header.groups.iter().map(|group| group.last.index).max().unwrap_or_default();
+    clock.index_after(last).map_err(StorageError::new)?;
     let identity =
         FirstNode::identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
     let mut first = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
-        add_group(&mut first, id, &load_next(&mut backup, &group).map_err(StorageError::new)?)?;
+        let machine = load_next(&mut backup, &group).map_err(StorageError::new)?;
+        add_group(&mut first, id, &GroupState::new(machine, clock, drop).map_err(StorageError::new)?)?;
     }
     backup.finish().map_err(StorageError::new)?;
     first.finish()
 }
 
 /// Loads the next group of a backup.
-fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::Result<GroupState> {
+fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::Result<Group> {
     let (groups, state) = (backup.header().groups.len() as u64, backup.next_state()?);
     load(group.last, groups, state).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
 /// A group in a state that a leader had after its entry `last`.
-fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<GroupState, StorageError> {
+fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageError> {
     let settings = group_settings(
         &Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0),
         ANY_TIMEOUT,
     );
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
-    Ok(GroupState::new(from_snapshot(settings, last, state)?, next_index(), drop))
+    from_snapshot(settings, last, state)
 }
 
 /// Writes a group, with the first node as its only member.
@@ -177,6 +183,8 @@ mod tests {
     #[test]
     fn damaged_state_is_an_error_or_another_state() {
         let mut backup = crate::open_backup(BACKUP, None).expect("a valid backup");
+        let written_at = Duration::from_secs(backup.header().created);
+        let clock = quorate::replicated::WallClock { now: written_at + Duration::from_secs(1), written_at };
         let (mut valid, mut refused) = (0, 0);
         for GroupHeader { last, .. } in backup.header().groups.clone() {
             let good = backup.next_state().expect("a valid backup");
@@ -185,7 +193,8 @@ mod tests {
                 let mut bad = good.clone();
                 bad[at] ^= 1 << (at % 8);
                 match load(last, 2, bad) {
-                    Ok(mut state) => {
+                    Ok(machine) => {
+                        let mut state = GroupState::new(machine, clock, drop).expect("the clock is right");
                         let delete = WriteOperation::Delete { keys: vec!["log:1".into()] };
                         let command = service::Command::Keyspace(keyspace::Command::Write(delete));
                         state.apply(&Command::Application(command));
