@@ -112,6 +112,14 @@ def backup(claims, binary, directory):
             first = token(one)
             assert first > last, (last, first)
             note(f"from {last} to {first}")
+        with claim("a session of the old cluster is not renewed, and gets no further lock"):
+            for request in (["LOCK.RENEW", session], ["LOCK.ACQUIRE", session, "weekly", 0]):
+                try:
+                    reply = client.execute_command(*request)
+                except redis.ResponseError as error:
+                    reply = str(error)
+                assert str(reply).startswith("WRONGCLUSTER"), (request, reply)
+            assert client.execute_command("LOCK.RENEW", client.execute_command("LOCK.OPEN", 99, LONG))
         with claim("new nodes join the new cluster"):
             two.peer_port = free_ports(1)[0]
             join(cluster, two, [one])

@@ -127,7 +127,7 @@ def fill(node, part):
     client.restore(f"{part}:copy", 0, client.dump(f"{part}:hash"), replace=True)
     client.publish("news", part)
     client.acl_setuser(part, enabled=True, passwords=["+secret"], keys=[f"{part}:*"], categories=["+@read"])
-    holder, waiter, other = (run("LOCK.OPEN", number * 10 + at, LEASE) for at in range(3))
+    holder, waiter = (run("LOCK.OPEN", number * 10 + at, LEASE) for at in range(2))
     token = run("LOCK.ACQUIRE", holder, f"{part}-lock", 0, "VALUE", "address")
     shared = run("LOCK.ACQUIRE", holder, f"{part}-shared", 0, "SHARED", "DELAY", 1000)
     semaphore = run("LOCK.ACQUIRE", holder, f"{part}-semaphore", 0, "LIMIT", 2)
@@ -157,7 +157,7 @@ def fill(node, part):
         ["LOCK.ACQUIRE", holder, f"{part}-semaphore", 0, "LIMIT", 2],
         # The next one in the queue gets it.
         ["LOCK.RELEASE", holder, f"{part}-lock", token],
-        ["LOCK.ACQUIRE", other, f"{part}-lock", 0],
+        ["SET", f"{part}-lock", "other", "NX"],
         ["ACL", "GETUSER", part],
         ["AUTH", part, "secret"],
         ["GET", f"{part}:counter"],

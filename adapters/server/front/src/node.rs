@@ -8,6 +8,7 @@ mod database;
 mod events;
 mod expiry;
 mod host;
+mod issuer;
 pub(crate) mod machine;
 mod placement;
 pub(crate) mod pubsub;

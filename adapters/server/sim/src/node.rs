@@ -33,11 +33,16 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// One of the first nodes of a cluster.
-    pub(crate) fn new(id: NodeId, nodes: &[NodeId], front: quorate_front::Config) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        id: NodeId,
+        nodes: &[NodeId],
+        front: quorate_front::Config,
+    ) -> Self {
         let mut config = Config { groups: front.groups, ..Config::new(address(id), Start::Wait) };
         config.node.client_address = format!("localhost:{}", 6378 + id.get());
         let addresses = nodes.iter().map(|node| (*node, address(*node))).collect();
-        let identity = Identity::first(ClusterId::new(7), id, &addresses, front.groups, quorate_kv::VERSION);
+        let identity = Identity::first(cluster, id, &addresses, front.groups, quorate_kv::VERSION);
         let cluster = cluster::Settings {
             identity: Some(IdentityFile::Member(identity)),
             ..cluster_settings(config, Release::THIS)

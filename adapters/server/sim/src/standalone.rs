@@ -4,7 +4,8 @@ use crate::node::{Bytes, Event, Request, Server, Settings, SocketEvent};
 use quorate::cluster::{self, DiskSpace, Fact};
 
 use quorate::{
-    DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Receipt, StoredState, transaction,
+    ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Receipt, StoredState,
+    transaction,
 };
 use quorate_front::{Config, End, Front};
 use quorate_kv::service::Command;
@@ -101,8 +102,17 @@ impl Standalone {
     /// The node does not start.
     #[must_use]
     pub fn with_config(config: Config) -> Self {
+        Self::of_cluster(ClusterId::new(7), config)
+    }
+
+    /// A server of the cluster with this ID.
+    ///
+    /// # Panics
+    /// The node does not start.
+    #[must_use]
+    pub fn of_cluster(cluster: ClusterId, config: Config) -> Self {
         let (id, now) = (NodeId::new(1), Instant::default());
-        let settings = Settings::new(id, &[id], config);
+        let settings = Settings::new(cluster, id, &[id], config);
         let stored = StoredState { records: std::iter::empty::<&[u8]>(), snapshots: &[] };
         let server = Server::restore(&settings, 1, now, stored).expect("the settings are valid");
         let node = Self(Rc::new(RefCell::new(State {

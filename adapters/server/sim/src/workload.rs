@@ -12,13 +12,16 @@ use crate::node::{Event, Server, Settings, SocketEvent, address};
 use client::{Client, Role};
 use messages::Messages;
 use quorate::cluster;
-use quorate::{Instant, NodeId, raft};
+use quorate::{ClusterId, Instant, NodeId, raft};
 use quorate_front::{Config, ScriptLimits, group_settings};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
 };
 use std::time::Duration;
 
+/// The cluster of the nodes, and one whose clients have an address that has passed to it.
+const CLUSTER: ClusterId = ClusterId::new(0x7F3A << 48);
+const OTHER_CLUSTER: ClusterId = ClusterId::new(0x9C01 << 48);
 /// Operations after which a round ends. The last pipeline and the final reads add some.
 const ROUND_LEN: usize = 24;
 /// The most that a connection may buffer, while its client asks for ten times as much.
@@ -112,6 +115,7 @@ impl Clients {
         let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
         roles.extend([100, 3].map(|steps| Role::Subscriber { steps }));
         roles.extend((rng.below(16) == 0).then_some(Role::Hostile));
+        roles.extend((seed % 16 == 8).then_some(Role::Misdirected));
         let coverage = Coverage::of(Path::NAMES);
         Self {
             groups: rng.choose(&[1, 2, 2, 3, 4]),
@@ -140,7 +144,8 @@ impl Clients {
 impl Workload<Server> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings {
         let script_limits = ScriptLimits { time: Duration::MAX, steps: 2_000 };
-        let mut settings = Settings::new(node, nodes, Config { script_limits, ..Config::new(self.groups) });
+        let mut settings =
+            Settings::new(CLUSTER, node, nodes, Config { script_limits, ..Config::new(self.groups) });
         settings.cluster.machine.groups[0].1.request_timeout = self.request_timeout;
         settings.cluster.configure = |example, identity| {
             let example = &example.groups[0].1;

@@ -6,7 +6,7 @@ use quorate_sim::Simulation;
 
 #[test]
 fn first_seeds_violate_nothing() {
-    for seed in 0..8 {
+    for seed in 0..=8 {
         assert_eq!(SERVER.run(Simulation::random(seed, 3)).violation, None, "seed {seed}");
     }
 }

@@ -5,9 +5,11 @@ use super::backup::{BackupReader, GroupHeader};
 use super::disk::log_options;
 use quorate::cluster::Identity;
 use quorate::multi_raft::{MultiRaft, WithGroup};
+use quorate::replicated::WallClock;
 use quorate::{ClusterId, GroupId, NodeId, Position};
 use quorate_disk::Error;
 use quorate_front::{Group, GroupState, group_settings};
+use quorate_kv::numbering::Numbering;
 use quorate_tokio::backup::{FirstNode, from_snapshot, load_snapshot, read_node, wall_clock};
 use quorate_tokio::{DiskReader, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,7 @@ const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a cluster as far as some of its nodes have it.
 pub struct SurvivingState {
+    cluster: ClusterId,
     groups: BTreeMap<GroupId, SurvivingGroup>,
     /// All nodes that are known so far.
     nodes: BTreeSet<NodeId>,
@@ -67,7 +70,7 @@ impl SurvivingState {
                 }
             }
         }
-        Ok(Self { groups, nodes: known, version, damages })
+        Ok(Self { cluster: cluster.unwrap_or_default(), groups, nodes: known, version, damages })
     }
 
     /// The damage in each log that is not intact. What followed it is lost.
@@ -86,8 +89,9 @@ impl SurvivingState {
     ///
     /// # Errors
     /// The old data are damaged, the clock is behind them, or the new directory cannot be written.
-    pub fn write(self, cluster: ClusterId, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
+    pub fn write(self, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
         let clock = wall_clock(Duration::ZERO);
+        let cluster = successor(self.cluster, clock, self.last_entries().map(|(_, last)| last))?;
         let detach = |(id, SurvivingGroup { mut machine, reader })| {
             load_snapshot(&mut machine, |snapshot| reader.read_snapshot(snapshot.in_group(id)))?;
             Ok((id, GroupState::new(machine, clock, drop).map_err(StorageError::new)?))
@@ -118,15 +122,14 @@ pub fn check_backup(mut backup: BackupReader<impl Read>) -> io::Result<()> {
 /// The backup is damaged, the clock is behind it, or the new directory cannot be written.
 pub fn restore_backup(
     mut backup: BackupReader<impl Read>,
-    cluster: ClusterId,
     address: &str,
     directory: &Path,
 ) -> Result<NodeId, StorageError> {
     let header = backup.header().clone();
     let clock = wall_clock(Duration::from_secs(header.created));
-    // Before anything is written.
-    let last = header.groups.iter().map(|group| group.last.index).max().unwrap_or_default();
-    clock.index_after(last).map_err(StorageError::new)?;
+    let old = u64::from_str_radix(&header.cluster, 16)
+        .map_err(|_| StorageError::new("the backup names no cluster"))?;
+    let cluster = successor(ClusterId::new(old), clock, header.groups.iter().map(|group| group.last))?;
     let identity =
         FirstNode::identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
     let mut first = FirstNode::create(identity, directory, log_options())?;
@@ -137,6 +140,16 @@ pub fn restore_backup(
     }
     backup.finish().map_err(StorageError::new)?;
     first.finish()
+}
+
+/// The ID of the cluster that begins now with the data of an `old` one, whose logs have these last entries.
+fn successor(
+    old: ClusterId,
+    clock: WallClock,
+    last_entries: impl Iterator<Item = Position>,
+) -> Result<ClusterId, StorageError> {
+    let last = last_entries.map(|last| last.index).max().unwrap_or_default();
+    Ok(Numbering::of(old).successor(clock.index_after(last).map_err(StorageError::new)?))
 }
 
 /// Loads the next group of a backup.
@@ -184,7 +197,7 @@ mod tests {
     fn damaged_state_is_an_error_or_another_state() {
         let mut backup = crate::open_backup(BACKUP, None).expect("a valid backup");
         let written_at = Duration::from_secs(backup.header().created);
-        let clock = quorate::replicated::WallClock { now: written_at + Duration::from_secs(1), written_at };
+        let clock = WallClock { now: written_at + Duration::from_secs(1), written_at };
         let (mut valid, mut refused) = (0, 0);
         for GroupHeader { last, .. } in backup.header().groups.clone() {
             let good = backup.next_state().expect("a valid backup");

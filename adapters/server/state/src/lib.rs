@@ -6,6 +6,7 @@
 //!   server replicates.
 //! - [`digest`]: digests of the state, by which replicas are compared.
 //! - [`lock_sessions`]: sessions that hold locks in several groups.
+//! - [`numbering`]: the numbers that clients get for sessions and claims, which differ between clusters.
 //!
 //! The limits of the Redis front end, such as the size of a value, are in [`keyspace::limits`].
 #![no_std]
@@ -22,6 +23,7 @@ extern crate std;
 pub mod digest;
 pub mod keyspace;
 pub mod lock_sessions;
+pub mod numbering;
 pub mod service;
 mod version;
 

@@ -5,7 +5,8 @@
 //! client has acquired a lock. A renewal renews them all. If one has expired, the whole session has ended:
 //! every renewal fails, and the others expire when the client stops renewing them. They are not closed, since
 //! that would waive the delays of their locks. The client's session number is the primary session's ID times
-//! the number of groups, plus the number of the primary group.
+//! the number of groups, plus the number of the primary group. The front adds the
+//! [offset of the cluster](crate::numbering).
 //!
 //! Every node finds the subsessions in the primary group, where the primary session holds locks with reserved
 //! names for them. A subsession starts in four steps:
@@ -30,11 +31,11 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::future::Future;
 use futures_util::future::{try_join, try_join_all};
-use quorate::GroupId;
 use quorate::lock_service::{
     Attempt, Grant, HeldLock, LockOptions, Name, PAGE_LEN, Query, QueryReply, Reply, SessionId, Token, Ttl,
     Wait,
 };
+use quorate::{GroupId, Index};
 
 /// Maximum number of cached subsessions; others are looked up in the primary group.
 const MAX_CACHED_SUBSESSIONS: usize = 65_536;
@@ -270,6 +271,12 @@ impl<G: LockGroups> LockSessions<G> {
             QueryReply::Session(lease) => Ok(lease.map(|lease| lease.client)),
             _ => Ok(None),
         }
+    }
+
+    /// The primary group of a session, and the entry that has opened it there.
+    pub fn opened_at(&self, session: SessionId) -> (GroupId, Index) {
+        let Session { primary_group, id } = self.session(session);
+        (primary_group, Index::new(id.get()))
     }
 
     /// The session with a client's number.

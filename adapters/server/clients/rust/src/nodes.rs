@@ -94,6 +94,8 @@ impl Nodes {
             };
             let error = match value.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(value) => return Ok(Reply { sent_at, value }),
+                // The address has passed to another cluster. The other nodes may still have the session.
+                Err(error) if error.code() == Some("WRONGCLUSTER") => error,
                 Err(error) if matches!(error.retry_method(), RetryMethod::NoRetry) => {
                     return Err(Error::refused(&error));
                 }
@@ -206,6 +208,15 @@ mod tests {
             }
         });
         Client::open(url).expect("a URL")
+    }
+
+    #[tokio::test]
+    async fn node_of_another_cluster_is_left_for_the_next() {
+        let nodes = vec![node(":7\r\n").await, node("-WRONGCLUSTER not here\r\n").await];
+        let nodes = Nodes::connect(nodes).await.expect("one answers");
+        nodes.fail_over_from(0);
+        let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.RENEW")).await;
+        assert_eq!((reply.expect("one answers").value, *nodes.current.borrow()), (Value::Int(7), 0));
     }
 
     #[tokio::test]

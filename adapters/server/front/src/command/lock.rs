@@ -143,6 +143,15 @@ pub(crate) fn reply_value(reply: &Reply) -> Value {
     }
 }
 
+/// The error reply to a request with the number of a session or a claim of another cluster.
+pub(crate) fn wrong_cluster() -> Value {
+    Value::error(
+        "WRONGCLUSTER this session or token belongs to another cluster, or to the one from which this one was \
+         restored; use a node of that cluster, and check the addresses; if it is gone, close the session and open \
+         a new one",
+    )
+}
+
 /// The error reply when a request would wait for sessions that wait for it. It names them and their locks,
 /// unless they have stopped waiting meanwhile.
 pub(crate) fn cycle_error(cycle: Vec<(SessionId, Name)>) -> Value {

@@ -370,6 +370,7 @@ impl Connection {
             (Some(reason), _) => self.reply(reason.into(), wait.info),
             (None, Some((session, names, id))) => self.begin(None, |server| async move {
                 // If this fails, the wait lasts until its own time is over, or the session ends.
+                let session = lock::table_session(&server.node, session);
                 let _ = lock::sessions(&server.node).abandon(session, &names, id).await;
                 Done::Abandoned
             }),

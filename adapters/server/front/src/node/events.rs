@@ -7,9 +7,10 @@ use quorate::cluster::{self, Digest, Fact};
 use quorate::lock_service::Notification as LockNotification;
 use quorate::raft::Status;
 use quorate::transaction::{Event, Ticket};
-use quorate::{ClusterId, GroupId, Instant, NodeId, replicated};
+use quorate::{ClusterId, GroupId, Index, Instant, NodeId, replicated};
 use quorate_kv::digest::StateDigest;
 use quorate_kv::keyspace;
+use quorate_kv::numbering::Numbering;
 use quorate_kv::service::Notification;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +26,10 @@ pub(crate) struct View {
     pub(crate) silent: BTreeMap<GroupId, (Vec<NodeId>, Instant)>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
+    /// The numbering of the cluster, once this node is a member.
+    pub(super) numbering: Numbering,
+    /// About the highest index that the log of a group has reached.
+    pub(super) last_index: Option<Index>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,6 +107,7 @@ impl Node {
         view.status = Arc::new(status.clone());
         if view.standing == Standing::WithoutId {
             view.standing = standing;
+            view.numbering = status.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
         }
         let has_ended = view.standing != standing || standing == Standing::Ended;
         drop(view);

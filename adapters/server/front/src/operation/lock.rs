@@ -9,8 +9,9 @@ use crate::command;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use quorate::GroupId;
-use quorate::lock_service::{self, Query, QueryReply, Reply, SessionId};
+use quorate::lock_service::{Name, Query, QueryReply, Reply, SessionId};
 use quorate_kv::lock_sessions::{LockGroups, LockSessions, SubsessionCache};
+use quorate_kv::numbering::{Issuer, Numbering};
 use quorate_kv::service::LockCommand;
 
 /// The lock tables of all groups as one.
@@ -46,46 +47,87 @@ impl LockGroups for Tables<'_> {
     }
 }
 
-/// Returns the reply to a user who may not use all names, and uses a session that is not its own.
-pub(crate) async fn refuse_session(
+/// The session of the lock tables that a client means by a number.
+pub(crate) fn table_session(node: &Node, number: SessionId) -> SessionId {
+    SessionId::new(node.numbering().to_table(number.get()))
+}
+
+/// The number that a client has for a session of the lock tables.
+fn client_number(numbering: Numbering, session: SessionId) -> SessionId {
+    SessionId::new(numbering.to_client(session.get()))
+}
+
+/// The effect of a command on a session.
+#[derive(Clone, Copy, Debug)]
+enum Effect<'n> {
+    /// It keeps the session alive, or may acquire several locks.
+    Extends,
+    /// It acquires this lock, unless the session holds it.
+    Acquires(&'n Name),
+    /// It ends or changes what the session has.
+    Settles,
+}
+
+/// Checks that a session belongs to this cluster, and to the caller if that may not use all names.
+async fn check_session(
     node: &Node,
     caller: Option<&Caller>,
     session: SessionId,
-) -> Option<Value> {
-    let owner = caller.and_then(Caller::session_owner)?;
-    match sessions(node).client(session).await {
-        Ok(Some(client)) if owner.has_marked(client) => None,
-        Ok(_) => Some(command::lock::reply_value(&lock_service::Reply::SessionExpired)),
-        Err(unavailable) => Some(Value::from(unavailable)),
+    effect: Effect<'_>,
+) -> Result<(), Value> {
+    let (group, index) = sessions(node).opened_at(session);
+    let is_usable = match (node.issuer(group, index).await?, effect) {
+        (Issuer::This, _) => true,
+        // A session from old data only runs out. Its client may still rely on the old cluster.
+        (Issuer::Earlier, Effect::Extends) => false,
+        (Issuer::Earlier, Effect::Acquires(name)) => holds(node, session, name).await?,
+        (Issuer::Earlier, Effect::Settles) => sessions(node).client(session).await?.is_some(),
+        (Issuer::Other, _) => false,
+    };
+    if !is_usable {
+        return Err(command::lock::wrong_cluster());
     }
+    let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
+    let is_own = sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
+    if is_own { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired)) }
+}
+
+async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
+    let (group, name) = (node.placement.group(name), name.clone());
+    let Some(session) = sessions(node).session_in(group, session).await? else { return Ok(false) };
+    node.read_locks(group, move |table, _| table.holders(&name).iter().any(|held| held.session == session))
+        .await
 }
 
 /// Executes a command of the lock table.
 pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: LockCommand) -> Value {
     let owner = caller.and_then(Caller::session_owner);
-    match (&mut command, owner) {
-        (LockCommand::Open { client, .. }, Some(owner)) => *client = owner.mark(*client),
-        (LockCommand::Open { .. }, None) => {}
-        (
-            LockCommand::Renew { session }
-            | LockCommand::Close { session }
-            | LockCommand::Acquire { session, .. }
-            | LockCommand::AcquireWith { session, .. }
-            | LockCommand::Update { session, .. }
-            | LockCommand::Release { session, .. }
-            | LockCommand::Cancel { session, .. }
-            | LockCommand::Abandon { session, .. },
-            _,
-        ) => {
-            if let Some(refusal) = refuse_session(node, caller, *session).await {
-                return refusal;
-            }
+    let used = match &mut command {
+        LockCommand::Open { client, .. } => {
+            *client = owner.map_or(*client, |owner| owner.mark(*client));
+            None
+        }
+        LockCommand::Renew { session } => Some((session, Effect::Extends)),
+        LockCommand::Acquire { session, name, .. } | LockCommand::AcquireWith { session, name, .. } => {
+            Some((session, Effect::Acquires(name)))
+        }
+        LockCommand::Close { session }
+        | LockCommand::Update { session, .. }
+        | LockCommand::Release { session, .. }
+        | LockCommand::Cancel { session, .. }
+        | LockCommand::Abandon { session, .. } => Some((session, Effect::Settles)),
+    };
+    if let Some((session, effect)) = used {
+        *session = table_session(node, *session);
+        if let Err(refusal) = check_session(node, caller, *session, effect).await {
+            return refusal;
         }
     }
     match sessions(node).execute(command.clone()).await {
         // Others may use names that this user may not know.
-        Ok(lock_service::Reply::Deadlock) if owner.is_none() => {
-            queries::explain_deadlock(node, command).await
+        Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
+        Ok(Reply::Opened { session }) => {
+            command::lock::reply_value(&Reply::Opened { session: client_number(node.numbering(), session) })
         }
         Ok(reply) => command::lock::reply_value(&reply),
         Err(unavailable) => Value::from(unavailable),

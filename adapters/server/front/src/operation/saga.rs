@@ -1,15 +1,18 @@
 //! Requests about sagas, which can be in any group, and the clients that wait for steps.
 
 use crate::acl::Caller;
+use crate::command::lock::wrong_cluster;
 use crate::command::saga::{SagaRequest, reply_value, saga_value, summary_value};
 use crate::node::waits::Topic;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::{join_all, try_join_all};
-use quorate::GroupId;
-use quorate::lock_service::Ttl;
+use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary, Work};
+use quorate::{GroupId, Index};
 use quorate_kv::keyspace::Blob;
+use quorate_kv::numbering::Issuer;
+use quorate_kv::service::SagaCommand;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +27,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Arc<Caller>>) -> Value {
     let executed = match request {
         SagaRequest::Start(saga, command) | SagaRequest::Change(saga, command) => {
-            match node.saga_command(node.placement.group(&saga), command).await {
-                Ok(reply) => reply.await.map(reply_value),
-                Err(unavailable) => Err(unavailable),
-            }
+            change(node, node.placement.group(&saga), command).await
         }
         SagaRequest::Claim { queue, worker, ttl, wait } => claim(node, &queue, &worker, ttl, wait).await,
         SagaRequest::Get(saga) => {
@@ -40,6 +40,32 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
         SagaRequest::List(status) => list(node, status, caller).await,
     };
     executed.unwrap_or_else(Value::from)
+}
+
+/// Executes a command. A token in it has to be one of this cluster.
+async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
+    let issuer = if let Command::Renew { token, .. } | Command::Answer { token, .. } = &mut *command {
+        *token = Token::new(node.numbering().to_table(token.get()));
+        node.issuer(group, Index::new(token.get())).await?
+    } else {
+        Issuer::This
+    };
+    // A claim from old data can be answered, and otherwise runs out.
+    if issuer == Issuer::Other || issuer == Issuer::Earlier && matches!(*command, Command::Renew { .. }) {
+        return Ok(wrong_cluster());
+    }
+    Ok(match node.saga_command(group, command).await?.await? {
+        Reply::Stale if issuer == Issuer::Earlier => wrong_cluster(),
+        reply => client_reply(node, reply),
+    })
+}
+
+/// The reply of a saga table, with the token as the client has it.
+fn client_reply(node: &Node, mut reply: Reply<Blob>) -> Value {
+    if let Reply::Claimed(task) = &mut reply {
+        task.token = Token::new(node.numbering().to_client(task.token.get()));
+    }
+    reply_value(reply)
 }
 
 /// Claims a step of any group, and waits for one if there is none.
@@ -68,7 +94,7 @@ async fn claim(
                     let claim = Box::new(Command::Claim { worker, ttl, work });
                     let reply = node.saga_command(group, claim).await?.await?;
                     if let Reply::Claimed(_) = reply {
-                        return Ok(reply_value(reply));
+                        return Ok(client_reply(node, reply));
                     }
                 }
                 Ok(_) => {}

@@ -1,6 +1,7 @@
 //! Tests of a front with its machine, through the bytes of its clients.
 
 mod channels;
+mod clusters;
 mod collections;
 mod commands;
 mod connections;

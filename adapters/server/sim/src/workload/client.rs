@@ -1,10 +1,11 @@
 //! A client: it sends pipelines in pieces, loses its patience, and connects to another node.
 
-use super::{Context, Path, World, final_reads};
+use super::{Context, OTHER_CLUSTER, Path, World, final_reads};
 use crate::history::{Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation, list, numbers};
 use crate::node::{Bytes, Request};
 use quorate::{Instant, NodeId};
+use quorate_kv::numbering::Numbering;
 use quorate_sim::{BrokenInvariant, Check, SimRng, ensure};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -25,6 +26,8 @@ pub(super) enum Role {
     Subscriber { steps: u64 },
     /// Floods, does not read, and runs scripts without an end.
     Hostile,
+    /// Renews and closes the sessions that it has in another cluster.
+    Misdirected,
     /// Reads this round next.
     Auditor { round: usize },
 }
@@ -45,6 +48,8 @@ enum Expected {
     /// That to `MULTI`, or to a command after it.
     Queued,
     Session,
+    /// That to a request with the session of another cluster.
+    Refusal,
     Any,
 }
 
@@ -92,7 +97,7 @@ impl Client {
             1 + rng.below(match self.role {
                 Role::Worker { max_pause_micros, .. } => max_pause_micros,
                 Role::Auditor { .. } => 10_000,
-                Role::Subscriber { .. } => 100_000,
+                Role::Subscriber { .. } | Role::Misdirected => 100_000,
                 Role::Hostile => 2_000_000,
             }),
         )
@@ -177,6 +182,11 @@ impl Client {
         let (round, operations) = match (self.role, self.session) {
             (Role::Subscriber { .. }, _) => return,
             (Role::Hostile, _) => return connection.attack(world, context),
+            (Role::Misdirected, _) => {
+                let session = Numbering::of(OTHER_CLUSTER).to_client(1 + context.rng.below(40)).to_string();
+                let command = context.rng.choose(&["LOCK.RENEW", "LOCK.CLOSE"]);
+                return connection.push(&[command, &session], Expected::Refusal);
+            }
             (Role::Auditor { round }, _) => (round, final_reads()),
             (Role::Worker { kinds, .. }, None) if kinds >> 8 & 0b111 != 0 && context.rng.below(2) == 0 => {
                 return connection
@@ -283,6 +293,12 @@ impl Client {
                     ensure(is_queued, "no command of a transaction runs by itself", || reply)?;
                 }
                 Expected::Session => self.session = reply.parse().ok(),
+                Expected::Refusal => {
+                    let is_refused = ["-WRONGCLUSTER", "-TRYAGAIN", "-CLUSTERDOWN"]
+                        .iter()
+                        .any(|code| reply.starts_with(code));
+                    ensure(is_refused, "a session of another cluster is refused", || reply)?;
+                }
                 Expected::Any => {}
             }
         }
@@ -330,7 +346,7 @@ impl Client {
         let mut expected = self.connection.take().into_iter().flat_map(|connection| connection.expected);
         expected.try_for_each(|expected| match expected {
             Expected::Operation(round, at) => self.on_failure((round, at), false, world),
-            Expected::Queued | Expected::Session | Expected::Any => Ok(()),
+            Expected::Queued | Expected::Session | Expected::Refusal | Expected::Any => Ok(()),
         })
     }
 }

@@ -8,7 +8,7 @@ use crate::cli::client::{Client, field, number, send_request, transfer_leadershi
 use crate::cli::cluster::membership::check_votes;
 use crate::cli::data::recover::begin_cluster;
 use crate::cli::endpoint::Endpoint;
-use crate::cli::node::prepare::{check_unused, new_cluster_id};
+use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
 use file::{Key, open};
@@ -125,6 +125,6 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     // Before anything is written.
     check(&file, &key)?;
     check_unused(&node.data)?;
-    let id = restore_backup(open(&file, &key)?, new_cluster_id(), &node.peer_address, &node.data)?;
+    let id = restore_backup(open(&file, &key)?, &node.peer_address, &node.data)?;
     begin_cluster(&node.data, id, &NodeSettings::prepared(&node))
 }

@@ -3,7 +3,7 @@
 use crate::cli::BoxError;
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::endpoint::is_loopback;
-use crate::cli::node::prepare::{check_unused, new_cluster_id};
+use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use quorate::{NodeId, Position};
 use quorate_server::SurvivingState;
@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         security: old.security,
         ..NodeSettings::default()
     };
-    let id = state.write(new_cluster_id(), &settings.peer_address, data)?;
+    let id = state.write(&settings.peer_address, data)?;
     begin_cluster(data, id, &settings)?;
     println!(
         "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",

@@ -1,15 +1,16 @@
 //! Queries about the sessions that hold locks or wait for them.
 
-use super::sessions;
+use super::{client_number, sessions};
 use crate::acl::Caller;
 use crate::command::lock::{ListedLock, LockQuery, Participant, cycle_error, lock_value, observation_value};
 use crate::node::waits::{RECHECK_INTERVAL, Topic};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::try_join_all;
-use quorate::lock_service::{LockOptions, Name, Revision};
+use quorate::lock_service::{LockOptions, Name, Revision, SessionId};
 use quorate::{GroupId, Timestamp};
 use quorate_kv::lock_sessions::{client_session, is_reserved};
+use quorate_kv::numbering::Numbering;
 use quorate_kv::service::{LockCommand, LockTable};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,30 @@ const MAX_LISTED: usize = 1_000;
 /// Maximum number of holders, and of waiters, of each lock in a list.
 const MAX_SESSIONS: usize = 16;
 
+/// A group, with what it takes to name its sessions as their clients do.
+#[derive(Clone, Copy, Debug)]
+struct Group {
+    id: GroupId,
+    count: u64,
+    numbering: Numbering,
+}
+
+impl Group {
+    fn new(node: &Node, id: GroupId) -> Self {
+        Self { id, count: node.placement.count(), numbering: node.numbering() }
+    }
+
+    /// The number that the client of a session has; `None` if it has expired.
+    fn client_number(self, table: &LockTable, session: SessionId) -> Option<SessionId> {
+        let whole = client_session((self.id, self.count), session, table.client(session)?);
+        Some(client_number(self.numbering, whole))
+    }
+}
+
 impl ListedLock {
-    fn new(table: &LockTable, now: Timestamp, group: (GroupId, u64), name: &Name, max: usize) -> Self {
+    fn new(table: &LockTable, now: Timestamp, group: Group, name: &Name, max: usize) -> Self {
         let participant = |session, token, since, options: &Option<Box<LockOptions>>| Participant {
-            session: table.client(session).map(|client| client_session(group, session, client)),
+            session: group.client_number(table, session),
             token,
             options: options.as_deref().cloned().unwrap_or_default(),
             age: (since > Timestamp::default()).then(|| now.since(since)),
@@ -55,14 +76,13 @@ pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: Loc
 
 /// The first locks of all groups, by name, of those that the caller may use.
 async fn list(node: &Node, caller: Option<Arc<Caller>>, prefix: &Name) -> Result<Value, Unavailable> {
-    let group_count = node.placement.count();
-    let list_group = |group| {
-        let (prefix, caller) = (prefix.clone(), caller.clone());
-        node.read_locks(group, move |table, now| {
+    let list_group = |id| {
+        let (group, prefix, caller) = (Group::new(node, id), prefix.clone(), caller.clone());
+        node.read_locks(id, move |table, now| {
             let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
             let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
             let names = names.filter(|name| !is_reserved(name) && is_visible(name)).take(MAX_LISTED);
-            names.map(|name| ListedLock::new(table, now, (group, group_count), name, MAX_SESSIONS)).collect()
+            names.map(|name| ListedLock::new(table, now, group, name, MAX_SESSIONS)).collect()
         })
     };
     let groups: Vec<Vec<_>> = try_join_all(node.placement.groups().map(list_group)).await?;
@@ -78,7 +98,7 @@ async fn observe(
     seen: Revision,
     wait: Option<Duration>,
 ) -> Result<Value, Unavailable> {
-    let group = (node.placement.group(name), node.placement.count());
+    let group = Group::new(node, node.placement.group(name));
     let until = wait.map(|wait| node.timers.after(wait));
     let changes = node.waits.subscribe(Topic::Holders(name.clone()));
     loop {
@@ -87,7 +107,7 @@ async fn observe(
             let revision = table.observe(&observed, seen)?;
             Some((revision, ListedLock::new(table, now, group, &observed, MAX_LISTED)))
         };
-        if let Some((revision, lock)) = node.read_locks(group.0, read).await? {
+        if let Some((revision, lock)) = node.read_locks(group.id, read).await? {
             return Ok(observation_value(revision, lock));
         }
         let recheck_at = node.timers.after(RECHECK_INTERVAL);
@@ -105,20 +125,19 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
         LockCommand::Acquire { session, name, .. } => (session, name, Box::default()),
         _ => return cycle_error(Vec::new()),
     };
-    let group = (node.placement.group(&name), node.placement.count());
+    let group = Group::new(node, node.placement.group(&name));
     let cycle = async {
-        let Some(session) = sessions(node).session_in(group.0, session).await? else {
+        let Some(session) = sessions(node).session_in(group.id, session).await? else {
             return Ok(Vec::new());
         };
         let read = move |table: &LockTable, _| {
             let cycle = table.cycle(session, &name, &options);
             let cycle = cycle.iter().filter_map(|waiter| {
-                let client = table.client(waiter.session)?;
-                Some((client_session(group, waiter.session, client), waiter.name.clone()))
+                Some((group.client_number(table, waiter.session)?, waiter.name.clone()))
             });
             cycle.collect()
         };
-        node.read_locks(group.0, read).await
+        node.read_locks(group.id, read).await
     };
     cycle.await.map_or_else(Value::from, cycle_error)
 }

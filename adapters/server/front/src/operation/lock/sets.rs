@@ -1,6 +1,6 @@
 //! Several locks at once, in any groups: a session gets all of them or none.
 
-use super::{refuse_session, sessions};
+use super::{Effect, check_session, sessions, table_session};
 use crate::acl::Caller;
 use crate::command::lock::{LockSet, reply_value};
 use crate::node::Node;
@@ -11,15 +11,15 @@ use std::time::Duration;
 /// Acquires all locks of a set within one wait time. Returns their tokens in the order of the request. After
 /// an error of the cluster, the session can hold some of them, and the request can be repeated.
 pub(crate) async fn acquire(node: &Node, caller: Option<&Caller>, set: &LockSet, attempt: u64) -> Value {
-    let started = node.timers.now();
-    if let Some(refusal) = refuse_session(node, caller, set.session).await {
+    let (started, session) = (node.timers.now(), table_session(node, set.session));
+    if let Err(refusal) = check_session(node, caller, session, Effect::Extends).await {
         return refusal;
     }
     let wait = || match set.wait.saturating_sub(node.timers.now().since(started)) {
         Duration::ZERO => Wait::No,
         rest => Wait::AtMost(rest),
     };
-    match sessions(node).acquire_all(set.session, &set.names, attempt, wait).await {
+    match sessions(node).acquire_all(session, &set.names, attempt, wait).await {
         Ok(Ok(tokens)) => Value::Array(tokens.into_iter().map(|token| Value::integer(token.get())).collect()),
         Ok(Err(refusal)) => reply_value(&refusal),
         Err(unavailable) => Value::from(unavailable),

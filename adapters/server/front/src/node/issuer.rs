@@ -1,0 +1,42 @@
+//! Finds the cluster that has given out the number of a session or a claim.
+
+use super::machine::Machine;
+use super::{Node, Unavailable};
+use quorate::{GroupId, Index};
+use quorate_kv::numbering::{Issuer, Numbering};
+
+/// An index up to this far beyond the last one that was seen counts as one of this cluster. So few requests
+/// have to look at the machine.
+const LOOKAHEAD: u64 = 1 << 16;
+
+impl Node {
+    /// Translates between the numbers of the tables and those of clients.
+    pub(crate) fn numbering(&self) -> Numbering {
+        self.view.lock().numbering
+    }
+
+    /// The cluster that has given out an index of a group.
+    pub(crate) async fn issuer(&self, group: GroupId, index: Index) -> Result<Issuer, Unavailable> {
+        let (numbering, seen) = (self.numbering(), self.view.lock().last_index);
+        let reach = seen.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
+        if reach.is_some_and(|last| numbering.issuer(index, last) == Issuer::This) {
+            return Ok(Issuer::This);
+        }
+        if numbering.issuer(index, self.applied(group).await?) == Issuer::This {
+            return Ok(Issuer::This);
+        }
+        // This node may be behind.
+        self.catch_up(group).await?;
+        Ok(numbering.issuer(index, self.applied(group).await?))
+    }
+
+    /// The last entry of a group that this node has applied.
+    async fn applied(&self, group: GroupId) -> Result<Index, Unavailable> {
+        let applied = move |machine: &Machine| machine.groups().get(group).map(|group| group.applied());
+        let last = self.inspect(applied).await?.ok_or(Unavailable::Stopped)?;
+        let mut view = self.view.lock();
+        // A group without a state does not show yet whether the cluster has begun with old data.
+        view.last_index = view.last_index.max(Some(last).filter(|last| last.get() > 0));
+        Ok(last)
+    }
+}
