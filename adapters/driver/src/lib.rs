@@ -12,8 +12,8 @@
 //! - [`Storage`] keeps records and snapshots. The [`storage_thread`] calls it, and syncs all queued records
 //!   at once.
 //! - A node has a connection to each peer for each [`Lane`]. Connections need the [`handshake`], [`frames`],
-//!   outgoing buffers ([`Link`]), the newest connections of each peer ([`Connections`]) and delays between
-//!   attempts ([`Backoff`]). None of these does I/O.
+//!   outgoing buffers ([`Link`]), the newest connections of each peer ([`Connections`]) and the attempts to
+//!   reach it ([`Destination`]). None of these does I/O.
 //! - Drivers without a runtime use a bounded [`mailbox()`] that wakes its receiver through [`Notify`], a
 //!   [`oneshot()`] channel for each reply, and a [`StopSignal`].
 //!
@@ -59,8 +59,8 @@ pub use monitoring::histogram::{BUCKETS, Durations, Histogram, OperationTimer};
 pub use monitoring::metrics::{Counter, Counters, Metrics};
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
-pub use network::backoff::Backoff;
 pub use network::connections::Connections;
+pub use network::destination::{Destination, Reached};
 pub use network::handshake::Credential;
 pub use network::lane::{Lane, PerLane};
 pub use network::link::{Dial, Flush, Link, LinkTable};

@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 pub(crate) mod connections;
+pub(crate) mod destination;
 pub mod frames;
 pub mod handshake;
 pub(crate) mod lane;

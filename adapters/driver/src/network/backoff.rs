@@ -9,37 +9,34 @@ use crate::limits::Limits;
 
 /// Exponential backoff for the connection to one peer, and the errors that were already logged.
 #[derive(Debug)]
-pub struct Backoff {
+pub(crate) struct Backoff {
     delay: ExponentialDelay,
     connected_at: Option<Instant>,
-    /// Some attempt has succeeded.
-    pub(crate) has_connected: bool,
     last_error: String,
 }
 
 impl Backoff {
     /// Starts with [`Limits::min_backoff`].
-    #[must_use]
-    pub fn new(limits: &Limits, seed: u64) -> Self {
+    pub(crate) fn new(limits: &Limits, seed: u64) -> Self {
         let delay = ExponentialDelay::new(limits, seed);
-        Self { delay, connected_at: None, has_connected: false, last_error: String::new() }
+        Self { delay, connected_at: None, last_error: String::new() }
     }
 
     /// Handles a completed handshake.
-    pub fn on_connected(&mut self) {
-        (self.connected_at, self.has_connected) = (Some(Instant::now()), true);
+    pub(crate) fn on_connected(&mut self) {
+        self.connected_at = Some(Instant::now());
         self.last_error.clear();
     }
 
     /// Handles a failed attempt. Returns `true` if the error deserves a warning, because it differs from the
     /// last one.
-    pub fn on_failure(&mut self, error: &HandshakeError) -> bool {
+    pub(crate) fn on_failure(&mut self, error: &HandshakeError) -> bool {
         std::mem::replace(&mut self.last_error, error.to_string()) != self.last_error
     }
 
     /// Delay before the next attempt. Starts over after a connection that lasted longer than the longest
     /// delay.
-    pub fn delay(&mut self) -> Duration {
+    pub(crate) fn delay(&mut self) -> Duration {
         if self.connected_at.take().is_some_and(|since| since.elapsed() > self.delay.max) {
             self.delay.reset();
         }

@@ -129,17 +129,18 @@ impl LocalNode {
         Ok(Caller { route: from, lane, dialled: to, address })
     }
 
-    /// Checks the reply to a hello for `to`.
-    ///
-    /// # Errors
-    /// The other end is not the wanted node, or has refused this one.
-    pub fn check_reply(&self, to: NodeId, reply: &[u8; REPLY_BYTES]) -> Result<(), HandshakeError> {
+    /// Checks the reply to a hello for `to`. Returns the route of the node that has accepted it.
+    pub(crate) fn check_reply(
+        &self,
+        to: NodeId,
+        reply: &[u8; REPLY_BYTES],
+    ) -> Result<NodeId, HandshakeError> {
         let [head @ .., verdict] = reply;
         let Head { from, .. } = self.check_head(Head::decode(head)?)?;
         if self.fixed_peers.is_some() && from != to {
             return Err(HandshakeError::WrongNode { found: from, expected: to });
         }
-        if *verdict == Verdict::Accepted as u8 { Ok(()) } else { Err(HandshakeError::Rejected) }
+        if *verdict == Verdict::Accepted as u8 { Ok(from) } else { Err(HandshakeError::Rejected) }
     }
 
     /// The header of the frames from this node to another one.

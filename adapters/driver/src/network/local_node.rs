@@ -93,14 +93,6 @@ impl LocalNode {
         if self.fixed_peers.is_some() { self.route.to_string() } else { self.address.clone() }
     }
 
-    /// Returns `true` if a peer that does not answer at its address may be dialled [where it connects
-    /// from](crate::Connections::address_of). Otherwise a node could join under an address that nobody can
-    /// reach.
-    #[must_use]
-    pub const fn may_bypass_address(&self, backoff: &Backoff) -> bool {
-        self.fixed_peers.is_some() || backoff.has_connected
-    }
-
     /// Handles a failed handshake of an accepted connection.
     pub fn on_accept_error(&self, address: SocketAddr, error: &HandshakeError) {
         error.count(&self.metrics);
@@ -122,7 +114,7 @@ impl LocalNode {
     }
 
     /// Handles a failed attempt to connect to a peer.
-    pub fn on_dial_error(&self, peer: &str, error: &HandshakeError, backoff: &mut Backoff) {
+    pub(crate) fn on_dial_error(&self, peer: &str, error: &HandshakeError, backoff: &mut Backoff) {
         error.count(&self.metrics);
         let mut errors = lock(&self.dial_errors);
         errors.retain(|_, (at, _)| at.elapsed() < 2 * self.limits.max_backoff);

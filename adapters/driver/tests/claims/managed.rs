@@ -1,7 +1,7 @@
 //! Claims about nodes whose cluster manages its members.
 
-use std::io::Write;
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use quorate::cluster::{Config, Identity, Loss, NodeState, Operation, Rejection, Role, Start, route};
@@ -12,6 +12,7 @@ use quorate::{ClusterId, NodeId, Replicated};
 use quorate_driver::{Lane, LocalNode, MemoryDisk, RequestError, StopReason, Storage};
 use quorate_kv::keyspace::Keyspace;
 
+use super::handshake::{HELLO_BYTES, VERSION, head};
 use super::raw_peer::{connect, framed_with};
 use super::replicated::{addition, count};
 use super::{
@@ -107,6 +108,30 @@ fn listed_nodes_serve_once_all_have_met() {
     assert_eq!(nodes.each_ref().map(|node| joined(node.handle())), [ONE, TWO, THREE].map(|id| (cluster, id)));
     let sums = nodes.each_ref().map(|node| count(node.handle()));
     assert!(sums.is_sorted_by(|earlier, later| earlier < later), "{sums:?}");
+}
+
+#[test]
+fn node_leaves_an_address_at_which_another_node_answers() {
+    let ((listener, seed), mut host) = (bind(), Host::new(JOIN));
+    host.config.seeds = vec![seed.clone()];
+    let (node, own) = (host.start(&MemoryDisk::default()), route(&host.config.node.address));
+    run_with_timeout("the attempts", move || {
+        let answer = |from| {
+            let (mut stream, _) = listener.accept().expect("the node dials");
+            stream.read_exact(&mut [0; HELLO_BYTES]).expect("the node sends a hello");
+            let reply = [head(VERSION, ClusterId::new(0), from, own), vec![0]].concat();
+            stream.write_all(&reply).expect("the connection is open");
+            stream
+        };
+        let received = |mut stream: TcpStream| stream.read_to_end(&mut Vec::new()).unwrap_or_default();
+        assert_eq!(received(answer(own)), 0, "the node has reached itself");
+        // The seed may be an alias: it gets greetings, and the node dials again after a while.
+        let (_data, urgent) = (answer(route("other:1")), answer(route("other:1")));
+        assert!(received(urgent) > 0);
+        drop([answer(route(&seed)), answer(route(&seed))]);
+        assert_eq!(received(answer(route("other:1"))), 0, "the seed has a node of its own");
+    });
+    wait_until("both refusals are counted", || node.handle().counters().refused_node == 2);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use quorate_driver::{Counters, Limits, MemoryDisk, PerLane};
 
 use super::adder::{Adder, Message, Outcome, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
-use super::raw_peer::{RawPeer, accept, connect, dial, dial_lane, framed, receive};
+use super::raw_peer::{RawPeer, accept, accept_lane, connect, dial, dial_lane, framed, receive};
 use super::{
     CLUSTER, ONE, THREE, TWO, add_one, bind, limits_without_timeouts, node, run_with_timeout, settings,
     total, wait_for_outcome, wait_until,
@@ -257,6 +257,21 @@ fn both_connections_are_redialled_after_one_is_closed() {
         run_with_timeout("the other connection ends", move || _ = other.read_to_end(&mut Vec::new()));
     }
     assert_eq!(node.handle().counters().connections, 6);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn node_leaves_the_former_host_of_a_peer_that_answers_at_its_address() {
+    let ((former, former_address), (listener, address)) = (bind(), bind());
+    let named = former_address.replace("127.0.0.1", "127.0.28.1");
+    let node = node(ONE, &[]).peers([(TWO, named.clone())]).listener(listener);
+    let _node = node.start(MemoryDisk::default().open()).expect("the node starts");
+    // Nobody listens at the address yet, so the node dials the host that its peer connects from.
+    let (_calling, mut old) = (dial(&address), accept(&former));
+    let present = std::net::TcpListener::bind(named).expect("a free port");
+    let _trial = accept_lane(&present, DATA);
+    run_with_timeout("the old connection ends", move || _ = old.urgent.read_to_end(&mut Vec::new()));
+    accept(&present);
 }
 
 #[test]

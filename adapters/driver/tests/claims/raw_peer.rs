@@ -101,7 +101,7 @@ pub fn accept(listener: &TcpListener) -> PerLane<TcpStream> {
     PerLane { data: accept_lane(listener, DATA), urgent: accept_lane(listener, URGENT) }
 }
 
-fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
+pub fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
     let (listener, mut received) = (listener.try_clone().expect("a descriptor"), [0; HELLO_BYTES]);
     let (mut stream, _) = run_with_timeout("accept", move || listener.accept()).expect("the node dials");
     stream.set_read_timeout(Some(TIMEOUT)).expect("the socket is open");

@@ -1,4 +1,5 @@
 //! Connections that this node dials. Each has a thread that writes to it, and another that detects its end.
+//! One more thread of each peer looks its name up again.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -10,8 +11,8 @@ use std::time::Instant;
 use quorate::NodeId;
 use quorate_driver::handshake::{HandshakeError, REPLY_BYTES};
 use quorate_driver::sync::{self, Arc, Mutex, lock};
-use quorate_driver::{Backoff, Dial, Lane, Link, PerLane, StopSignal, random_seed};
-use tracing::{error, info};
+use quorate_driver::{Destination, Dial, Lane, Link, PerLane, Reached, StopSignal, random_seed};
+use tracing::error;
 
 use super::stream::{Connection, Socket, Stream};
 use super::{LoopbackLink, Network, Route, Wakers, join_all, set_options};
@@ -86,7 +87,7 @@ struct Dialer {
     address: String,
     link: Arc<Link<Route>>,
     stop: StopSignal<()>,
-    /// The current connections, one for each lane at most.
+    /// The current connections: one for each lane, and one that tries another address.
     connections: Mutex<Vec<Arc<Connection>>>,
 }
 
@@ -94,21 +95,20 @@ impl Dialer {
     /// Connects, sends the messages for the peer, and reconnects, until [`end`](Self::end).
     fn run(&self) {
         let local = &self.network.local;
-        let mut backoff = Backoff::new(&local.limits, random_seed());
+        let mut destination = Destination::new(Arc::clone(local), self.peer, &self.address, random_seed());
         while self.stop.reason().is_none() {
-            match self.connect(local.may_bypass_address(&backoff)) {
-                Ok(connections) => {
-                    info!(peer = self.address, "connected");
-                    backoff.on_connected();
-                    let error = self.send_over(connections);
-                    info!(peer = self.address, "disconnected: {error}");
+            match self.connect(&mut destination) {
+                Ok((address, reached, connections)) => {
+                    destination.on_connected(reached);
+                    let error = self.send_over(&destination, (address, reached), connections);
+                    destination.on_disconnected(reached, &error);
                 }
                 Err(_) if self.stop.reason().is_some() => {}
-                Err(error) => local.on_dial_error(&self.address, &error, &mut backoff),
+                Err(error) => destination.on_error(&error),
             }
             lock(&self.connections).clear();
             // Two nodes that close each other's connections must not wake each other without a pause.
-            let delay = backoff.delay();
+            let delay = destination.delay();
             let retry_at = sync::Instant::now().checked_add(delay);
             if self.stop.wait_timeout(delay.min(local.limits.min_backoff)).is_none() {
                 self.wakers().dialer.wait(retry_at);
@@ -129,18 +129,45 @@ impl Dialer {
         Lane::ALL.into_iter().for_each(|lane| self.wakers().writers[lane].notify());
     }
 
-    fn connect(&self, may_bypass: bool) -> Result<PerLane<Dialled>, HandshakeError> {
-        let stream = match (self.connect_by_name(), self.network.accepted.address_of(self.peer)) {
-            (Err(_), Some(address)) if may_bypass => self.connect_to(address)?,
-            (by_name, _) => by_name?,
+    /// Connects both lanes to the first address at which the handshakes succeed.
+    fn connect(
+        &self,
+        destination: &mut Destination,
+    ) -> Result<(SocketAddr, Reached, PerLane<Dialled>), HandshakeError> {
+        let (named, mut error) = match self.look_up() {
+            Ok(named) => (named, io::Error::new(ErrorKind::NotFound, "the host name has no address").into()),
+            Err(error) => (Vec::new(), error.into()),
         };
-        let address = stream.peer_addr()?;
-        let data = self.handshake(stream, Lane::Data)?;
-        Ok(PerLane { data, urgent: self.handshake(self.connect_to(address)?, Lane::Urgent)? })
+        let candidates = destination.candidates(named, self.network.accepted.address_of(self.peer));
+        for address in candidates.into_iter().take_while(|_| self.stop.reason().is_none()) {
+            let both = self.handshake(destination, address, Lane::Data).and_then(|(first, data)| {
+                let (second, urgent) = self.handshake(destination, address, Lane::Urgent)?;
+                Ok((address, first.min(second), PerLane { data, urgent }))
+            });
+            match both {
+                Ok(connected) => return Ok(connected),
+                Err(failure) => error = failure,
+            }
+            lock(&self.connections).clear();
+        }
+        Err(error)
     }
 
-    fn handshake(&self, stream: TcpStream, lane: Lane) -> Result<Dialled, HandshakeError> {
+    fn look_up(&self) -> io::Result<Vec<SocketAddr>> {
+        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server
+        // answers.
+        Ok(self.address.to_socket_addrs()?.collect())
+    }
+
+    /// Opens a connection, secures it, and completes the handshake.
+    fn handshake(
+        &self,
+        destination: &Destination,
+        address: SocketAddr,
+        lane: Lane,
+    ) -> Result<(Reached, Dialled), HandshakeError> {
         let local = &self.network.local;
+        let stream = TcpStream::connect_timeout(&address, local.limits.connect_timeout)?;
         set_options(&stream, local.limits.tcp_user_timeout);
         let connection = Arc::new(Connection::new(stream, Instant::now() + local.limits.handshake_timeout));
         lock(&self.connections).push(Arc::clone(&connection));
@@ -154,50 +181,63 @@ impl Dialer {
         let mut reply = [0; REPLY_BYTES];
         stream.read_exact(&mut reply)?;
         connection.on_handshake()?;
-        local.check_reply(self.peer, &reply)?;
+        let reached = destination.check_reply(&reply)?;
         local.metrics.connections.add(1);
-        Ok((connection, stream))
+        Ok((reached, (connection, stream)))
     }
 
-    fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        TcpStream::connect_timeout(&address, self.network.local.limits.connect_timeout)
-    }
-
-    /// Connects to the first address of the peer that accepts.
-    fn connect_by_name(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(ErrorKind::NotFound, "the host name has no address");
-        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server answers.
-        for address in self.address.to_socket_addrs()? {
-            match self.connect_to(address) {
-                Ok(stream) => return Ok(stream),
-                Err(error) => last = error,
+    /// Waits until the connections to `current` have to make way for a new attempt, or have `ended`.
+    fn outdated(
+        &self,
+        destination: &Destination,
+        (current, reached): (SocketAddr, Reached),
+        ended: &StopSignal<()>,
+    ) -> io::Error {
+        while ended.wait_timeout(Destination::RECHECK_INTERVAL).is_none() && reached == Reached::Peer {
+            let successors = Destination::successors(current, self.look_up().unwrap_or_default());
+            for address in successors.into_iter().take_while(|_| ended.reason().is_none()) {
+                if self.handshake(destination, address, Lane::Data).is_ok() {
+                    return io::Error::other(format!("the name leads to {address} now"));
+                }
+                lock(&self.connections).truncate(Lane::ALL.len());
             }
         }
-        Err(last)
+        ErrorKind::TimedOut.into()
     }
 
-    /// Sends the messages for the peer until one of the connections ends.
-    fn send_over(&self, connections: PerLane<Dialled>) -> io::Error {
+    /// Sends the messages for the peer until one of the connections ends, or they are outdated.
+    fn send_over(
+        &self,
+        destination: &Destination,
+        (address, reached): (SocketAddr, Reached),
+        connections: PerLane<Dialled>,
+    ) -> io::Error {
         let PerLane { data: (data, to_data), urgent: (urgent, to_urgent) } = connections;
-        let first_error = OnceLock::new();
+        let (first_error, ended) = (OnceLock::new(), StopSignal::default());
         let end = |error| {
             first_error.get_or_init(|| error);
+            ended.set(());
             self.close();
         };
         let write = |mut stream: Box<dyn Stream>, lane| {
             self.write_to(&mut *stream, lane, || first_error.get().is_some()).unwrap_or_else(end);
         };
-        self.link.set_connected(true);
+        if reached == Reached::Peer {
+            self.link.set_connected(true);
+        }
         scope(|scope| {
             let started = [
                 self.thread("end").spawn_scoped(scope, || end(wait_for_close(&data.stream))),
                 self.thread("end").spawn_scoped(scope, || end(wait_for_close(&urgent.stream))),
+                self.thread("name")
+                    .spawn_scoped(scope, || end(self.outdated(destination, (address, reached), &ended))),
                 self.thread("urgent").spawn_scoped(scope, || write(to_urgent, Lane::Urgent)),
             ];
             started.into_iter().filter_map(Result::err).for_each(end);
             write(to_data, Lane::Data);
+            // A look-up may keep the scope open.
+            self.link.set_connected(false);
         });
-        self.link.set_connected(false);
         first_error.into_inner().expect("the writers return only after an error")
     }
 

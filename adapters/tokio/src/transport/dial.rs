@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use quorate::NodeId;
 use quorate_driver::handshake::{HandshakeError, REPLY_BYTES};
-use quorate_driver::{Backoff, Dial, Flush, Lane, Link, LocalNode, PerLane, random_seed};
+use quorate_driver::{Destination, Dial, Flush, Lane, Link, LocalNode, PerLane, Reached, random_seed};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
-use tracing::info;
 
 use super::security::{self, Stream};
 use super::{Network, send, set_options, within};
@@ -88,40 +87,71 @@ impl Dialer {
     /// Connects, sends the messages for the peer, and reconnects, until the task is aborted.
     async fn run(self) {
         let local = &self.network.local;
-        let mut backoff = Backoff::new(&local.limits, random_seed());
+        let mut destination = Destination::new(Arc::clone(local), self.peer, &self.address, random_seed());
         loop {
-            match self.connect(local.may_bypass_address(&backoff)).await {
-                Ok(streams) => {
-                    info!(peer = self.address, "connected");
-                    backoff.on_connected();
-                    let error = self.send_over(streams).await;
-                    info!(peer = self.address, "disconnected: {error}");
+            match self.connect(&mut destination).await {
+                Ok((address, reached, streams)) => {
+                    destination.on_connected(reached);
+                    let _connected = (reached == Reached::Peer).then(|| ConnectedGuard::new(&self.link));
+                    let error = tokio::select! {
+                        biased;
+                        error = self.send_lane(Lane::Urgent, streams.urgent) => error,
+                        error = self.send_lane(Lane::Data, streams.data) => error,
+                        error = self.outdated(&destination, address, reached) => error,
+                    };
+                    destination.on_disconnected(reached, &error);
                 }
-                Err(error) => local.on_dial_error(&self.address, &error, &mut backoff),
+                Err(error) => destination.on_error(&error),
             }
             // Two nodes that close each other's connections must not wake each other without a pause.
-            let delay = backoff.delay();
+            let delay = destination.delay();
             let pause = delay.min(local.limits.min_backoff);
             sleep(pause).await;
             let _ = timeout(delay - pause, self.link.flusher().peer_seen.notified()).await;
         }
     }
 
-    async fn connect(&self, may_bypass: bool) -> Result<PerLane<Box<dyn Stream>>, HandshakeError> {
-        let socket = match (self.connect_by_name().await, self.network.accepted.address_of(self.peer)) {
-            (Err(_), Some(address)) if may_bypass => self.connect_to(address).await?,
-            (by_name, _) => by_name?,
+    /// Connects both lanes to the first address at which the handshakes succeed.
+    async fn connect(
+        &self,
+        destination: &mut Destination,
+    ) -> Result<(SocketAddr, Reached, PerLane<Box<dyn Stream>>), HandshakeError> {
+        let (named, mut error) = match self.look_up().await {
+            Ok(named) => {
+                (named, io::Error::new(io::ErrorKind::NotFound, "the host name has no address").into())
+            }
+            Err(error) => (Vec::new(), error.into()),
         };
-        let address = socket.peer_addr()?;
-        let data = self.handshake(socket, Lane::Data).await?;
-        let urgent = self.handshake(self.connect_to(address).await?, Lane::Urgent).await?;
-        Ok(PerLane { data, urgent })
+        for address in destination.candidates(named, self.network.accepted.address_of(self.peer)) {
+            let both = async {
+                let (first, data) = self.handshake(destination, address, Lane::Data).await?;
+                let (second, urgent) = self.handshake(destination, address, Lane::Urgent).await?;
+                Ok((address, first.min(second), PerLane { data, urgent }))
+            };
+            match both.await {
+                Ok(connected) => return Ok(connected),
+                Err(failure) => error = failure,
+            }
+        }
+        Err(error)
     }
 
-    /// Secures a connection, and completes the handshake.
-    async fn handshake(&self, socket: TcpStream, lane: Lane) -> Result<Box<dyn Stream>, HandshakeError> {
+    async fn look_up(&self) -> io::Result<Vec<SocketAddr>> {
+        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server
+        // answers.
+        Ok(lookup_host(&self.address).await?.collect())
+    }
+
+    /// Opens a connection, secures it, and completes the handshake.
+    async fn handshake(
+        &self,
+        destination: &Destination,
+        address: SocketAddr,
+        lane: Lane,
+    ) -> Result<(Reached, Box<dyn Stream>), HandshakeError> {
         let Network { local, security, .. } = &*self.network;
         let LocalNode { limits, metrics, .. } = &**local;
+        let socket = within(limits.connect_timeout, TcpStream::connect(address)).await?;
         set_options(&socket, limits.tcp_user_timeout);
         let mut stream =
             within(limits.handshake_timeout, security::connect(security, socket, &self.address)).await?;
@@ -131,38 +161,28 @@ impl Dialer {
             stream.read_exact(&mut reply).await
         };
         within(limits.handshake_timeout, exchange).await?;
-        local.check_reply(self.peer, &reply)?;
+        let reached = destination.check_reply(&reply)?;
         metrics.connections.add(1);
-        Ok(stream)
+        Ok((reached, stream))
     }
 
-    /// Connects to the first address of the peer that accepts.
-    async fn connect_by_name(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-        // The resolver has its own timeouts. A shorter one would end each attempt before a slow name server answers.
-        for address in lookup_host(&self.address).await? {
-            match self.connect_to(address).await {
-                Ok(socket) => return Ok(socket),
-                Err(error) => last = error,
+    /// Waits until the connections to `current` have to make way for a new attempt.
+    async fn outdated(&self, destination: &Destination, current: SocketAddr, reached: Reached) -> io::Error {
+        // Bounded by the connections.
+        loop {
+            sleep(Destination::RECHECK_INTERVAL).await;
+            if reached == Reached::Alias {
+                return io::ErrorKind::TimedOut.into();
+            }
+            for address in Destination::successors(current, self.look_up().await.unwrap_or_default()) {
+                if self.handshake(destination, address, Lane::Data).await.is_ok() {
+                    return io::Error::other(format!("the name leads to {address} now"));
+                }
             }
         }
-        Err(last)
     }
 
-    async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        within(self.network.local.limits.connect_timeout, TcpStream::connect(address)).await
-    }
-
-    /// Sends the messages for the peer until one of the connections ends.
-    async fn send_over(&self, streams: PerLane<Box<dyn Stream>>) -> io::Error {
-        let _connected = ConnectedGuard::new(&self.link);
-        tokio::select! {
-            biased;
-            error = self.send_lane(Lane::Urgent, streams.urgent) => error,
-            error = self.send_lane(Lane::Data, streams.data) => error,
-        }
-    }
-
+    /// Sends the messages of a lane until its connection ends.
     async fn send_lane(&self, lane: Lane, stream: Box<dyn Stream>) -> io::Error {
         let (mut read, mut write) = tokio::io::split(stream);
         let sending = async {

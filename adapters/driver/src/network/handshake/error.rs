@@ -29,6 +29,10 @@ pub enum HandshakeError {
         /// The node that was dialled.
         expected: NodeId,
     },
+    /// The dialled address belongs to a node with managed members, and another one has answered there.
+    ReachedOther,
+    /// The dialled address has led back to this node.
+    ReachedItself,
     /// The peer meant to dial another node.
     Misaddressed {
         /// The peer.
@@ -55,6 +59,8 @@ impl HandshakeError {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),
             Self::Cluster { .. } => metrics.refused_cluster.add(1),
             Self::WrongNode { .. }
+            | Self::ReachedOther
+            | Self::ReachedItself
             | Self::Misaddressed { .. }
             | Self::UnknownPeer(_)
             | Self::Rejected
@@ -93,6 +99,14 @@ impl fmt::Display for HandshakeError {
             Self::WrongNode { found, expected } => write!(
                 f,
                 "node {found} listens on the address of node {expected}: check the list of peers"
+            ),
+            Self::ReachedOther => f.write_str(
+                "the address leads to another node than the one that it belongs to: correct the name or the \
+                 forwarding, unless it is only out of date; this node looks it up again",
+            ),
+            Self::ReachedItself => f.write_str(
+                "the address leads to this node itself: correct the name or the forwarding, unless it is only out \
+                 of date or meant so; this node looks it up again",
             ),
             Self::Misaddressed { from, addressee } => write!(
                 f,
