@@ -13,7 +13,8 @@
 //!   at once.
 //! - A node has a connection to each peer for each [`Lane`]. Connections need the [`handshake`], [`frames`],
 //!   outgoing buffers ([`Link`]), the newest connections of each peer ([`Connections`]) and the attempts to
-//!   reach it ([`Destination`]). None of these does I/O.
+//!   reach it ([`Destination`]). [`Handshakes`] keeps strangers from taking all places. None of these does
+//!   I/O.
 //! - Drivers without a runtime use a bounded [`mailbox()`] that wakes its receiver through [`Notify`], a
 //!   [`oneshot()`] channel for each reply, and a [`StopSignal`].
 //!
@@ -59,6 +60,7 @@ pub use monitoring::histogram::{BUCKETS, Durations, Histogram, OperationTimer};
 pub use monitoring::metrics::{Counter, Counters, Metrics};
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
+pub use network::admission::{BACKLOG, Handshakes, OPENING_BYTES, OPENING_TIMEOUT};
 pub use network::connections::Connections;
 pub use network::destination::{Destination, Reached};
 pub use network::handshake::Credential;

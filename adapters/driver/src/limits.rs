@@ -27,8 +27,9 @@ pub struct Limits {
     /// Bytes of records that wait for storage. The machine gets no requests or messages while there are as
     /// many.
     pub storage_bytes: usize,
-    /// Concurrent handshakes of accepted connections. Further connections are closed. After the handshake,
-    /// each peer has one connection for each lane and for each name under which it knows this node.
+    /// Concurrent handshakes of accepted connections. A further one [displaces](crate::Handshakes) one of
+    /// them. After the handshake, each peer has one connection for each lane and for each name under which it
+    /// knows this node.
     pub handshakes: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
     pub connect_timeout: Duration,
@@ -52,7 +53,7 @@ impl Default for Limits {
             outgoing_bytes: 8 << 20,
             incoming_batches: 64,
             storage_bytes: 64 << 20,
-            handshakes: 32,
+            handshakes: 64,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(4),
             tcp_user_timeout: Duration::from_secs(4),

@@ -1,5 +1,6 @@
 //! Connections between nodes, without their sockets: handshake, frames, buffers and TLS.
 
+pub(crate) mod admission;
 pub(crate) mod backoff;
 pub(crate) mod connections;
 pub(crate) mod destination;

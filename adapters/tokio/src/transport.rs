@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_driver::{Connections, LinkTable, LocalNode};
+use quorate_driver::{Connections, Handshakes, LinkTable, LocalNode};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -31,6 +31,7 @@ pub(crate) struct Network {
     pub(crate) links: Arc<LinkTable<ConnectionWaker>>,
     /// Connections that peers have dialled.
     accepted: Connections<Connection>,
+    handshakes: Handshakes<Connection>,
     frames: mpsc::Sender<ReceivedFrames>,
     /// Dropped last, when all tasks have ended.
     _open_files: mpsc::Sender<()>,
@@ -44,8 +45,8 @@ impl Network {
         frames: mpsc::Sender<ReceivedFrames>,
         open_files: mpsc::Sender<()>,
     ) -> Self {
-        let (links, accepted) = Default::default();
-        Self { local, listener, security, links, accepted, frames, _open_files: open_files }
+        let (links, accepted, handshakes) = Default::default();
+        Self { local, listener, security, links, accepted, handshakes, frames, _open_files: open_files }
     }
 }
 

@@ -74,7 +74,7 @@ counters! {
     refused_cluster,
     /// Handshakes that failed because an address led to the wrong node, or a node is not a configured peer.
     refused_node,
-    /// Connections refused because too many handshakes were in progress, or too many peers are connected.
+    /// Handshakes that had to make room for a newer connection.
     refused_busy,
     /// Durable records.
     records,

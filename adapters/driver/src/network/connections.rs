@@ -8,13 +8,20 @@ use quorate::NodeId;
 use crate::handshake::Caller;
 use crate::sync::{Arc, Mutex, lock};
 
-/// Two lanes, under two names, from each of the 128 peers that a machine can know.
+/// Two lanes from each of the 128 peers that a machine can know, and as many for aliases and strangers.
 const MAX_CONNECTIONS: usize = 512;
 
-/// The newest connection of each [`Caller`], with the host that it comes from. A peer that dials again has
-/// lost its older connection.
+/// The newest connection of each [`Caller`]. A peer that dials again has lost its older connection.
 #[derive(Debug)]
-pub struct Connections<C>(Mutex<BTreeMap<Caller, (IpAddr, Arc<C>)>>);
+pub struct Connections<C>(Mutex<BTreeMap<Caller, Accepted<C>>>);
+
+#[derive(Debug)]
+struct Accepted<C> {
+    connection: Arc<C>,
+    host: IpAddr,
+    /// A later connection has a greater one.
+    number: u64,
+}
 
 impl<C> Default for Connections<C> {
     fn default() -> Self {
@@ -24,7 +31,7 @@ impl<C> Default for Connections<C> {
 
 impl<C> Connections<C> {
     /// Adds a connection. Returns one that has to be closed: the previous one of its caller, or else, if
-    /// there are too many, one from a route that is no peer of the machine, or else the new one itself.
+    /// there are too many, the oldest one from a stranger, or else the oldest one to an alias.
     #[must_use = "the returned connection must be closed"]
     pub fn add(
         &self,
@@ -36,19 +43,21 @@ impl<C> Connections<C> {
         let mut current = lock(&self.0);
         let mut displaced = None;
         if current.len() >= MAX_CONNECTIONS && !current.contains_key(caller) {
-            // Nothing else ends the connection of a stranger that stays silent.
-            let Some(stranger) = current.keys().find(|other| !is_peer(other.route)).cloned() else {
-                return Some(connection);
-            };
-            displaced = current.remove(&stranger);
+            // Nothing else ends the connection of a stranger that stays silent. Without TLS, it may also give
+            // the address of a peer, and dial ever new aliases.
+            let least =
+                current.iter().min_by_key(|(of, one)| (is_peer(of.route), !of.uses_alias, one.number));
+            displaced = least.map(|(of, _)| of.clone()).and_then(|least| current.remove(&least));
         }
-        current.insert(caller.clone(), (host, connection)).or(displaced).map(|(_, closed)| closed)
+        let number = current.values().map(|one| one.number + 1).max().unwrap_or_default();
+        let replaced = current.insert(caller.clone(), Accepted { connection, host, number });
+        replaced.or(displaced).map(|closed| closed.connection)
     }
 
     /// Removes a connection that has ended, unless it was replaced.
     pub fn remove(&self, caller: &Caller, connection: &Arc<C>) {
         let mut current = lock(&self.0);
-        if current.get(caller).is_some_and(|(_, newest)| Arc::ptr_eq(newest, connection)) {
+        if current.get(caller).is_some_and(|newest| Arc::ptr_eq(&newest.connection, connection)) {
             current.remove(caller);
         }
     }
@@ -57,14 +66,14 @@ impl<C> Connections<C> {
     pub fn of(&self, peer: NodeId) -> Vec<Arc<C>> {
         let current = lock(&self.0);
         let theirs = current.iter().filter(|(caller, _)| caller.route == peer);
-        theirs.map(|(_, (_, connection))| Arc::clone(connection)).collect()
+        theirs.map(|(_, one)| Arc::clone(&one.connection)).collect()
     }
 
     /// The address of a peer according to a connection from it. When a node comes back in another container,
     /// its name leads to the previous address until the entry in the DNS expires.
     pub fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
         let current = lock(&self.0);
-        let (caller, (host, _)) = current.iter().find(|(caller, _)| caller.route == peer)?;
+        let (caller, Accepted { host, .. }) = current.iter().find(|(caller, _)| caller.route == peer)?;
         Some(SocketAddr::new(*host, caller.address.rsplit_once(':')?.1.parse().ok()?))
     }
 }
@@ -77,7 +86,13 @@ mod tests {
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn caller(route: u64) -> Caller {
-        Caller { route: NodeId::new(route), lane: Lane::Data, dialled: NodeId::new(1), address: "a:1".into() }
+        Caller {
+            route: NodeId::new(route),
+            lane: Lane::Data,
+            dialled: NodeId::new(1),
+            uses_alias: false,
+            address: "a:1".into(),
+        }
     }
 
     #[test]
@@ -90,12 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn only_strangers_make_room_beyond_the_limit() {
-        let (connections, is_peer) = (Connections::default(), |route| route != NodeId::new(7));
+    fn oldest_strangers_and_then_aliases_make_room() {
+        let (connections, is_peer) = (Connections::default(), |route: NodeId| route.get() < 10);
         let add =
-            |route| connections.add(&caller(route), HOST, Arc::new(route), is_peer).map(|closed| *closed);
-        assert!((0..MAX_CONNECTIONS as u64).all(|route| add(route).is_none()));
-        assert_eq!([add(2), add(1000), add(1001)], [2, 7, 1001].map(Some));
-        assert_eq!(connections.of(NodeId::new(1000)).len(), 1);
+            |caller: Caller, name| connections.add(&caller, HOST, Arc::new(name), is_peer).map(|name| *name);
+        let alias = |number| Caller { dialled: NodeId::new(number), uses_alias: true, ..caller(2) };
+        assert_eq!([add(caller(2), 2), add(caller(99), 99), add(caller(50), 50)], [None; 3]);
+        assert!((3..MAX_CONNECTIONS as u64).all(|number| add(alias(number), 1000 + number).is_none()));
+        assert_eq!([3, 4, 5].map(|route| add(caller(route), route)), [99, 50, 1003].map(Some));
     }
 }

@@ -88,8 +88,9 @@ impl Destination {
         }
     }
 
-    /// Handles an attempt that has succeeded.
-    pub fn on_connected(&mut self, reached: Reached) {
+    /// Handles an attempt that has succeeded at an address.
+    pub fn on_connected(&mut self, address: SocketAddr, reached: Reached) {
+        self.local.on_peer_reached(address.ip());
         self.backoff.on_connected();
         match reached {
             Reached::Peer => {
@@ -151,7 +152,7 @@ mod tests {
             assert!(matches!(reach(&destination, "a:1"), Err(HandshakeError::ReachedItself)));
             assert!(matches!(reach(&destination, "c:1"), Ok(Reached::Alias)));
             if !is_calling {
-                destination.on_connected(Reached::Peer);
+                destination.on_connected(host(1), Reached::Peer);
             }
             destination.candidates(Vec::new(), is_calling.then_some(host(1)));
             assert!(matches!(reach(&destination, "c:1"), Err(HandshakeError::ReachedOther)));
@@ -164,9 +165,9 @@ mod tests {
         let mut destination = Destination::new(node("a:1"), route("b:1"), "b:1", 1);
         let (named, calling) = (|| vec![host(1), host(2)], Some(host(3)));
         assert_eq!(destination.candidates(named(), calling), [1, 2].map(host));
-        destination.on_connected(Reached::Alias);
+        destination.on_connected(host(1), Reached::Alias);
         assert_eq!(destination.candidates(named(), calling), [2, 1].map(host));
-        destination.on_connected(Reached::Peer);
+        destination.on_connected(host(2), Reached::Peer);
         assert_eq!(destination.candidates(named(), calling), [2, 1, 3].map(host));
         assert_eq!(Destination::successors(host(2), named()), []);
         assert_eq!(Destination::successors(host(3), named()), named());

@@ -55,6 +55,8 @@ pub struct Caller {
     pub lane: Lane,
     /// The route that it has dialled. It may know this node under several names.
     pub dialled: NodeId,
+    /// That route is not the one of this node.
+    pub uses_alias: bool,
     /// Its address for peers.
     pub address: String,
 }
@@ -126,7 +128,7 @@ impl LocalNode {
         if credential.is_some_and(|credential| !credential.covers(&address)) {
             return Err(HandshakeError::WrongCredential(address));
         }
-        Ok(Caller { route: from, lane, dialled: to, address })
+        Ok(Caller { route: from, lane, dialled: to, uses_alias: to != self.route, address })
     }
 
     /// Checks the reply to a hello for `to`. Returns the route of the node that has accepted it.

@@ -1,23 +1,27 @@
 //! State that all connections of a node share.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use quorate::cluster::{Members, route};
 use quorate::{ClusterId, NodeId};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
-use crate::handshake::HandshakeError;
+use crate::frames::ReceiveEnd;
+use crate::handshake::{Caller, HandshakeError};
 use crate::limits::Limits;
 use crate::monitoring::metrics::Metrics;
 use crate::network::backoff::Backoff;
 use crate::sync::{Arc, Mutex, lock};
 
 /// Time for which an accepted connection that fails like an earlier one is not logged again, and the number
-/// of errors that a node remembers for it.
+/// of errors that a node logs in that time.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_REPORTED: usize = 64;
+/// Hosts of peers that a node remembers.
+const MAX_PEER_HOSTS: usize = 128;
 
 /// A node, as its own connections see it.
 #[derive(Debug)]
@@ -36,25 +40,27 @@ pub struct LocalNode {
     /// The only nodes that may connect, with their addresses. `None` if the members are managed.
     pub(crate) fixed_peers: Option<BTreeMap<NodeId, String>>,
     reported: ReportedErrors,
+    /// The hosts at which this node has reached a peer, the latest one first.
+    peer_hosts: Mutex<VecDeque<IpAddr>>,
     /// The latest failures to connect, by address.
     dial_errors: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
-/// The latest errors of accepted connections, with their hosts. A peer that keeps trying does not fill the
-/// log.
+/// The latest errors of accepted connections, with their hosts. Neither a peer that keeps trying nor many
+/// strangers fill the log.
 #[derive(Debug, Default)]
 struct ReportedErrors(Mutex<VecDeque<(Instant, IpAddr, String)>>);
 
 impl ReportedErrors {
     /// Returns `true` if the error deserves a warning.
-    fn is_new(&self, host: IpAddr, error: &HandshakeError) -> bool {
+    fn is_new(&self, host: IpAddr, error: &dyn fmt::Display) -> bool {
         let (now, error) = (Instant::now(), error.to_string());
         let mut reported = lock(&self.0);
         reported.retain(|(at, ..)| now.duration_since(*at) < REPEAT_INTERVAL);
-        if reported.iter().any(|(_, from, earlier)| (*from, earlier) == (host, &error)) {
+        let is_repeated = reported.iter().any(|(_, from, earlier)| (*from, earlier) == (host, &error));
+        if is_repeated || reported.len() == MAX_REPORTED {
             return false;
         }
-        reported.truncate(MAX_REPORTED - 1);
         reported.push_front((now, host, error));
         true
     }
@@ -82,6 +88,7 @@ impl LocalNode {
             cluster,
             fixed_peers,
             reported,
+            peer_hosts: Mutex::default(),
             dial_errors: Mutex::default(),
         }
     }
@@ -91,6 +98,37 @@ impl LocalNode {
     #[must_use]
     pub fn name(&self) -> String {
         if self.fixed_peers.is_some() { self.route.to_string() } else { self.address.clone() }
+    }
+
+    pub(crate) fn on_peer_reached(&self, host: IpAddr) {
+        let (mut hosts, host) = (lock(&self.peer_hosts), host.to_canonical());
+        hosts.retain(|other| *other != host);
+        hosts.truncate(MAX_PEER_HOSTS - 1);
+        hosts.push_front(host);
+    }
+
+    pub(crate) fn has_peer_at(&self, host: IpAddr) -> bool {
+        lock(&self.peer_hosts).contains(&host.to_canonical())
+    }
+
+    /// Handles a completed handshake of an accepted connection. `is_peer` says whether this node dials its
+    /// caller. Other connections may come and go at any rate, and stay out of the log.
+    pub fn on_accepted(&self, caller: &Caller, address: SocketAddr, is_peer: bool) {
+        self.metrics.connections.add(1);
+        if is_peer && !caller.uses_alias {
+            info!(peer = caller.address, %address, lane = ?caller.lane, "accepted a connection");
+        }
+    }
+
+    /// Handles the end of that connection.
+    pub fn on_receive_end(&self, caller: &Caller, address: SocketAddr, is_peer: bool, end: &ReceiveEnd) {
+        let Caller { address: peer, lane, uses_alias, .. } = caller;
+        let is_malformed = matches!(end, ReceiveEnd::BadLength(_) | ReceiveEnd::Malformed(_));
+        if is_malformed && self.reported.is_new(address.ip(), end) {
+            warn!(code = "Q302", peer, %address, "closed a connection: {end}");
+        } else if is_peer && !uses_alias {
+            info!(peer, ?lane, "lost a connection: {end}");
+        }
     }
 
     /// Handles a failed handshake of an accepted connection.
@@ -139,8 +177,9 @@ mod tests {
         assert!(reported.is_new(host(1), &HandshakeError::Rejected));
         assert!(reported.is_new(host(2), &HandshakeError::TimedOut));
         assert!(!reported.is_new(host(1), &HandshakeError::TimedOut));
-        // Many hosts do not use up the memory.
-        (3..=u8::MAX).for_each(|last| assert!(reported.is_new(host(last), &HandshakeError::TimedOut)));
+        // Many hosts use up neither the log nor the memory.
+        let logged = (3..=u8::MAX).filter(|last| reported.is_new(host(*last), &HandshakeError::TimedOut));
+        assert_eq!(logged.count(), MAX_REPORTED - 3);
         assert_eq!(lock(&reported.0).len(), MAX_REPORTED);
     }
 }

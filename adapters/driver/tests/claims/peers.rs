@@ -181,14 +181,22 @@ fn other_protocols_get_no_reply() {
 }
 
 #[test]
-fn silent_connections_use_up_the_handshake_limit() {
+fn peer_displaces_the_oldest_silent_connection() {
     let (node, address) = start_with_absent_peer(Limits { handshakes: 2, ..limits_without_timeouts() });
-    let (silent, _other) = (connect(&address), connect(&address));
-    let mut third = connect(&address);
-    assert_closed(&mut third);
-    wait_until("the refusal is counted", || node.handle().counters().refused_busy == 1);
-    drop(silent);
-    wait_until("another connection is accepted", || is_accepted(&address));
+    let (mut silent, mut dripping) = (connect(&address), connect(&address));
+    dripping.write_all(b"quo").expect("the connection is open");
+    let _peer = dial(&address);
+    assert_closed(&mut silent);
+    assert_eq!(node.handle().counters().refused_busy, 1);
+}
+
+#[test]
+fn peer_connects_behind_more_strangers_than_there_are_places() {
+    let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    let places = Limits::default().handshakes;
+    let _strangers: Vec<_> = (0..2 * places).map(|_| connect(&address)).collect();
+    assert!(is_accepted(&address));
+    assert_eq!(node.handle().counters().refused_busy, places as u64 + 1);
 }
 
 /// Returns `true` if the node replies to a hello.

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use quorate_driver::frames::ReceiveEnd;
 use quorate_driver::handshake::{Caller, HEAD_BYTES, HandshakeError, Head, TAIL_BYTES};
 use quorate_driver::sync::Arc;
-use quorate_driver::sync::atomic::{AtomicUsize, Ordering};
-use quorate_driver::{LocalNode, StopSignal};
-use tracing::{info, warn};
+use quorate_driver::{Handshakes, LocalNode, OPENING_BYTES, OPENING_TIMEOUT, StopSignal};
+use tracing::warn;
 
 use super::stream::{self, Connection, Socket, Stream};
 use super::{Network, Route, join_all, set_options};
@@ -25,8 +24,7 @@ const MAX_WAKE_ATTEMPTS: usize = 100;
 struct AcceptContext {
     network: Arc<Network>,
     stop: StopSignal<()>,
-    /// Number of handshakes in progress.
-    handshakes: AtomicUsize,
+    handshakes: Handshakes<Connection>,
 }
 
 /// An accepted connection and its thread.
@@ -48,8 +46,11 @@ impl Acceptor {
     /// Starts to accept connections.
     pub(crate) fn start(listener: TcpListener, network: Arc<Network>) -> std::io::Result<Self> {
         let name = format!("quorate-in-{}", network.local.name());
-        let context =
-            Arc::new(AcceptContext { network, stop: StopSignal::default(), handshakes: AtomicUsize::new(0) });
+        let context = Arc::new(AcceptContext {
+            network,
+            stop: StopSignal::default(),
+            handshakes: Handshakes::default(),
+        });
         let address = listener.local_addr()?;
         let closed = Arc::new(StopSignal::default());
         let (closing, accepting) = (Arc::clone(&closed), Arc::clone(&context));
@@ -92,6 +93,9 @@ const fn reachable(address: SocketAddr) -> SocketAddr {
 
 /// Accepts connections until the node stops. Returns those that are still open.
 fn accept(listener: &TcpListener, context: &Arc<AcceptContext>) -> Vec<ServedConnection> {
+    // A longer queue than the usual one. The listener also works without it.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(listener).listen(quorate_driver::BACKLOG);
     // Bounded by the handshakes in progress and by `Connections`. Replaced connections end soon.
     let mut served: Vec<ServedConnection> = Vec::new();
     while context.stop.reason().is_none() {
@@ -102,7 +106,7 @@ fn accept(listener: &TcpListener, context: &Arc<AcceptContext>) -> Vec<ServedCon
         served.retain(|served| !served.thread.is_finished());
         match accepted {
             Ok((stream, address)) => match AcceptContext::admit(context, stream, address) {
-                Ok(newest) => served.extend(newest),
+                Ok(newest) => served.push(newest),
                 Err(error) => warn!("cannot serve a connection: {error}"),
             },
             Err(error) => {
@@ -115,22 +119,23 @@ fn accept(listener: &TcpListener, context: &Arc<AcceptContext>) -> Vec<ServedCon
 }
 
 impl AcceptContext {
-    /// Starts a thread for a connection. Returns `None` if too many handshakes are in progress.
+    /// Waits for a place among the handshakes, and starts a thread for a connection.
     fn admit(
         context: &Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
-    ) -> std::io::Result<Option<ServedConnection>> {
-        if context.handshakes.fetch_add(1, Ordering::Relaxed) >= context.network.local.limits.handshakes {
-            context.handshakes.fetch_sub(1, Ordering::Relaxed);
-            context.network.local.metrics.refused_busy.add(1);
-            return Ok(None);
-        }
-        set_options(&stream, context.network.local.limits.tcp_user_timeout);
-        let connection = Arc::new(Connection::new(
-            stream,
-            Instant::now() + context.network.local.limits.handshake_timeout,
-        ));
+    ) -> std::io::Result<ServedConnection> {
+        let local = &context.network.local;
+        set_options(&stream, local.limits.tcp_user_timeout);
+        let connection = Arc::new(Connection::new(stream, Instant::now() + local.limits.handshake_timeout));
+        // Bounded by the time that a handshake keeps its place.
+        let displaced = loop {
+            match context.handshakes.admit(local, Instant::now(), address, &connection) {
+                Ok(displaced) => break displaced,
+                Err(pause) => std::thread::sleep(pause),
+            }
+        };
+        displaced.inspect(|displaced| context.network.close(displaced));
         let (serving, served) = (Arc::clone(context), Arc::clone(&connection));
         let body = move || {
             serving.serve(&served, address);
@@ -138,9 +143,9 @@ impl AcceptContext {
             served.close();
         };
         match Builder::new().name(format!("quorate-from-{}", context.network.local.name())).spawn(body) {
-            Ok(thread) => Ok(Some(ServedConnection { connection, thread })),
+            Ok(thread) => Ok(ServedConnection { connection, thread }),
             Err(error) => {
-                context.handshakes.fetch_sub(1, Ordering::Relaxed);
+                context.handshakes.remove(&connection);
                 Err(error)
             }
         }
@@ -150,26 +155,21 @@ impl AcceptContext {
         let Network { local, links, accepted, frames, .. } = &*self.network;
         let LocalNode { limits, metrics, .. } = &**local;
         let caller = self.handshake(connection, address);
-        self.handshakes.fetch_sub(1, Ordering::Relaxed);
+        self.handshakes.remove(connection);
         let (caller, mut stream) = match caller {
             Ok(accepted) => accepted,
             Err(error) => return local.on_accept_error(address, &error),
         };
-        let Caller { route, lane, address: peer, .. } = &caller;
-        metrics.connections.add(1);
-        info!(peer, %address, ?lane, "accepted a connection");
-        if let Some(link) = links.get(*route)
+        let (route, link) = (caller.route, links.get(caller.route));
+        local.on_accepted(&caller, address, link.is_some());
+        if let Some(link) = link
             && let Route::Socket(wakers) = link.flusher()
         {
             wakers.dialer.notify();
         }
-        let end = stream::receive(&mut *stream, connection, *route, limits.frame_bytes, frames, metrics);
-        match connection.malformed.get().map_or(end, |malformed| ReceiveEnd::Malformed(*malformed)) {
-            end @ (ReceiveEnd::BadLength(_) | ReceiveEnd::Malformed(_)) => {
-                warn!(peer, %address, "closed a connection: {end}");
-            }
-            end @ (ReceiveEnd::Closed | ReceiveEnd::Io(_)) => info!(peer, ?lane, "lost a connection: {end}"),
-        }
+        let end = stream::receive(&mut *stream, connection, route, limits.frame_bytes, frames, metrics);
+        let end = connection.malformed.get().map_or(end, |malformed| ReceiveEnd::Malformed(*malformed));
+        local.on_receive_end(&caller, address, links.get(route).is_some(), &end);
         accepted.remove(&caller, connection);
     }
 
@@ -180,6 +180,9 @@ impl AcceptContext {
         address: SocketAddr,
     ) -> Result<(Caller, Box<dyn Stream>), HandshakeError> {
         let network = &self.network;
+        connection.stream.set_read_timeout(Some(OPENING_TIMEOUT))?;
+        let opening = connection.stream.peek(&mut [0; OPENING_BYTES]);
+        self.handshakes.on_opening(connection, opening.unwrap_or_default());
         let (mut stream, credential) = network.security.accept(Socket(Arc::clone(connection)))?;
         let (mut head, mut tail) = ([0; HEAD_BYTES], [0; TAIL_BYTES]);
         stream.read_exact(&mut head)?;

@@ -99,7 +99,7 @@ impl Dialer {
         while self.stop.reason().is_none() {
             match self.connect(&mut destination) {
                 Ok((address, reached, connections)) => {
-                    destination.on_connected(reached);
+                    destination.on_connected(address, reached);
                     let error = self.send_over(&destination, (address, reached), connections);
                     destination.on_disconnected(reached, &error);
                 }

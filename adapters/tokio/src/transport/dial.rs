@@ -91,7 +91,7 @@ impl Dialer {
         loop {
             match self.connect(&mut destination).await {
                 Ok((address, reached, streams)) => {
-                    destination.on_connected(reached);
+                    destination.on_connected(address, reached);
                     let _connected = (reached == Reached::Peer).then(|| ConnectedGuard::new(&self.link));
                     let error = tokio::select! {
                         biased;

@@ -46,6 +46,8 @@ pub enum HandshakeError {
     Rejected,
     /// The peer names this address as its own, which its credential does not cover.
     WrongCredential(String),
+    /// The handshake had to make room for a newer connection.
+    Displaced,
     /// The peer did not answer in time.
     TimedOut,
     /// The connection failed.
@@ -65,6 +67,7 @@ impl HandshakeError {
             | Self::UnknownPeer(_)
             | Self::Rejected
             | Self::WrongCredential(_) => metrics.refused_node.add(1),
+            Self::Displaced => metrics.refused_busy.add(1),
             Self::TimedOut | Self::Io(_) => {}
         }
     }
@@ -124,6 +127,10 @@ impl fmt::Display for HandshakeError {
                 f,
                 "the certificate of the peer is not valid for {address}, its own address: give it the certificate of \
                  that host"
+            ),
+            Self::Displaced => f.write_str(
+                "too many connections do not finish their handshake, and this one had to make room: keep other \
+                 programs from the port for peers",
             ),
             Self::TimedOut => f.write_str("peer did not answer in time"),
             // The libraries for TLS explain at length that it may be an attack.
