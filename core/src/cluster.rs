@@ -47,6 +47,8 @@ mod durable_machine;
 #[cfg(feature = "alloc")]
 mod health;
 #[cfg(feature = "alloc")]
+mod invitation;
+#[cfg(feature = "alloc")]
 mod joiner;
 #[cfg(feature = "alloc")]
 mod machine;
@@ -62,6 +64,8 @@ mod request;
 mod settings;
 #[cfg(feature = "alloc")]
 mod status;
+#[cfg(feature = "alloc")]
+mod steering;
 #[cfg(feature = "alloc")]
 mod table;
 

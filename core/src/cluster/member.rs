@@ -196,7 +196,7 @@ impl Member {
 
     /// The groups of the machine and that of the table, at the last look.
     pub(super) fn all_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.node.groups.iter().chain(self.controller.as_ref().and_then(Controller::group))
+        self.node.groups.iter().chain(self.controller.as_ref().and_then(|it| it.group.as_ref()))
     }
 
     /// The greeting for a peer.

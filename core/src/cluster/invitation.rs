@@ -1,0 +1,132 @@
+//! Requests for an ID: when a member makes one, and how it answers those of its peers.
+
+use super::admission::{Relation, Standing};
+use super::controller::Controller;
+use super::member::Node;
+use super::message::{Answer, JoinRequest};
+use super::peers::{LIVE_TIME, Peer};
+use super::settings::{Identity, Start};
+use super::table::{Command, Join, Rejection, Role, Row};
+use crate::{NodeId, raft};
+use alloc::vec::Vec;
+
+impl Controller {
+    /// The request of this node for a new ID, for a peer whose answer would count. Only the table can tell
+    /// whether it needs one.
+    pub(super) fn own_request(&self, node: &Node, peer: &Peer) -> Option<JoinRequest> {
+        let Identity { cluster, id, groups, .. } = *node.identity();
+        let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
+        // Rule cluster.answer.serving: A member that has a leader asks no other history about itself.
+        let is_isolated = self.is_isolated();
+        let is_in_doubt = is_removed || is_isolated || node.condition.standing == Standing::Suspended;
+        let counts = match peer.relation {
+            Relation::Accepted | Relation::Accuser | Relation::TooNew => peer.is_live(node.now),
+            Relation::Outsider | Relation::Forked | Relation::Duplicate => false,
+            Relation::Departed | Relation::TooOld | Relation::Suspended => false,
+        };
+        let (start, previous) = (self.config.start.clone(), Some((cluster, id)));
+        // Rule cluster.join.running: A node that is removed while it runs does not rejoin.
+        let rejoins = self.config.rejoins && !self.has_had_leader;
+        let request = JoinRequest { start, groups, previous, nonce: None, knows_cluster: true, rejoins };
+        (is_in_doubt && counts).then_some(request)
+    }
+
+    /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
+    fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
+        match peer.relation {
+            _ if !peer.is_live(node.now) => None,
+            Relation::Outsider => peer.as_joiner().filter(|request| {
+                // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
+                // empty node has to dial this cluster, or to list the same nodes as a member once did.
+                let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
+                let is_meant = knows_list || peer.caller == peer.process();
+                request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
+            }),
+            // A node that is accused itself cannot tell whether the accuser is right.
+            Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
+            Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
+                peer.as_member()?.request.as_ref()
+            }
+            Relation::Accepted | Relation::Accuser | Relation::Forked | Relation::TooNew => None,
+        }
+    }
+
+    /// The command that gives an ID to a peer without an invitation, or the reason why it gets none.
+    pub(super) fn decide(&self, node: &Node, peer: &Peer) -> Option<Result<Command, Rejection>> {
+        let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
+        let previous = request.previous.map(|(_, id)| id);
+        let is_replaced_here = self.table().members().any(|row| row.node.address == peer.address);
+        let is_elsewhere = |id| !is_replaced_here && node.heard_at(id).any(|at| at != peer.address);
+        let is_duplicate = |id: &NodeId| peer.relation == Relation::Duplicate || is_elsewhere(*id);
+        if let Some(id) = previous.filter(is_duplicate) {
+            // A node that has moved is still heard at its former address for a while.
+            let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
+            return Some(Err(Rejection::Duplicate(original.address.clone())));
+        }
+        let (role, relieves) = match request.start {
+            Start::Join { role, replaces, .. } => (Some(role), replaces.filter(|_| previous.is_none())),
+            Start::Wait | Start::Listed { .. } => (None, None),
+        };
+        // An empty node that only lists this cluster may belong to another one.
+        let is_known =
+            previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
+        let rejoins = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
+        let as_new = role.filter(|_| previous.is_none()).or(rejoins);
+        let (node, process, max_members) = (peer.info().clone(), peer.process()?, self.config.max_members);
+        let command = Command::Join(Join { node, process, previous, as_new, relieves, max_members });
+        Some(self.table().after(&command).map(|_| command))
+    }
+
+    /// The reply to the request of a peer.
+    pub(super) fn answer(&self, node: &Node, peer: &Peer) -> Option<Answer> {
+        if self.request_of(node, peer).is_none() || node.condition.standing == Standing::Suspended {
+            return peer.as_joiner().map(|_| Answer::Unlisted);
+        }
+        if let Some(identity) = self.invitation(node, peer) {
+            return Some(Answer::Invitation(identity));
+        }
+        // Only a leader with a table that needs no correction rejects a request. A duplicate may be the leader's.
+        let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
+        let decides = is_leader && self.proposal.is_none() && !self.table().rows.is_empty();
+        let rejection = self.decide(node, peer).and_then(Result::err);
+        let rejection = rejection.filter(|rejection| decides || matches!(rejection, Rejection::Duplicate(_)));
+        Some(rejection.map_or(Answer::Pending, Answer::Rejected))
+    }
+
+    /// The identity that was granted to a joiner: as a first voter, or by the table.
+    fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
+        let (own, process) = (&node.record.identity, peer.process()?);
+        let nonce = self.request_of(node, peer)?.nonce;
+        let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
+        // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
+        let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
+        // Rule cluster.bootstrap.once: It does not go there again after it has been used.
+        let is_unused =
+            |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
+        if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
+            return Some(Identity { id: founder.id, contacts, ..own.clone() });
+        }
+        // Rule cluster.join.process: An ID goes only to the process that has asked for it.
+        let row = self.table().members().find(|row| row.joining == Some(process))?;
+        Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
+    }
+
+    /// Returns true if a joiner or a successor has taken the address of a member.
+    pub(super) fn is_lost(&self, node: &Node, id: NodeId) -> bool {
+        let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
+            return false;
+        };
+        let peer = node.peers.get(super::route(&row.node.address));
+        // The table of this node may lack the row of a successor.
+        let is_newcomer = |peer: &Peer| match peer.as_member() {
+            Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,
+            None => self.request_of(node, peer).is_some() && self.invitation(node, peer).is_none(),
+        };
+        // A new ID ends no problem: a group without a majority never takes the successor in.
+        let is_successor = |new: &Row| {
+            new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
+        };
+        peer.is_some_and(|peer| peer.is_live(node.now) && is_newcomer(peer))
+            || self.table().members().any(is_successor)
+    }
+}

@@ -1,0 +1,150 @@
+//! Steers the groups towards the table, and tells how far they have come.
+
+use super::controller::Controller;
+use super::member::Node;
+use super::status::{NodeState, NodeStatus};
+use super::table::{Role, Row};
+use crate::groups::{GroupStatus, Groups, MemberRole, WantedMember, WantedRole};
+use crate::{GroupId, Machine, NodeId, Term, replicated};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// A leader hands over to a preferred one after this long, so that an operator's transfer lasts a moment.
+const TRANSFER_AFTER: Duration = Duration::from_secs(2);
+/// The pause after such an attempt, which stops commands for a while if it fails.
+const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
+
+/// The terms in which this node leads groups whose members differ from the table.
+type Leaderships = Vec<(GroupId, Term)>;
+
+/// An earlier leader of a group may have followed a later table than this node has. So this node steers a group only
+/// after a linearizable read of the table that began in its own term.
+#[derive(Debug)]
+pub(super) enum Steering {
+    Reading(replicated::Ticket, Leaderships),
+    Allowed(Leaderships),
+}
+
+impl Controller {
+    /// Takes the next steps towards the members of the table, in the groups that this node leads.
+    pub(super) fn steer_members(&mut self, node: &Node, groups: &mut dyn Groups) {
+        let (now, table) = (node.now, self.table());
+        let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
+        let forgotten = members.map(|member| member.id).filter(|id| *id <= table.last_id);
+        let mut wanted: BTreeMap<_, _> = forgotten.map(|id| (id, WantedRole::Removed)).collect();
+        wanted.extend(table.rows.iter().map(|row| (row.id, wanted_role(row))));
+        let mut wanted: Vec<_> = wanted.into_iter().map(|(id, role)| WantedMember { id, role }).collect();
+
+        let differs = |group: &&GroupStatus| wanted.iter().any(|one| !has_role(group, one.id, one.role));
+        let led = node.led_groups().filter(differs);
+        let led: Leaderships = led.map(|group| (group.group, group.term)).collect();
+        match &self.steering {
+            Steering::Reading(..) => {}
+            // Rule cluster.steer.read: A leader does not undo a change that its table lacks.
+            Steering::Allowed(allowed) if !led.iter().all(|one| allowed.contains(one)) => {
+                if let Ok(ticket) = self.table_mut().request(now, replicated::Request::Query(())) {
+                    self.steering = Steering::Reading(ticket, led);
+                }
+            }
+            Steering::Allowed(_) => led.iter().for_each(|(group, _)| groups.steer(now, *group, &wanted)),
+        }
+        // A node follows the table until it has left all other groups, which it may lead.
+        for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
+            if !self.has_left_groups(&node.groups, member.id) {
+                member.role = WantedRole::Learner;
+            }
+        }
+        self.table_mut().change_towards(now, &wanted);
+    }
+
+    /// Spreads the leaders over the voters that are wanted most, and hands over to one that is wanted more.
+    pub(super) fn steer_leaders(&mut self, node: &Node, groups: &mut dyn Groups) {
+        let (now, table) = (node.now, self.table());
+        let voters = table.members().filter(|row| row.is_active(Role::Voter));
+        let best = voters.clone().map(|row| row.leadership).max();
+        let leaders = voters.clone().filter(|row| Some(row.leadership) == best).map(|row| row.id);
+        groups.spread_leaders(&Vec::from_iter(leaders));
+
+        let own = table.row(node.id()).map(|row| row.leadership);
+        let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
+        let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
+        let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
+        if better.is_none() || node.led_groups().next().is_none() {
+            self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
+        } else if now >= self.transfer_at {
+            groups.hand_over(now, better);
+            self.transfer_at = now.after(TRANSFER_PAUSE);
+        }
+    }
+
+    pub(super) fn nodes(&self, node: &Node) -> Vec<NodeStatus> {
+        let identity = &node.record.identity;
+        let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
+        let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
+        let status = |row: Row| {
+            let info = node.info_of(row.id);
+            NodeStatus {
+                state: self.state_of(node, &row),
+                settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
+                is_live: info.is_some(),
+                row: Row { node: info.cloned().unwrap_or(row.node), ..row },
+            }
+        };
+        self.table().rows.iter().cloned().chain(founders).map(status).collect()
+    }
+
+    pub(super) fn state_of(&self, node: &Node, row: &Row) -> NodeState {
+        let is_settled = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
+        match row.removal {
+            Some(_) if self.has_left(node, row.id) => NodeState::Removed,
+            Some(_) => NodeState::Leaving,
+            // A first voter cannot be operated on before the table has it.
+            None if is_settled && row.joining.is_none() && !self.table().rows.is_empty() => NodeState::Active,
+            None => NodeState::Joining,
+        }
+    }
+
+    /// Returns true if a node was removed, and no group counts on it any more.
+    pub(super) fn has_left(&self, node: &Node, id: NodeId) -> bool {
+        let table = self.table();
+        let is_removed = table.row(id).map_or(id <= table.last_id, |row| row.removal.is_some());
+        // Rule cluster.removed.groups: A removed node takes part until it has left all groups.
+        is_removed
+            && self.has_left_groups(&node.groups, id)
+            && self.has_left_groups(self.group.as_slice(), id)
+    }
+
+    fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
+        // A node that was still joining has no vote anywhere, and some groups may never have added it.
+        let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
+        let has_left = |group: &GroupStatus| {
+            // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing of its
+            // removal.
+            group.members.iter().any(|member| member.id >= id) && !group.role_of(id).is_member()
+        };
+        !may_vote || !groups.is_empty() && groups.iter().all(has_left)
+    }
+}
+
+fn wanted_role(row: &Row) -> WantedRole {
+    match row.removal {
+        Some(_) => WantedRole::Removed,
+        // Rule cluster.join.learner: A node votes only after it has the data of all groups.
+        None if row.is_active(Role::Voter) => WantedRole::Voter,
+        None => WantedRole::Learner,
+    }
+}
+
+/// Returns true if a node has the role in a group that it should have in the end.
+fn is_settled(group: &GroupStatus, row: &Row) -> bool {
+    has_role(group, row.id, wanted_role(&Row { joining: None, ..row.clone() }))
+}
+
+fn has_role(group: &GroupStatus, id: NodeId, wanted: WantedRole) -> bool {
+    match wanted {
+        WantedRole::Voter => group.role_of(id) == MemberRole::Voter,
+        WantedRole::Learner => group.role_of(id) == MemberRole::Learner,
+        WantedRole::Removed => !group.role_of(id).is_member(),
+    }
+}
