@@ -76,7 +76,7 @@ pub use {
     machine::Cluster,
     member::NodeRecord,
     message::{Greeting, Message},
-    peers::route,
+    peers::address_id,
     request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
     settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings, Start},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},

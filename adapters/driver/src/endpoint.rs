@@ -122,7 +122,8 @@ impl<M: Driven> Endpoint<M> {
 
     /// Takes a packet of another node. Drops and counts it if it is malformed, or too many are waiting.
     pub fn receive(&mut self, packet: Vec<u8>) {
-        let (Ok(running), LocalNode { limits, metrics, route, .. }) = (&mut self.state, &*self.local) else {
+        let (Ok(running), LocalNode { limits, metrics, address_id, .. }) = (&mut self.state, &*self.local)
+        else {
             return;
         };
         metrics.bytes_in.add(packet.len());
@@ -130,7 +131,7 @@ impl<M: Driven> Endpoint<M> {
         let Some((first, _)) = split_frame(&packet).filter(|_| is_whole) else {
             return metrics.malformed_length.add(1);
         };
-        let header = self.local.frame_header(*route);
+        let header = self.local.frame_header(*address_id);
         match codec::decode_frame(first, header.cluster, header.to) {
             Ok(_) if running.inputs.frames.len() >= running.engine.budget().frames => {
                 metrics.dropped_full.add(1)

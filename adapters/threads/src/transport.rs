@@ -67,7 +67,7 @@ impl Network {
         security: Security,
         frames: Sender<ReceivedFrames>,
     ) -> Self {
-        loopback.iter().for_each(|loopback| loopback.register(local.route, frames.clone()));
+        loopback.iter().for_each(|loopback| loopback.register(local.address_id, frames.clone()));
         Self { local, loopback, links: Arc::default(), accepted: Connections::default(), frames, security }
     }
 

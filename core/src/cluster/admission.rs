@@ -6,7 +6,7 @@
 use super::lineage::{Claim, Finding};
 use super::member::Node;
 use super::message::MemberGreeting;
-use super::peers::{Peer, route};
+use super::peers::{Peer, address_id};
 use super::status::Loss;
 use crate::NodeId;
 use crate::groups::{Member, MemberRole};
@@ -77,14 +77,14 @@ impl Places {
 }
 
 fn place(address: &str) -> u32 {
-    route(address).get() as u32
+    address_id(address).get() as u32
 }
 
 /// An admitted peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Session {
     pub(super) id: NodeId,
-    pub(super) route: NodeId,
+    pub(super) address_id: NodeId,
     /// The numbers in the messages from the peer, and in those to it.
     pub(super) incoming: u64,
     pub(super) outgoing: u64,
@@ -106,7 +106,7 @@ impl Node {
             if relation == Relation::Accepted && peer.is_live(self.now) && self.agrees_with(peer) {
                 accepted.push((peer, theirs));
             }
-            relations.insert(peer.route, relation);
+            relations.insert(peer.address_id, relation);
         }
         self.peers.set_relations(relations);
     }
@@ -119,8 +119,8 @@ impl Node {
         departed: &[NodeId],
     ) -> Relation {
         let (own, id) = (&self.record.places, theirs.id);
-        let is_new = accepted.iter().all(|(other, _)| other.route != peer.route);
-        let others = accepted.iter().filter(|(other, _)| other.route != peer.route);
+        let is_new = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
+        let others = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
         let conflicts = |(_, other): &(_, &MemberGreeting)| {
             theirs.places.has_met_copy(other.id, &other.places)
                 || is_new && other.places.has_met_copy(id, &theirs.places)
@@ -194,10 +194,10 @@ impl Node {
         let agreeing = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
         let agreeing = agreeing.filter(|(peer, _)| self.agrees_with(peer));
         let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
-        let running = running.map(|(peer, theirs)| (theirs.id, peer.route));
+        let running = running.map(|(peer, theirs)| (theirs.id, peer.address_id));
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let is_withdrawn = |&(id, route): &(NodeId, NodeId)| {
-            let is_emptied = self.peers.get(route).is_some_and(|peer| peer.as_joiner().is_some());
+        let is_withdrawn = |&(id, address_id): &(NodeId, NodeId)| {
+            let is_emptied = self.peers.get(address_id).is_some_and(|peer| peer.as_joiner().is_some());
             is_serving || is_emptied || agreeing.clone().any(|(_, theirs)| theirs.id == id)
         };
         // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
@@ -257,7 +257,12 @@ impl Node {
         let (lineage, id) = (&self.record.lineage, peer.as_member()?.id);
         let theirs = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?.incarnation().get();
         let own = lineage.incarnation().get();
-        Some(Session { id, route: peer.route, incoming: mix(theirs) ^ own, outgoing: mix(own) ^ theirs })
+        Some(Session {
+            id,
+            address_id: peer.address_id,
+            incoming: mix(theirs) ^ own,
+            outgoing: mix(own) ^ theirs,
+        })
     }
 
     fn has_session(&self, peer: &Peer) -> bool {
@@ -280,7 +285,7 @@ impl Node {
     /// The peers with a session that have recorded this incarnation, too.
     pub(super) fn settled_peers(&self) -> Vec<NodeId> {
         let is_settled = |session: &&Session| {
-            let claim = self.peers.get(session.route).and_then(|peer| self.claim_of(peer));
+            let claim = self.peers.get(session.address_id).and_then(|peer| self.claim_of(peer));
             claim.is_some_and(|claim| self.record.lineage.is_settled(session.id, &claim))
         };
         self.sessions.iter().filter(is_settled).map(|session| session.id).collect()

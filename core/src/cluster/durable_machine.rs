@@ -248,7 +248,7 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
                 )?
             }
             Members::Managed(config) => {
-                let process = mix(process ^ super::route(&config.node.address).get());
+                let process = mix(process ^ super::address_id(&config.node.address).get());
                 settings.start_managed(config, (contents, read), process, self.now)?
             }
         };

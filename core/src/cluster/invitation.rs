@@ -116,7 +116,7 @@ impl Controller {
         let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
             return false;
         };
-        let peer = node.peers.get(super::route(&row.node.address));
+        let peer = node.peers.get(super::address_id(&row.node.address));
         // The table of this node may lack the row of a successor.
         let is_newcomer = |peer: &Peer| match peer.as_member() {
             Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,

@@ -20,7 +20,7 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
 
-/// The recipient of the machine's messages to a peer that is not admitted. No address has this route.
+/// The recipient of the machine's messages to a peer that is not admitted. No address has this address ID.
 const NOWHERE: NodeId = NodeId::new(u64::MAX >> 1);
 /// The time between two attempts to hand over, and the election timeouts after which the node gives up.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(10);
@@ -28,9 +28,9 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 
 /// One node of a cluster that runs the machine `M`.
 ///
-/// The recipients and senders of its messages are *routes*, which [`Event::Dial`] maps to addresses. A driver
-/// drops messages to other routes. The route of a node is its ID if the members are fixed, and otherwise
-/// [`route`](super::route) of its address.
+/// The recipients and senders of its messages are *address IDs*, which [`Event::Dial`] maps to addresses. A driver
+/// drops messages to other address IDs. The address ID of a node is its ID if the members are fixed, and otherwise
+/// [`address_id`](super::address_id) of its address.
 ///
 /// ```
 /// use quorate::cluster::{Cluster, Config, Identity, IdentityFile, Settings, Start};
@@ -335,8 +335,8 @@ impl<M: DurableMachine> Cluster<M> {
                 Output::Save(write.map(|()| Record::Node(record)))
             }
             Plan::Greeting(to, greeting) => Output::Send { to, message: Message::Greeting(greeting) },
-            Plan::Digest(Session { route, outgoing, .. }, digest) => {
-                Output::Send { to: route, message: Message::Digest { session: outgoing, digest } }
+            Plan::Digest(Session { address_id, outgoing, .. }, digest) => {
+                Output::Send { to: address_id, message: Message::Digest { session: outgoing, digest } }
             }
             Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {
                 Output::Save(write) => Output::Save(write.map(Record::Table)),
@@ -356,10 +356,10 @@ impl<M: DurableMachine> Cluster<M> {
     }
 }
 
-/// The route and the session for a message to a peer.
+/// The address ID and the session for a message to a peer.
 fn address(member: &Member, to: NodeId) -> (NodeId, u64) {
     let session = member.node.sessions.iter().find(|session| session.id == to);
-    session.map_or((NOWHERE, 0), |session| (session.route, session.outgoing))
+    session.map_or((NOWHERE, 0), |session| (session.address_id, session.outgoing))
 }
 
 impl<M: DurableMachine> Machine for Cluster<M> {

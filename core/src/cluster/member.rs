@@ -34,7 +34,7 @@ pub struct NodeRecord {
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
     pub(super) places: Places,
-    /// A peer that remembers an incarnation which this directory lacks: its ID and its route.
+    /// A peer that remembers an incarnation which this directory lacks: its ID and its address ID.
     pub(super) accuser: Option<(NodeId, NodeId)>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
@@ -256,7 +256,7 @@ impl Member {
         }
         if lineage.is_new() {
             let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
-            problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.route).collect()));
+            problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
         }
         let stalls =
             node.groups.iter().filter_map(|it| Some(Problem::Stalled { group: it.group, stall: it.stall? }));
@@ -320,13 +320,13 @@ impl Node {
         self.stop(Stop::Lost(loss));
     }
 
-    /// The sender of a message that has arrived over a route with the number of a session.
-    pub(super) fn sender(&self, route: NodeId, number: u64) -> Option<NodeId> {
+    /// The sender of a message that has arrived over an address ID with the number of a session.
+    pub(super) fn sender(&self, address_id: NodeId, number: u64) -> Option<NodeId> {
         let mut sessions = self.sessions.iter();
         // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is
         // meant for this one.
         sessions
-            .find(|session| session.route == route && session.incoming == number)
+            .find(|session| session.address_id == address_id && session.incoming == number)
             .map(|session| session.id)
     }
 

@@ -22,21 +22,21 @@ const INBOUND_TIME: Duration = Duration::from_secs(10);
 
 /// The number by which a driver and a managed [`Cluster`](super::Cluster) name an address, in `Send` and in
 /// `Input::Message`. IDs would not do: a joiner has none, and the node at an address changes.
-pub fn route(address: &str) -> NodeId {
-    // The top bit keeps routes apart from IDs in logs.
+pub fn address_id(address: &str) -> NodeId {
+    // The top bit keeps address IDs apart from IDs in logs.
     NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
 }
 
 /// A hash of addresses, in whichever order they are.
 pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 {
-    addresses.map(|address| mix(route(address).get())).fold(0, u64::wrapping_add)
+    addresses.map(|address| mix(address_id(address).get())).fold(0, u64::wrapping_add)
 }
 
 /// The process at an address.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) address: String,
-    pub(super) route: NodeId,
+    pub(super) address_id: NodeId,
     pub(super) relation: Relation,
     /// This node has a reason of its own to dial the address.
     is_wanted: bool,
@@ -90,9 +90,9 @@ pub(super) struct Peers {
     /// The hash of the list of addresses in the settings of this node.
     pub(super) list: Option<u64>,
     sequence: u64,
-    /// The routes are the IDs of a fixed list.
+    /// The address IDs are the IDs of a fixed list.
     pub(super) is_fixed: bool,
-    by_route: BTreeMap<NodeId, Peer>,
+    by_address: BTreeMap<NodeId, Peer>,
     /// Any peer may be due a greeting.
     has_due: bool,
     is_dial_due: bool,
@@ -106,37 +106,37 @@ impl Peers {
             list,
             sequence: 0,
             is_fixed: false,
-            by_route: BTreeMap::new(),
+            by_address: BTreeMap::new(),
             has_due: false,
             is_dial_due: true,
         }
     }
 
     pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, process: u64) -> Self {
-        let others = addresses.iter().filter(|(other, _)| **other != id).map(|(&route, address)| {
-            (route, Peer { address: address.clone(), route, is_wanted: true, ..Peer::default() })
+        let others = addresses.iter().filter(|(other, _)| **other != id).map(|(&address_id, address)| {
+            (address_id, Peer { address: address.clone(), address_id, is_wanted: true, ..Peer::default() })
         });
         let own = NodeInfo { version: u8::MAX, ..NodeInfo::default() };
-        Self { is_fixed: true, by_route: others.collect(), ..Self::new(own, None, process) }
+        Self { is_fixed: true, by_address: others.collect(), ..Self::new(own, None, process) }
     }
 
-    pub(super) fn get(&self, route: NodeId) -> Option<&Peer> {
-        self.by_route.get(&route)
+    pub(super) fn get(&self, address_id: NodeId) -> Option<&Peer> {
+        self.by_address.get(&address_id)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Peer> + Clone {
-        self.by_route.values()
+        self.by_address.values()
     }
 
     /// The peers whose latest greeting is that of a member, of any cluster.
     pub(super) fn members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> + Clone {
-        self.by_route.values().filter_map(|peer| Some((peer, peer.as_member()?)))
+        self.by_address.values().filter_map(|peer| Some((peer, peer.as_member()?)))
     }
 
-    /// Sets the relations by route. A peer gets a greeting if its own has changed.
+    /// Sets the relations by address ID. A peer gets a greeting if its own has changed.
     pub(super) fn set_relations(&mut self, mut relations: BTreeMap<NodeId, Relation>) {
-        for peer in self.by_route.values_mut() {
-            let relation = relations.remove(&peer.route).unwrap_or_default();
+        for peer in self.by_address.values_mut() {
+            let relation = relations.remove(&peer.address_id).unwrap_or_default();
             if peer.relation != relation {
                 (peer.relation, peer.due, self.has_due) = (relation, peer.due.or(Some(false)), true);
             }
@@ -145,14 +145,14 @@ impl Peers {
 
     /// Sets the addresses that this node dials of its own accord, the most important ones first.
     pub(super) fn want(&mut self, now: Instant, addresses: Vec<String>) {
-        self.by_route.values_mut().for_each(|peer| peer.is_wanted = false);
+        self.by_address.values_mut().for_each(|peer| peer.is_wanted = false);
         for address in addresses {
             self.add(&address).into_iter().for_each(|peer| peer.is_wanted = true);
         }
-        let count = self.by_route.len();
+        let count = self.by_address.len();
         let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, at)| now < at.after(INBOUND_TIME));
-        self.by_route.retain(|_, peer| peer.is_wanted || is_recent(peer));
-        self.is_dial_due |= self.by_route.len() < count;
+        self.by_address.retain(|_, peer| peer.is_wanted || is_recent(peer));
+        self.is_dial_due |= self.by_address.len() < count;
     }
 
     /// Returns the peer at an address. A new one displaces the inbound peer that was seen least recently.
@@ -160,17 +160,19 @@ impl Peers {
         if address == self.own.address || !(1..=MAX_ADDRESS_BYTES).contains(&address.len()) {
             return None;
         }
-        let route = route(address);
-        if !self.by_route.contains_key(&route) {
-            if self.by_route.len() >= MAX_PEERS {
+        let address_id = address_id(address);
+        if !self.by_address.contains_key(&address_id) {
+            if self.by_address.len() >= MAX_PEERS {
                 let inbound = self.iter().filter(|peer| !peer.is_wanted);
-                let oldest = inbound.min_by_key(|peer| (peer.heard_at, peer.seen.map(|(_, at)| at)))?.route;
-                self.by_route.remove(&oldest);
+                let oldest =
+                    inbound.min_by_key(|peer| (peer.heard_at, peer.seen.map(|(_, at)| at)))?.address_id;
+                self.by_address.remove(&oldest);
             }
-            self.by_route.insert(route, Peer { address: address.into(), route, ..Peer::default() });
+            self.by_address
+                .insert(address_id, Peer { address: address.into(), address_id, ..Peer::default() });
             self.is_dial_due = true;
         }
-        self.by_route.get_mut(&route)
+        self.by_address.get_mut(&address_id)
     }
 
     /// Stores a greeting if it counts. Returns whether it says something new.
@@ -178,10 +180,10 @@ impl Peers {
         let own_process = self.process;
         let peer = if self.is_fixed {
             let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
-            self.by_route.get_mut(&from).filter(|_| is_own_id)
+            self.by_address.get_mut(&from).filter(|_| is_own_id)
         } else {
             // Rule cluster.greeting.address: A greeting names the address that the transport has verified.
-            let is_own_address = route(&greeting.node.address) == from && greeting.node.fits();
+            let is_own_address = address_id(&greeting.node.address) == from && greeting.node.fits();
             if is_own_address { self.add(&greeting.node.address) } else { None }
         };
         let Some(peer) = peer else { return false };
@@ -217,7 +219,7 @@ impl Peers {
     /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects.
     /// Inbound peers only get answers, so two of them do not keep each other busy.
     pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
-        for peer in self.by_route.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
+        for peer in self.by_address.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
             (peer.due, self.has_due) = (Some(true), true);
         }
     }
@@ -225,14 +227,14 @@ impl Peers {
     /// The next peer that is due a greeting.
     pub(super) fn next_due(&mut self) -> Option<NodeId> {
         let due = self.iter().take_while(|_| self.has_due).find(|peer| peer.due.is_some());
-        let route = due.map(|peer| peer.route);
-        self.has_due = route.is_some();
-        route
+        let address_id = due.map(|peer| peer.address_id);
+        self.has_due = address_id.is_some();
+        address_id
     }
 
     /// Completes the greeting that is due to a peer.
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
-        let peer = self.by_route.get_mut(&to);
+        let peer = self.by_address.get_mut(&to);
         let echo = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
         // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
         // address.
@@ -247,9 +249,9 @@ impl Peers {
         Greeting { node: self.own.clone(), stamp, echo, asks, list: self.list, sender }
     }
 
-    /// All addresses by their routes, if they have changed since the last call.
+    /// All addresses by their address IDs, if they have changed since the last call.
     pub(super) fn take_dial(&mut self) -> Option<BTreeMap<NodeId, String>> {
         let is_due = core::mem::take(&mut self.is_dial_due);
-        is_due.then(|| self.iter().map(|peer| (peer.route, peer.address.clone())).collect())
+        is_due.then(|| self.iter().map(|peer| (peer.address_id, peer.address.clone())).collect())
     }
 }

@@ -137,7 +137,7 @@ pub enum Event<'a, E, T> {
     Machine(E),
     /// Work on a snapshot of the table.
     Table(TableEvent<'a>),
-    /// Connect to these addresses, by route, and to no others.
+    /// Connect to these addresses, by address ID, and to no others.
     Dial(BTreeMap<NodeId, String>),
     /// Replace the file of identity. Nothing waits for that, and a failure is harmless.
     Identity(&'a Identity),

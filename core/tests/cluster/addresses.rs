@@ -1,7 +1,7 @@
 //! Nodes change their addresses, and addresses change their nodes.
 
 use crate::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
-use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, route};
+use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, address_id};
 
 #[test]
 fn node_at_a_new_address_keeps_its_id() {
@@ -186,7 +186,7 @@ fn removed_node_is_no_longer_dialled() {
     let mut hosts = Hosts::three();
     hosts.operate(1, Operation::Remove(id(3))).expect("it is a member");
     hosts.run(15);
-    assert_eq!(hosts.host(1).dialled, [route(&address(2))]);
+    assert_eq!(hosts.host(1).dialled, [address_id(&address(2))]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{
     Cluster, Config, Event, Identity, IdentityFile, Members, Message, NodeState, Operation, Outcome, Problem,
-    Reason, Refusal, Rejection, Request, Role, Settings, Start, Stop, route,
+    Reason, Refusal, Rejection, Request, Role, Settings, Start, Stop, address_id,
 };
 use quorate::{
     ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Pending, RecordKind,
@@ -55,7 +55,7 @@ pub struct Host {
     pub stops: Vec<Stop>,
     /// Its writes get no receipts.
     pub is_disk_stuck: bool,
-    /// The routes of the latest `Event::Dial`.
+    /// The address IDs of the latest `Event::Dial`.
     pub dialled: Vec<NodeId>,
     members: Option<Members>,
     pending: Vec<Pending>,
@@ -181,7 +181,7 @@ impl Hosts {
         let now = self.now;
         for Packet { from, to, bytes } in std::mem::take(&mut self.in_flight) {
             let Some(host) = self.hosts.get_mut(&to) else { continue };
-            let from = host.route_of(from);
+            let from = host.address_id_of(from);
             let Some(node) = &mut host.node else { continue };
             match Node::decode_message(&bytes) {
                 Ok(message) => node.handle(now, Input::Message { from, message }),
@@ -191,7 +191,7 @@ impl Hosts {
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             let (sent, stop) = self.host(host).drive(now);
             for (to, bytes) in sent {
-                let Some(to) = (1..=16).find(|&other| self.hosts[&host].route_of(other) == to) else {
+                let Some(to) = (1..=16).find(|&other| self.hosts[&host].address_id_of(other) == to) else {
                     continue;
                 };
                 self.in_flight.extend((!self.cuts.contains(&(host, to))).then_some(Packet {
@@ -310,8 +310,8 @@ impl Host {
     }
 
     /// The name of another host in the messages of this one.
-    fn route_of(&self, other: u64) -> NodeId {
-        if self.is_fixed() { id(other) } else { route(&address(other)) }
+    fn address_id_of(&self, other: u64) -> NodeId {
+        if self.is_fixed() { id(other) } else { address_id(&address(other)) }
     }
 
     /// Carries out all outputs of the node. Returns its messages, and why it has stopped.

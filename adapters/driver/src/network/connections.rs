@@ -46,7 +46,7 @@ impl<C> Connections<C> {
             // Nothing else ends the connection of a stranger that stays silent. Without TLS, it may also give
             // the address of a peer, and dial ever new aliases.
             let least =
-                current.iter().min_by_key(|(of, one)| (is_peer(of.route), !of.uses_alias, one.number));
+                current.iter().min_by_key(|(of, one)| (is_peer(of.address_id), !of.uses_alias, one.number));
             displaced = least.map(|(of, _)| of.clone()).and_then(|least| current.remove(&least));
         }
         let number = current.values().map(|one| one.number + 1).max().unwrap_or_default();
@@ -65,7 +65,7 @@ impl<C> Connections<C> {
     /// All connections from a peer.
     pub fn of(&self, peer: NodeId) -> Vec<Arc<C>> {
         let current = lock(&self.0);
-        let theirs = current.iter().filter(|(caller, _)| caller.route == peer);
+        let theirs = current.iter().filter(|(caller, _)| caller.address_id == peer);
         theirs.map(|(_, one)| Arc::clone(&one.connection)).collect()
     }
 
@@ -73,7 +73,7 @@ impl<C> Connections<C> {
     /// its name leads to the previous address until the entry in the DNS expires.
     pub fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
         let current = lock(&self.0);
-        let (caller, Accepted { host, .. }) = current.iter().find(|(caller, _)| caller.route == peer)?;
+        let (caller, Accepted { host, .. }) = current.iter().find(|(caller, _)| caller.address_id == peer)?;
         Some(SocketAddr::new(*host, caller.address.rsplit_once(':')?.1.parse().ok()?))
     }
 }
@@ -85,9 +85,9 @@ mod tests {
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn caller(route: u64) -> Caller {
+    fn caller(address_id: u64) -> Caller {
         Caller {
-            route: NodeId::new(route),
+            address_id: NodeId::new(address_id),
             lane: Lane::Data,
             dialled: NodeId::new(1),
             uses_alias: false,
@@ -106,12 +106,12 @@ mod tests {
 
     #[test]
     fn oldest_strangers_and_then_aliases_make_room() {
-        let (connections, is_peer) = (Connections::default(), |route: NodeId| route.get() < 10);
+        let (connections, is_peer) = (Connections::default(), |address_id: NodeId| address_id.get() < 10);
         let add =
             |caller: Caller, name| connections.add(&caller, HOST, Arc::new(name), is_peer).map(|name| *name);
         let alias = |number| Caller { dialled: NodeId::new(number), uses_alias: true, ..caller(2) };
         assert_eq!([add(caller(2), 2), add(caller(99), 99), add(caller(50), 50)], [None; 3]);
         assert!((3..MAX_CONNECTIONS as u64).all(|number| add(alias(number), 1000 + number).is_none()));
-        assert_eq!([3, 4, 5].map(|route| add(caller(route), route)), [99, 50, 1003].map(Some));
+        assert_eq!([3, 4, 5].map(|address_id| add(caller(address_id), address_id)), [99, 50, 1003].map(Some));
     }
 }

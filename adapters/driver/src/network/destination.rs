@@ -31,7 +31,7 @@ pub enum Reached {
 #[derive(Debug)]
 pub struct Destination {
     local: Arc<LocalNode>,
-    route: NodeId,
+    address_id: NodeId,
     address: String,
     backoff: Backoff,
     /// The peer itself has answered an attempt.
@@ -47,11 +47,11 @@ impl Destination {
     /// that is connected.
     pub const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-    /// The peer with this route and this address.
+    /// The peer with this address ID and this address.
     #[must_use]
-    pub fn new(local: Arc<LocalNode>, route: NodeId, address: &str, seed: u64) -> Self {
+    pub fn new(local: Arc<LocalNode>, address_id: NodeId, address: &str, seed: u64) -> Self {
         let (address, backoff) = (address.to_owned(), Backoff::new(&local.limits, seed));
-        Self { local, route, address, backoff, has_answered: false, is_calling: false, aliases: 0 }
+        Self { local, address_id, address, backoff, has_answered: false, is_calling: false, aliases: 0 }
     }
 
     /// Begins an attempt. Returns the addresses to try, until a handshake succeeds. `named` are those of a
@@ -79,9 +79,9 @@ impl Destination {
     /// # Errors
     /// The other end is the wrong node, or has refused this one.
     pub fn check_reply(&self, reply: &[u8; REPLY_BYTES]) -> Result<Reached, HandshakeError> {
-        match self.local.check_reply(self.route, reply)? {
-            found if found == self.route => Ok(Reached::Peer),
-            found if found == self.local.route => Err(HandshakeError::ReachedItself),
+        match self.local.check_reply(self.address_id, reply)? {
+            found if found == self.address_id => Ok(Reached::Peer),
+            found if found == self.local.address_id => Err(HandshakeError::ReachedItself),
             // Rule handshake.destination: An address that a node calls its own is no alias of another one.
             _ if self.has_answered || self.is_calling => Err(HandshakeError::ReachedOther),
             _ => Ok(Reached::Alias),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use crate::handshake::{HEAD_BYTES, Head};
     use crate::{Lane, Limits};
-    use quorate::cluster::{Config, Members, Start, route};
+    use quorate::cluster::{Config, Members, Start, address_id};
 
     fn node(address: &str) -> Arc<LocalNode> {
         Arc::new(LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Limits::default()))
@@ -135,7 +135,7 @@ mod tests {
 
     /// The result of a handshake with the node that has this address.
     fn reach(destination: &Destination, answering: &str) -> Result<Reached, HandshakeError> {
-        let hello = destination.local.hello(destination.route, Lane::Data);
+        let hello = destination.local.hello(destination.address_id, Lane::Data);
         let (head, tail) = hello.split_first_chunk::<HEAD_BYTES>().expect("a hello");
         let (reply, _) = node(answering).answer(Head::decode(head)?, tail.try_into().expect("a hello"), None);
         destination.check_reply(&reply.try_into().expect("a reply"))
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn address_is_an_alias_only_until_its_node_is_known() {
         for is_calling in [false, true] {
-            let mut destination = Destination::new(node("a:1"), route("b:1"), "b:1", 1);
+            let mut destination = Destination::new(node("a:1"), address_id("b:1"), "b:1", 1);
             assert!(matches!(reach(&destination, "a:1"), Err(HandshakeError::ReachedItself)));
             assert!(matches!(reach(&destination, "c:1"), Ok(Reached::Alias)));
             if !is_calling {
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn each_address_of_a_name_has_its_turn() {
-        let mut destination = Destination::new(node("a:1"), route("b:1"), "b:1", 1);
+        let mut destination = Destination::new(node("a:1"), address_id("b:1"), "b:1", 1);
         let (named, calling) = (|| vec![host(1), host(2)], Some(host(3)));
         assert_eq!(destination.candidates(named(), calling), [1, 2].map(host));
         destination.on_connected(host(1), Reached::Alias);

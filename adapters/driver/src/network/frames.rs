@@ -16,7 +16,7 @@ pub const READ_BYTES: usize = 64 << 10;
 
 /// Complete frames from one peer.
 pub trait FrameBatch {
-    /// The route of the peer, as the handshake identified it.
+    /// The address ID of the peer, as the handshake identified it.
     fn from(&self) -> NodeId;
 
     /// The frames, each after its length.
@@ -76,7 +76,7 @@ pub(crate) fn deliver_frames<M: DurableMachine>(
     local: &LocalNode,
     batch: &impl FrameBatch,
 ) -> Result<(), Malformed> {
-    let (mut rest, header) = (batch.frames(), local.frame_header(local.route));
+    let (mut rest, header) = (batch.frames(), local.frame_header(local.address_id));
     // Bounded by the bytes of the batch.
     while let Some((frame, behind)) = split_frame(rest) {
         let (from, body) = codec::decode_frame(frame, header.cluster, header.to)?;

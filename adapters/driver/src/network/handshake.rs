@@ -9,7 +9,7 @@ pub use error::HandshakeError;
 
 use std::fmt;
 
-use quorate::cluster::route;
+use quorate::cluster::address_id;
 use quorate::codec::FrameHeader;
 use quorate::{ClusterId, NodeId};
 
@@ -49,13 +49,13 @@ pub struct Head {
 /// The node that has dialled an accepted connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Caller {
-    /// Its route.
-    pub route: NodeId,
+    /// Its address ID.
+    pub address_id: NodeId,
     /// The lane of its messages.
     pub lane: Lane,
-    /// The route that it has dialled. It may know this node under several names.
+    /// The address ID that it has dialled. It may know this node under several names.
     pub dialled: NodeId,
-    /// That route is not the one of this node.
+    /// That address ID is not the one of this node.
     pub uses_alias: bool,
     /// Its address for peers.
     pub address: String,
@@ -118,20 +118,24 @@ impl LocalNode {
         let lane =
             Lane::ALL.into_iter().find(|known| *known as u8 == *lane).ok_or(HandshakeError::NotQuorate)?;
         let address = match &self.fixed_peers {
-            Some(_) if to != self.route => return Err(HandshakeError::Misaddressed { from, addressee: to }),
+            Some(_) if to != self.address_id => {
+                return Err(HandshakeError::Misaddressed { from, addressee: to });
+            }
             Some(peers) => peers.get(&from).map(String::as_str),
-            // Rule handshake.route: A route belongs to the address that the credential has to cover.
-            None => str::from_utf8(&address[..usize::from(*length)]).ok().filter(|own| route(own) == from),
+            // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
+            None => {
+                str::from_utf8(&address[..usize::from(*length)]).ok().filter(|own| address_id(own) == from)
+            }
         };
         let address = address.ok_or(HandshakeError::UnknownPeer(from))?.to_owned();
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
         if credential.is_some_and(|credential| !credential.covers(&address)) {
             return Err(HandshakeError::WrongCredential(address));
         }
-        Ok(Caller { route: from, lane, dialled: to, uses_alias: to != self.route, address })
+        Ok(Caller { address_id: from, lane, dialled: to, uses_alias: to != self.address_id, address })
     }
 
-    /// Checks the reply to a hello for `to`. Returns the route of the node that has accepted it.
+    /// Checks the reply to a hello for `to`. Returns the address ID of the node that has accepted it.
     pub(crate) fn check_reply(
         &self,
         to: NodeId,
@@ -150,11 +154,11 @@ impl LocalNode {
         // A managed node may be dialled under another name than its own. Its messages name their receiver
         // themselves.
         let to = if self.fixed_peers.is_some() { to } else { NodeId::default() };
-        FrameHeader { cluster: self.cluster, from: self.route, to }
+        FrameHeader { cluster: self.cluster, from: self.address_id, to }
     }
 
     const fn head(&self, to: NodeId) -> Head {
-        Head { version: VERSION, cluster: self.cluster, from: self.route, to }
+        Head { version: VERSION, cluster: self.cluster, from: self.address_id, to }
     }
 
     fn check_head(&self, head: Head) -> Result<Head, HandshakeError> {
@@ -237,15 +241,18 @@ mod tests {
 
     #[test]
     fn managed_node_answers_under_any_name() {
-        let hello = managed("a:1").hello(route("alias:1"), Lane::Data);
-        assert_eq!(answer(&managed("b:1"), &hello, "a").expect("a valid hello").route, route("a:1"));
+        let hello = managed("a:1").hello(address_id("alias:1"), Lane::Data);
+        assert_eq!(
+            answer(&managed("b:1"), &hello, "a").expect("a valid hello").address_id,
+            address_id("a:1")
+        );
     }
 
     #[test]
     fn node_cannot_speak_for_the_address_of_another() {
-        let (node, mut hello) = (managed("b:1"), managed("a:1").hello(route("b:1"), Lane::Data));
+        let (node, mut hello) = (managed("b:1"), managed("a:1").hello(address_id("b:1"), Lane::Data));
         assert!(matches!(answer(&node, &hello, "c"), Err(HandshakeError::WrongCredential(_))));
-        // The address fits the certificate now, and the route is still that of the other node.
+        // The address fits the certificate now, and the address ID is still that of the other node.
         hello[HEAD_BYTES + 2] = b'c';
         assert!(matches!(answer(&node, &hello, "c"), Err(HandshakeError::UnknownPeer(_))));
 

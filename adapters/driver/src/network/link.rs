@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate::NodeId;
-use quorate::cluster::{Status, route};
+use quorate::cluster::{Status, address_id};
 use quorate::codec::{self, BufferFull, FrameHeader};
 use tracing::error;
 
@@ -30,53 +30,55 @@ pub trait Dial: Send + 'static {
     fn hang_up(&mut self, peer: NodeId);
 }
 
-/// The links of a node by route, for other threads than that of its machine.
+/// The links of a node by address ID, for other threads than that of its machine.
 #[derive(Debug)]
 pub struct LinkTable<F>(Mutex<Links<F>>);
 
 #[derive(Debug)]
 struct Links<F> {
-    by_route: BTreeMap<NodeId, Arc<Link<F>>>,
-    /// Routes that are cut off, whether or not they have a link at the moment.
+    by_address: BTreeMap<NodeId, Arc<Link<F>>>,
+    /// Address IDs that are cut off, whether or not they have a link at the moment.
     cuts: BTreeSet<NodeId>,
 }
 
 impl<F> Default for LinkTable<F> {
     fn default() -> Self {
-        Self(Mutex::new(Links { by_route: BTreeMap::new(), cuts: BTreeSet::new() }))
+        Self(Mutex::new(Links { by_address: BTreeMap::new(), cuts: BTreeSet::new() }))
     }
 }
 
 impl<F: Flush> LinkTable<F> {
-    /// The link for a route, if the machine dials it.
-    pub fn get(&self, route: NodeId) -> Option<Arc<Link<F>>> {
-        lock(&self.0).by_route.get(&route).cloned()
+    /// The link for an address ID, if the machine dials it.
+    pub fn get(&self, address_id: NodeId) -> Option<Arc<Link<F>>> {
+        lock(&self.0).by_address.get(&address_id).cloned()
     }
 
     /// Returns true while this node has its connections to a node of the cluster.
     pub fn is_connected(&self, status: &Status, peer: NodeId) -> bool {
-        self.get(route_of(status, peer)).is_some_and(|link| link.is_connected())
+        self.get(address_id_of(status, peer)).is_some_and(|link| link.is_connected())
     }
 
     /// Begins or stops to drop all messages to and from a node of the cluster, like a network partition.
     pub fn set_cut(&self, status: &Status, peer: NodeId, cut: bool) {
-        let route = route_of(status, peer);
-        let Links { by_route, cuts } = &mut *lock(&self.0);
-        _ = if cut { cuts.insert(route) } else { cuts.remove(&route) };
-        by_route.get(&route).into_iter().for_each(|link| link.cut.store(cut, Ordering::Relaxed));
+        let address_id = address_id_of(status, peer);
+        let Links { by_address, cuts } = &mut *lock(&self.0);
+        _ = if cut { cuts.insert(address_id) } else { cuts.remove(&address_id) };
+        by_address.get(&address_id).into_iter().for_each(|link| link.cut.store(cut, Ordering::Relaxed));
     }
 
     fn set(&self, links: &BTreeMap<NodeId, Arc<Link<F>>>) {
-        let Links { by_route, cuts } = &mut *lock(&self.0);
-        links.iter().for_each(|(route, link)| link.cut.store(cuts.contains(route), Ordering::Relaxed));
-        by_route.clone_from(links);
+        let Links { by_address, cuts } = &mut *lock(&self.0);
+        links
+            .iter()
+            .for_each(|(address_id, link)| link.cut.store(cuts.contains(address_id), Ordering::Relaxed));
+        by_address.clone_from(links);
     }
 }
 
-/// The route to the node with an ID. A node with fixed members lists none, and its routes are the IDs.
-fn route_of(status: &Status, peer: NodeId) -> NodeId {
+/// The address ID to the node with an ID. A node with fixed members lists none, and its address IDs are the IDs.
+fn address_id_of(status: &Status, peer: NodeId) -> NodeId {
     let listed = status.nodes.iter().find(|node| node.row.id == peer);
-    listed.map_or(peer, |node| route(&node.row.node.address))
+    listed.map_or(peer, |node| address_id(&node.row.node.address))
 }
 
 /// The peers of a node, as its machine sees them.
@@ -94,16 +96,19 @@ impl<D: Dial> Peers<D> {
     /// Connects to these addresses, and to no others.
     pub(crate) fn dial(&mut self, addresses: &BTreeMap<NodeId, String>) {
         let Self { dialer, links, table } = self;
-        links.keys().filter(|route| !addresses.contains_key(route)).for_each(|route| dialer.hang_up(*route));
-        links.retain(|route, _| addresses.contains_key(route));
-        for (&route, address) in addresses {
-            links.entry(route).or_insert_with(|| dialer.dial(route, address));
+        links
+            .keys()
+            .filter(|address_id| !addresses.contains_key(address_id))
+            .for_each(|address_id| dialer.hang_up(*address_id));
+        links.retain(|address_id, _| addresses.contains_key(address_id));
+        for (&address_id, address) in addresses {
+            links.entry(address_id).or_insert_with(|| dialer.dial(address_id, address));
         }
         table.set(links);
     }
 
-    pub(crate) fn get(&self, route: NodeId) -> Option<&Link<D::Flush>> {
-        self.links.get(&route).map(|link| &**link)
+    pub(crate) fn get(&self, address_id: NodeId) -> Option<&Link<D::Flush>> {
+        self.links.get(&address_id).map(|link| &**link)
     }
 
     /// Returns `true` if this node is connected to a peer.
@@ -274,7 +279,7 @@ mod tests {
 
     fn link() -> Link<()> {
         let local = LocalNode::new(&Members::Managed(Config::new("a:1", Start::Wait)), Limits::default());
-        Link::new(&local, route("b:1"), "b:1", ())
+        Link::new(&local, address_id("b:1"), "b:1", ())
     }
 
     impl Flush for () {

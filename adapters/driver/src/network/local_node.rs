@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use quorate::cluster::{Members, route};
+use quorate::cluster::{Members, address_id};
 use quorate::{ClusterId, NodeId};
 use tracing::{debug, info, warn};
 
@@ -28,7 +28,7 @@ const MAX_PEER_HOSTS: usize = 128;
 pub struct LocalNode {
     /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its
     /// address.
-    pub route: NodeId,
+    pub address_id: NodeId,
     /// Its address for peers. May be empty if the members are fixed.
     pub address: String,
     /// Limits of each connection.
@@ -70,18 +70,18 @@ impl LocalNode {
     /// The node that these settings describe.
     #[must_use]
     pub fn new(members: &Members, limits: Limits) -> Self {
-        let (route, address, cluster, fixed_peers) = match members {
+        let (address_id, address, cluster, fixed_peers) = match members {
             Members::Fixed { cluster, id, peers } => {
                 let mut peers = peers.clone();
                 (*id, peers.remove(id).unwrap_or_default(), *cluster, Some(peers))
             }
             Members::Managed(config) => {
-                (route(&config.node.address), config.node.address.clone(), ClusterId::new(0), None)
+                (address_id(&config.node.address), config.node.address.clone(), ClusterId::new(0), None)
             }
         };
         let (metrics, reported) = (Arc::new(Metrics::default()), ReportedErrors::default());
         Self {
-            route,
+            address_id,
             address,
             limits,
             metrics,
@@ -97,7 +97,7 @@ impl LocalNode {
     /// address.
     #[must_use]
     pub fn name(&self) -> String {
-        if self.fixed_peers.is_some() { self.route.to_string() } else { self.address.clone() }
+        if self.fixed_peers.is_some() { self.address_id.to_string() } else { self.address.clone() }
     }
 
     pub(crate) fn on_peer_reached(&self, host: IpAddr) {

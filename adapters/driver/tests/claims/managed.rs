@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use quorate::cluster::{Config, Identity, Loss, NodeState, Operation, Rejection, Role, Start, route};
+use quorate::cluster::{Config, Identity, Loss, NodeState, Operation, Rejection, Role, Start, address_id};
 use quorate::codec::{self, FrameHeader};
 use quorate::replicated::Settings;
 use quorate::space::Heap;
@@ -114,7 +114,7 @@ fn listed_nodes_serve_once_all_have_met() {
 fn node_leaves_an_address_at_which_another_node_answers() {
     let ((listener, seed), mut host) = (bind(), Host::new(JOIN));
     host.config.seeds = vec![seed.clone()];
-    let (node, own) = (host.start(&MemoryDisk::default()), route(&host.config.node.address));
+    let (node, own) = (host.start(&MemoryDisk::default()), address_id(&host.config.node.address));
     run_with_timeout("the attempts", move || {
         let answer = |from| {
             let (mut stream, _) = listener.accept().expect("the node dials");
@@ -126,10 +126,10 @@ fn node_leaves_an_address_at_which_another_node_answers() {
         let received = |mut stream: TcpStream| stream.read_to_end(&mut Vec::new()).unwrap_or_default();
         assert_eq!(received(answer(own)), 0, "the node has reached itself");
         // The seed may be an alias: it gets greetings, and the node dials again after a while.
-        let (_data, urgent) = (answer(route("other:1")), answer(route("other:1")));
+        let (_data, urgent) = (answer(address_id("other:1")), answer(address_id("other:1")));
         assert!(received(urgent) > 0);
-        drop([answer(route(&seed)), answer(route(&seed))]);
-        assert_eq!(received(answer(route("other:1"))), 0, "the seed has a node of its own");
+        drop([answer(address_id(&seed)), answer(address_id(&seed))]);
+        assert_eq!(received(answer(address_id("other:1"))), 0, "the seed has a node of its own");
     });
     wait_until("both refusals are counted", || node.handle().counters().refused_node == 2);
 }
@@ -186,7 +186,7 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     let mut greeting = Vec::new();
     codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)
         .expect("it fits");
-    let header = FrameHeader { cluster: ClusterId::new(0), from: route(address), to: NodeId::default() };
+    let header = FrameHeader { cluster: ClusterId::new(0), from: address_id(address), to: NodeId::default() };
     let mut stream = connect(&host.config.node.address);
     stream.write_all(&[hello, framed_with(header, &greeting)].concat()).expect("the connection is open");
     wait_until("the greeting is handled", || node.handle().counters().frames_in == 1);

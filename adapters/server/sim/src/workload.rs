@@ -104,7 +104,7 @@ pub(crate) struct Clients {
     /// Few faults last as long as the timeout of the program.
     request_timeout: Duration,
     /// The names under which the machines know the nodes.
-    routes: Vec<NodeId>,
+    address_ids: Vec<NodeId>,
     clients: Vec<Client>,
     world: World,
 }
@@ -121,7 +121,7 @@ impl Clients {
             groups: rng.choose(&[1, 2, 2, 3, 4]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
             request_timeout: Duration::from_millis(rng.choose(&[300, 300, 1_000, 5_000])),
-            routes: Vec::new(),
+            address_ids: Vec::new(),
             clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),
             world: World {
                 nodes: Vec::new(),
@@ -162,7 +162,7 @@ impl Workload<Server> for Clients {
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.world.nodes = nodes.to_vec();
-        self.routes = nodes.iter().map(|node| cluster::route(&address(*node))).collect();
+        self.address_ids = nodes.iter().map(|node| cluster::address_id(&address(*node))).collect();
     }
 
     fn on_clients_start(&mut self, context: &mut Context) {
@@ -200,12 +200,12 @@ impl Workload<Server> for Clients {
         self.disconnect(|(node, _)| node == at.node)
     }
 
-    fn recipient(&self, _: NodeId, route: NodeId) -> Option<NodeId> {
-        self.routes.iter().position(|known| *known == route).map(|at| NodeId::new(at as u64 + 1))
+    fn recipient(&self, _: NodeId, address_id: NodeId) -> Option<NodeId> {
+        self.address_ids.iter().position(|known| *known == address_id).map(|at| NodeId::new(at as u64 + 1))
     }
 
-    fn route(&self, node: NodeId) -> NodeId {
-        self.routes[node.get() as usize - 1]
+    fn address_id(&self, node: NodeId) -> NodeId {
+        self.address_ids[node.get() as usize - 1]
     }
 
     fn after_step(&mut self, at: At, server: &Server) -> Check {

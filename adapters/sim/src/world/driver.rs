@@ -60,7 +60,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 })?;
                 environment.trace.note(node, || Happening::Receive { frame: number });
                 workload.on_delivered(environment.at(*id), from, &message)?;
-                let from = workload.route(from);
+                let from = workload.address_id(from);
                 machine.handle(environment.read_clock(node), Input::Message { from, message });
                 Ok(true)
             }

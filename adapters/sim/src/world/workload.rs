@@ -302,15 +302,15 @@ pub trait Workload<M: DurableMachine> {
         let _ = (node, copy);
     }
 
-    /// The node that gets a message which the machine of `from` sends to `route`. `None` drops the message. Only
+    /// The node that gets a message which the machine of `from` sends to `address_id`. `None` drops the message. Only
     /// for machines that do not name their peers by the IDs of the world.
-    fn recipient(&self, from: NodeId, route: NodeId) -> Option<NodeId> {
+    fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
         let _ = from;
-        Some(route)
+        Some(address_id)
     }
 
     /// The name under which machines receive the messages of a node. See [`recipient`](Self::recipient).
-    fn route(&self, node: NodeId) -> NodeId {
+    fn address_id(&self, node: NodeId) -> NodeId {
         node
     }
 

@@ -160,16 +160,16 @@ impl AcceptContext {
             Ok(accepted) => accepted,
             Err(error) => return local.on_accept_error(address, &error),
         };
-        let (route, link) = (caller.route, links.get(caller.route));
+        let (address_id, link) = (caller.address_id, links.get(caller.address_id));
         local.on_accepted(&caller, address, link.is_some());
         if let Some(link) = link
             && let Route::Socket(wakers) = link.flusher()
         {
             wakers.dialer.notify();
         }
-        let end = stream::receive(&mut *stream, connection, route, limits.frame_bytes, frames, metrics);
+        let end = stream::receive(&mut *stream, connection, address_id, limits.frame_bytes, frames, metrics);
         let end = connection.malformed.get().map_or(end, |malformed| ReceiveEnd::Malformed(*malformed));
-        local.on_receive_end(&caller, address, links.get(route).is_some(), &end);
+        local.on_receive_end(&caller, address, links.get(address_id).is_some(), &end);
         accepted.remove(&caller, connection);
     }
 
@@ -191,7 +191,7 @@ impl AcceptContext {
         connection.on_handshake()?;
         let (reply, caller) = network.local.answer(head, &tail, credential.as_deref());
         if let Ok(caller) = &caller {
-            let is_peer = |route| network.links.get(route).is_some();
+            let is_peer = |address_id| network.links.get(address_id).is_some();
             // Before the reply is sent: after it, the peer may dial again, and that connection is newer.
             let replaced = network.accepted.add(caller, address.ip(), Arc::clone(connection), is_peer);
             replaced.inspect(|old| network.close(old));

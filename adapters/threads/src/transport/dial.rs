@@ -42,7 +42,7 @@ impl Dial for Dialers {
         if let Some(loopback) = loopback.clone() {
             let metrics = Arc::clone(&local.metrics);
             let route =
-                LoopbackLink { loopback, from: local.route, to: peer, metrics, held: Mutex::default() };
+                LoopbackLink { loopback, from: local.address_id, to: peer, metrics, held: Mutex::default() };
             let link = Arc::new(Link::new(local, peer, address, Route::Loopback(route)));
             link.set_connected(true);
             return link;

@@ -73,7 +73,7 @@ impl Network {
             Ok(answered) => answered,
             Err(error) => return self.local.on_accept_error(address, &error),
         };
-        let is_peer = |route| self.links.get(route).is_some();
+        let is_peer = |address_id| self.links.get(address_id).is_some();
         if let Ok(caller) = &caller {
             // Before the reply is sent: after it, the peer may dial again, and that connection is newer.
             self.accepted
@@ -86,16 +86,16 @@ impl Network {
             Ok(caller) => caller,
             Err(error) => return self.local.on_accept_error(address, &error),
         };
-        let route = caller.route;
-        self.local.on_accepted(&caller, address, is_peer(route));
-        self.links.get(route).inspect(|link| link.flusher().on_peer_seen());
+        let address_id = caller.address_id;
+        self.local.on_accepted(&caller, address, is_peer(address_id));
+        self.links.get(address_id).inspect(|link| link.flusher().on_peer_seen());
         let receiving =
-            stream::receive(&mut stream, route, &connection, limits.frame_bytes, &self.frames, metrics);
+            stream::receive(&mut stream, address_id, &connection, limits.frame_bytes, &self.frames, metrics);
         let end = tokio::select! {
             end = receiving => end,
             end = connection.closed() => end,
         };
-        self.local.on_receive_end(&caller, address, is_peer(route), &end);
+        self.local.on_receive_end(&caller, address, is_peer(address_id), &end);
         self.accepted.remove(&caller, &connection);
     }
 

@@ -2,7 +2,7 @@
 
 use super::operator::Mishap;
 use crate::Disk;
-use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, route};
+use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, address_id};
 use quorate::raft::Member;
 use quorate::{ClusterId, Index, Instant, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -81,7 +81,7 @@ pub(super) struct Heard {
 /// The state of a process that a crash ends.
 #[derive(Debug, Default)]
 pub(super) struct Process {
-    /// The routes of the latest `Event::Dial`.
+    /// The address IDs of the latest `Event::Dial`.
     pub(super) dialled: BTreeSet<NodeId>,
     /// The writes that are not durable, with the content of those about the node.
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
@@ -103,8 +103,8 @@ pub(super) struct Process {
 pub(super) struct Host {
     /// The command line of the next start.
     pub(super) config: Config,
-    /// The route of the address in `config`.
-    pub(super) route: NodeId,
+    /// The address ID of the address in `config`.
+    pub(super) address_id: NodeId,
     /// The operator wants it to run.
     pub(super) is_in_use: bool,
     /// It stays down until the operator has dealt with this.
@@ -146,7 +146,7 @@ impl Host {
     /// A host that is not in use.
     pub(super) fn new(config: Config) -> Self {
         Self {
-            route: route(&config.node.address),
+            address_id: address_id(&config.node.address),
             config,
             is_in_use: false,
             rejection: None,

@@ -5,7 +5,7 @@ use super::host::{Directory, Host};
 use super::workload::{Context, Path, Site};
 use crate::Disk;
 use crate::world::driver::{node_id, node_index};
-use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, route};
+use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, address_id};
 use quorate::{Instant, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
@@ -238,7 +238,8 @@ impl<M: Shape> Site<M> {
                 self.start_other_cluster(former, context)
             }
             (1, Some(free)) => {
-                (free.route, free.config.node.address, free.has_moved) = (route(&former), former, true);
+                (free.address_id, free.config.node.address, free.has_moved) =
+                    (address_id(&former), former, true);
                 self.grow(Role::Voter, None, context);
             }
             (_, _) => {}
@@ -259,7 +260,7 @@ impl<M: Shape> Site<M> {
         let seeds = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
         let host = self.host(node);
         host.config.seeds.extend(seeds.into_iter().flatten());
-        (host.route, host.config.node.address) = (route(&address), address);
+        (host.address_id, host.config.node.address) = (address_id(&address), address);
         (host.has_moved, host.is_name_stale) = (true, context.rng.below(2) == 0);
         context.restart(node, down);
     }

@@ -8,7 +8,7 @@ use crate::world::driver::{node_id, node_index};
 use crate::{Disk, Faults, World};
 use quorate::cluster::{
     Cluster, Command, Config, Founder, Identity, IdentityFile, Proposal, Record, Removal, Settings, Start,
-    route,
+    address_id,
 };
 use quorate::raft::{self, Content, Entry};
 use quorate::replicated::{LogOperation, Sequence, SessionId, StampedOperation};
@@ -218,7 +218,7 @@ impl<M: Shape> Site<M> {
     ) -> Option<NodeId> {
         let node = node_id(self.hosts.iter().position(Host::is_free)?);
         let host = self.host(node);
-        host.route = route(&config.node.address);
+        host.address_id = address_id(&config.node.address);
         (host.own_config, host.next_directory) =
             (Some(std::mem::replace(&mut host.config, config)), Some((directory, disk)));
         context.restart(node, Duration::ZERO);
@@ -230,7 +230,7 @@ impl<M: Shape> Site<M> {
         self.drill = Drill::default();
         for (index, host) in self.hosts.iter_mut().enumerate() {
             if let Some(config) = host.own_config.take() {
-                (host.route, host.config) = (route(&config.node.address), config);
+                (host.address_id, host.config) = (address_id(&config.node.address), config);
                 (host.next_directory, host.is_duplicate, host.is_name_stale) = (None, false, false);
                 host.process.dialled.clear();
                 context.restart(node_id(index), Duration::ZERO);

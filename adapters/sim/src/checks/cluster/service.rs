@@ -107,7 +107,8 @@ impl<M: Shape> Site<M> {
         let host = &self.hosts[node_index(node)];
         let knows = |other: &Host| {
             let contacts = other.directory.record.as_ref().map(|record| &record.identity.contacts);
-            other.route == host.route || contacts.is_some_and(|it| it.contains(&host.config.node.address))
+            other.address_id == host.address_id
+                || contacts.is_some_and(|it| it.contains(&host.config.node.address))
         };
         !host.has_moved || self.hosts.iter().filter(|other| other.is_in_use).all(knows)
     }

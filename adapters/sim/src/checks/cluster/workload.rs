@@ -611,7 +611,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
             host.config.rejoins = !self.acts.is_empty() && rng.below(4) == 0;
             if self.is_fixed {
-                host.route = id;
+                host.address_id = id;
             }
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
@@ -725,15 +725,16 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
     }
 
-    fn recipient(&self, from: NodeId, route: NodeId) -> Option<NodeId> {
+    fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
         let from = &self.hosts[node_index(from)];
-        let is_dialled = from.process.dialled.contains(&route) && !(from.is_duplicate && from.is_name_stale);
-        let is_there = |host: &Host| host.route == route && !host.is_name_stale && !host.is_free();
+        let is_dialled =
+            from.process.dialled.contains(&address_id) && !(from.is_duplicate && from.is_name_stale);
+        let is_there = |host: &Host| host.address_id == address_id && !host.is_name_stale && !host.is_free();
         self.hosts.iter().position(|host| is_dialled && is_there(host)).map(node_id)
     }
 
-    fn route(&self, node: NodeId) -> NodeId {
-        self.hosts[node_index(node)].route
+    fn address_id(&self, node: NodeId) -> NodeId {
+        self.hosts[node_index(node)].address_id
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &<Cluster<M> as Machine>::Message<'_>) -> Check {

@@ -18,7 +18,7 @@ use crate::workloads::cluster::{OneGroup, Site};
 use crate::world::driver::node_id;
 use crate::{BrokenInvariant, Check, Faults, World, ensure};
 use quorate::cluster::{
-    Cluster, Config, Event, Identity, IdentityFile, NodeInfo, Settings, Start, Stop, route,
+    Cluster, Config, Event, Identity, IdentityFile, NodeInfo, Settings, Start, Stop, address_id,
 };
 use quorate::{ClusterId, DurableMachine, Input, Instant, Machine, Output, StoredState, codec, replicated};
 use std::collections::{HashMap, HashSet};
@@ -255,7 +255,7 @@ impl<'a> Search<'a> {
         for (sequence, (from, greeting)) in (1..).zip(host.received.clone()) {
             let bytes = repeated(&self.greetings[greeting], sequence);
             let message = Node::decode_message(&bytes).expect("a machine has encoded it");
-            node.handle(now, Input::Message { from: route(&address(from)), message });
+            node.handle(now, Input::Message { from: address_id(&address(from)), message });
             self.drain(&mut node, &mut host);
         }
         let machine = fingerprint(&node, &["sequence"]);
@@ -275,7 +275,8 @@ impl<'a> Search<'a> {
                     node.handle(Instant::default(), Input::Saved(receipt));
                 }
                 Output::Send { to, message } => {
-                    let Some(to) = (0..self.bounds.nodes).find(|index| route(&address(*index)) == to) else {
+                    let Some(to) = (0..self.bounds.nodes).find(|index| address_id(&address(*index)) == to)
+                    else {
                         continue;
                     };
                     let mut bytes = Vec::new();
