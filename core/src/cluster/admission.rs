@@ -13,10 +13,13 @@ use crate::groups::{Member, MemberRole};
 use crate::rng::mix;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The number of its own addresses that a directory lists.
 const MAX_OWN_PLACES: usize = 32;
+/// A suspended node that a majority needs waits this long for its accuser, which may have later data.
+const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
 /// What the process at an address is to a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -189,48 +192,43 @@ impl Node {
         self.sessions = sessions.collect();
     }
 
-    /// Decides whether this node goes on in spite of its accusers. `members` is empty if the machine has no groups.
+    /// Notes a peer that accuses this node, and decides what follows. `members` is empty without groups.
     pub(super) fn update_standing(&mut self, members: &[Member], has_leader: bool) {
-        let agreeing = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
-        let agreeing = agreeing.filter(|(peer, _)| self.agrees_with(peer));
-        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
-        let running = running.map(|(peer, theirs)| (theirs.id, peer.address_id));
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let is_withdrawn = |&(id, address_id): &(NodeId, NodeId)| {
-            let is_emptied = self.peers.get(address_id).is_some_and(|peer| peer.as_joiner().is_some());
-            is_serving || is_emptied || agreeing.clone().any(|(_, theirs)| theirs.id == id)
-        };
+        let is_withdrawn = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
         // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
-        let earlier = self.record.accuser.filter(|accuser| !is_withdrawn(accuser));
-        let accuser = running.clone().next().or(earlier);
-        let accusers: BTreeSet<_> = running.clone().chain(accuser).map(|(id, _)| id).collect();
-        let has_quorum = |one: NodeId, counts: &dyn Fn(&Peer, &MemberGreeting) -> bool| {
-            let is_counted =
-                |id| agreeing.clone().any(|(peer, theirs)| theirs.id == id && counts(peer, theirs));
-            is_quorum(members, &accusers, |id| id == one || is_counted(id))
-        };
-        let standing = accuser.map_or(Standing::Undisputed, |(accuser, _)| {
-            // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
-            let outvotes = has_quorum(self.id(), &|peer, theirs| {
-                peer.is_live(self.now) && theirs.condition.standing != Standing::Undisputed
-            });
-            // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
-            let is_needed = has_leader
-                && has_quorum(self.id(), &|_, _| true)
-                && !has_quorum(accuser, &|_, theirs| theirs.contacts().any(|(id, _)| id == accuser));
-            if outvotes || is_needed { Standing::Disputed } else { Standing::Suspended }
-        });
-        // Fixed members get no new ID, so a node stops once no majority can agree with it.
-        let is_hopeless =
-            self.record.lineage.is_new() || !is_quorum(members, &accusers, |id| !accusers.contains(&id));
-        drop((agreeing, running));
-        self.condition.standing = standing;
-        if core::mem::replace(&mut self.record.accuser, accuser) != accuser {
+        let earlier = self.record.accuser.filter(|id| !is_withdrawn(*id));
+        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
+        let accusers: BTreeSet<_> = running.map(|(_, theirs)| theirs.id).chain(earlier).collect();
+        if core::mem::replace(&mut self.record.accuser, accusers.first().copied()) != self.record.accuser {
             self.save();
         }
-        if let Some((known_to, _)) = accuser.filter(|_| self.peers.is_fixed && is_hopeless) {
-            self.lose(Loss::Outdated { known_to });
+        let Some(accuser) = self.record.accuser else {
+            return (self.condition.standing, self.needed_for) = Default::default();
+        };
+        let has_quorum = |first: NodeId, counts: &dyn Fn(&MemberGreeting) -> bool| {
+            let is_counted = |id| self.supporters().any(|(_, theirs)| theirs.id == id && counts(theirs));
+            is_quorum(members, &accusers, |id| id == first || is_counted(id))
+        };
+        // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
+        let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
+        let is_needed = has_quorum(self.id(), &|_| true)
+            && !has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
+        self.needed_for = if is_needed { self.needed_for + self.elapsed } else { Duration::ZERO };
+        // Rule cluster.disputed.needed: A node goes on if its majority serves, or has waited long for the accuser.
+        let stays = is_needed && (has_leader || self.needed_for >= MAX_SUSPENSION);
+        self.condition.standing = if outvotes || stays { Standing::Disputed } else { Standing::Suspended };
+        // Fixed members get no new ID, so a node stops once no majority can agree with it.
+        let is_outvoted = !is_quorum(members, &accusers, |id| !accusers.contains(&id));
+        if self.peers.is_fixed && (is_outvoted || self.record.lineage.is_new()) {
+            self.lose(Loss::Outdated { known_to: accuser });
         }
+    }
+
+    /// The running peers that agree with this node. Fixed members are quiet while they run.
+    fn supporters(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+        let peers = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
+        peers.filter(|(peer, _)| self.agrees_with(peer) && (peer.is_live(self.now) || self.peers.is_fixed))
     }
 
     /// The claim for a member of this cluster. It vouches only for a peer that may get a session.

@@ -2,12 +2,12 @@
 
 use super::bootstrap::MIN_FOUNDERS;
 use super::message::{Answer, JoinRequest, MemberGreeting};
-use super::peers::{Peer, Peers};
+use super::peers::{LIVE_TIME, Peer, Peers};
 use super::settings::{Config, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
+use crate::Instant;
 use crate::rng::mix;
-use crate::{ClusterId, Instant};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -76,20 +76,20 @@ impl Joiner {
         if self.identity().is_some_and(|own| self.peers.has_failed(own, now, |is_unused| is_unused)) {
             return Some(self.peers.start_over());
         }
-        self.peers.want(now, self.contacts());
-        let (own, clusters) = (self.greeting(), self.clusters());
+        let advisers = self.advisers(now).into_iter();
+        let gossip = advisers.flat_map(|(peer, it)| it.contacts().map(|(_, at)| at).chain([&*peer.address]));
+        let addresses = self.known_addresses().map(String::as_str).chain(gossip).map(String::from).collect();
+        self.peers.want(now, addresses);
+        let own = self.greeting();
         if self.peers.last_met_at(&own) == now {
             self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
-        for (peer, member) in self.peers.members().filter(|(_, member)| member.condition.has_entries) {
-            if clusters.contains(&member.cluster) {
-                self.met = Some(Met::Cluster);
-            } else if own.may_join(member.cluster) {
-                self.met.get_or_insert_with(|| Met::Unlisted(peer.address.clone()));
-            }
-        }
-        let members = self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster));
-        let answer = members.filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let advisers = self.advisers(now);
+        let has_data = |(_, it): &(_, &MemberGreeting)| it.condition.has_entries && own.may_join(it.cluster);
+        let answer = advisers.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let caller = self.peers.members().find(has_data).map(|(peer, _)| Met::Unlisted(peer.address.clone()));
+        self.met =
+            if advisers.iter().any(has_data) { Some(Met::Cluster) } else { self.met.take().or(caller) };
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         answer
             .or_else(|| {
@@ -98,35 +98,37 @@ impl Joiner {
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
-    /// The clusters that have greeted, and that this node would join.
-    fn clusters(&self) -> BTreeSet<ClusterId> {
+    /// The members whose answers count: those at the known addresses and their peers, or else any that expects
+    /// this node.
+    fn advisers(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
         let own = self.greeting();
         // The data of one cluster are never given up for an ID of another.
-        let members = || self.peers.members().filter(|(_, member)| own.may_join(member.cluster));
-        let is_listed = |peer: &Peer| self.config.first_contacts().any(|address| *address == peer.address);
-        // Rule cluster.join.listed: If a cluster with entries answers at a listed address, no other one
-        // counts. That one may have had a member at the address of this node.
-        let takes_any = !members().any(|(peer, member)| is_listed(peer) && member.condition.has_entries);
+        let members = self.peers.members().filter(|(_, member)| own.may_join(member.cluster));
+        let listed = members.clone().filter(|(peer, _)| self.known_addresses().any(|at| *at == peer.address));
+        let is_listed = |peer: &Peer| {
+            let mut listed = listed.clone();
+            listed.any(|(other, it)| {
+                other.address == peer.address || it.contacts().any(|(_, at)| at == peer.address)
+            })
+        };
+        let has_waited = self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
+        // Rule cluster.join.listed: If a member with entries answers at a known address, no caller counts. That one
+        // may belong to another cluster that had this address, or be a copy.
+        let takes_any = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
         let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
-        let chosen = members().filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member));
-        chosen.map(|(_, member)| member.cluster).collect()
+        members.filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member)).collect()
     }
 
-    /// The addresses of the settings and of the unusable data, the members that have greeted, and their
-    /// contacts.
-    fn contacts(&self) -> Vec<String> {
-        let clusters = self.clusters();
-        let mut addresses: Vec<_> = self.config.first_contacts().cloned().collect();
-        addresses.extend(self.identity().into_iter().flat_map(|identity| identity.contacts.clone()));
-        for (peer, member) in self.peers.members().filter(|(_, member)| clusters.contains(&member.cluster)) {
-            addresses.extend(member.contacts().map(|(_, it)| it.into()).chain([peer.address.clone()]));
-        }
-        addresses
+    /// The addresses of other nodes in the settings, and in the unusable data.
+    fn known_addresses(&self) -> impl Iterator<Item = &String> {
+        let stored = self.identity().into_iter().flat_map(|identity| &identity.contacts);
+        self.config.first_contacts().chain(stored).filter(|address| **address != self.config.node.address)
     }
 
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let (own, clusters, mut problems) = (self.greeting(), self.clusters(), Vec::new());
+        let (own, mut problems) = (self.greeting(), Vec::new());
+        let clusters: BTreeSet<_> = self.advisers(now).iter().map(|(_, member)| member.cluster).collect();
         for peer in self.peers.iter() {
             let address = peer.address.clone();
             match (peer.as_member(), peer.as_joiner()) {

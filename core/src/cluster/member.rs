@@ -34,8 +34,8 @@ pub struct NodeRecord {
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
     pub(super) places: Places,
-    /// A peer that remembers an incarnation which this directory lacks: its ID and its address ID.
-    pub(super) accuser: Option<(NodeId, NodeId)>,
+    /// A peer that remembers an incarnation which this directory lacks.
+    pub(super) accuser: Option<NodeId>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
 }
@@ -55,6 +55,8 @@ pub(super) struct Node {
     ticked_at: Instant,
     /// For how long this node has been unable to commit in some group.
     stalled: Duration,
+    /// For how long it has had an accuser, and a majority that cannot do without this node.
+    pub(super) needed_for: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<Session>,
@@ -101,6 +103,7 @@ impl Member {
             elapsed: Duration::ZERO,
             ticked_at: now,
             stalled: Duration::ZERO,
+            needed_for: Duration::ZERO,
             record,
             peers,
             sessions: Vec::new(),
@@ -224,7 +227,7 @@ impl Member {
         let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
-        if let (Standing::Suspended, Some((known_to, _))) = (node.condition.standing, node.record.accuser) {
+        if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
             let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
             problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });
         }

@@ -131,3 +131,29 @@ fn old_copy_of_the_only_voter_stops_serving_when_it_meets_a_later_one() {
     hosts.run(5);
     assert_eq!(hosts.add(1, 1), None);
 }
+
+#[test]
+fn suspension_ends_if_a_majority_has_waited_long_for_the_accuser() {
+    let (mut hosts, later) = originals_and_a_later_copy();
+    hosts.swap_disk(3, later);
+    hosts.restart(1);
+    hosts.run(2);
+    hosts.kill(3);
+    hosts.restart(2);
+    hosts.run(20);
+    assert_eq!(hosts.add(2, 0), None);
+    hosts.run(7);
+    assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
+}
+
+#[test]
+fn emptied_node_follows_its_list_and_not_the_copies_that_call_it() {
+    let mut hosts = Hosts::three();
+    drill(&mut hosts, &THREE, |_| {});
+    (4..=6).for_each(|host| hosts.start(host, joining(host, 3, Role::Voter, None)));
+    hosts.kill(2);
+    hosts.swap_disk(3, Disk::default());
+    hosts.run(10);
+    hosts.restart(2);
+    hosts.settle(1, &[1, 2, 4]);
+}
