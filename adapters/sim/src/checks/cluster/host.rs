@@ -85,7 +85,7 @@ pub(super) struct Process {
     pub(super) dialled: BTreeSet<NodeId>,
     /// The writes that are not durable, with the content of those about the node.
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
-    pub(super) started_at: Instant,
+    pub(super) started_at: Option<Instant>,
     pub(super) is_member: bool,
     /// The time since which its first group has had no leader.
     pub(super) leaderless_since: Option<Instant>,

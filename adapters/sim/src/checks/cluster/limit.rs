@@ -20,6 +20,8 @@ pub(super) struct Limit {
     pub(super) has_unnoticed_copy: bool,
     /// A copy was put back that has run at the addresses of the originals. These may take themselves for old copies.
     pub(super) has_ambiguous_copy: bool,
+    /// A node has joined since, so the accused may be no majority, and wait.
+    pub(super) has_unaccused: bool,
 }
 
 impl Limit {

@@ -100,8 +100,7 @@ impl<M: Shape> Site<M> {
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =
                 machine.status().problems.iter().any(|it| matches!(it, Problem::OtherHistory { .. }));
-            if host.directory.is_foreign || is_forked && host.has_moved && host.directory.witnesses.is_some()
-            {
+            if is_forked && host.has_moved && host.directory.witnesses.is_some() {
                 host.next_directory = Some(Default::default());
                 context.restart(node, Duration::ZERO);
             }

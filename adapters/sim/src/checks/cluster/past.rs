@@ -149,6 +149,9 @@ impl<M: Shape> Site<M> {
             self.host(node).mishap = Some(Mishap::DrilledCopy);
             return context.restart(node, Duration::ZERO);
         }
+        if self.hosts.iter().any(|host| host.is_in_use && !host.process.is_member) {
+            return;
+        }
         for (original, directory, disk) in std::mem::take(&mut self.drill.copies) {
             let config = Config { seeds: self.addresses(), ..self.copy_config(original) };
             if self.start_visitor(config, directory, disk, context).is_some() {
@@ -225,7 +228,19 @@ impl<M: Shape> Site<M> {
         Some(node)
     }
 
-    /// Switches off all visitors, and forgets the drill.
+    /// Switches off the copies before an empty node, whose listed peers are silent, follows one that calls it.
+    pub(super) fn protect_joiners(&mut self, now: Instant, context: &mut Context<M>) {
+        let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
+        let has_waited = |host: &Host| {
+            let waited = host.process.started_at.map(|at| now.since(at));
+            host.is_in_use && !host.process.is_member && waited > Some(Duration::from_secs(1))
+        };
+        if self.hosts.iter().any(is_copy) && self.hosts.iter().any(has_waited) {
+            self.dismiss_visitors(context);
+        }
+    }
+
+    /// Switches off all visitors, empties the copies that are in the place of an original, and forgets the drill.
     pub(super) fn dismiss_visitors(&mut self, context: &mut Context<M>) {
         self.drill = Drill::default();
         for (index, host) in self.hosts.iter_mut().enumerate() {
@@ -233,6 +248,9 @@ impl<M: Shape> Site<M> {
                 (host.address_id, host.config) = (address_id(&config.node.address), config);
                 (host.next_directory, host.is_duplicate, host.is_name_stale) = (None, false, false);
                 host.process.dialled.clear();
+                context.restart(node_id(index), Duration::ZERO);
+            } else if host.directory.is_foreign && host.is_in_use {
+                host.next_directory = Some(Default::default());
                 context.restart(node_id(index), Duration::ZERO);
             }
         }

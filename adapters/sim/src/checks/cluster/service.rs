@@ -54,7 +54,8 @@ impl<M: Shape> Site<M> {
                 // The accused go on once they all hear the claim.
                 quorums.push(used.clone());
             }
-            let is_promised = !self.limit.is_exceeded && (!self.is_fixed || self.have_all_met);
+            let is_promised =
+                !self.limit.is_exceeded && !self.limit.has_unaccused && (!self.is_fixed || self.have_all_met);
             let service = &mut self.services[group];
             if service.quorums != quorums || quorums.is_empty() || !is_promised {
                 service.quorums = quorums;

@@ -402,7 +402,7 @@ impl<M: Shape> Site<M> {
                     |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
                 status.version == LATEST_VERSION
                     && !host.has_run_latest
-                    && host.directory.is_intact()
+                    && host.directory.cluster() == status.member.map(|(cluster, _)| cluster)
                     && host.directory.id().is_some_and(is_member)
             };
             let old = self.hosts.iter().find(is_old);
@@ -517,6 +517,7 @@ impl<M: Shape> Site<M> {
     fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
         // A new node cannot tell a copy from an original that it has never met.
         self.dismiss_visitors(context);
+        self.limit.has_unaccused |= self.limit.has_ambiguous_copy;
         if self.cluster.is_none() && self.healed_at.is_none() {
             self.disturb_bootstrap(context);
         }
@@ -648,6 +649,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<M>) -> Check {
         if timer == PROBE_TIMER {
             context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
+            self.protect_joiners(now, context);
             return self.check_service(now, context);
         }
         if self.healed_at.is_some() {
@@ -700,7 +702,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
 
     fn on_restored(&mut self, at: At, machine: &Cluster<M>) -> Check {
         let Host { process, directory, .. } = self.host(at.node);
-        (process.started_at, process.is_member) = (at.now, machine.machine().is_some());
+        (process.started_at, process.is_member) = (Some(at.now), machine.machine().is_some());
         ensure(!process.is_member || !directory.is_given_up, "a known loss outlasts a restart", || {
             format!("host {} starts as {:?}", at.node, machine.status().member)
         })
