@@ -4,31 +4,28 @@
 //! are members of its Raft groups. [`Lineage`], the part that detects lost data, also works alone and needs no
 //! allocator. `docs/protocols/cluster.md` has the invariants, and what cannot be known.
 //!
-//! **Guarantees.** A cluster begins by an explicit act, or when three or more listed nodes all meet empty. An ID
-//! is given to one data directory, once. A node that has lost data stops voting as soon as it meets a peer that
-//! remembers them, and returns under a new ID. Nodes of different clusters exchange only greetings, and report
-//! each other. No guarantee depends on a timer.
+//! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit act,
+//! or when three or more nodes with the same list all meet empty. An ID is given to one data directory, once. No
+//! node handles the messages of a peer that has lost data which it remembers. A node gives up its data only for a
+//! new ID that a majority has committed.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
 //! ```text
-//!              all listed nodes meet empty, or an explicit act
-//!          +------------------------------------------------------+
-//!          |                                                      v
-//!         Joiner ---------------> Joining ---------------------> Active ---------> Leaving ----> Removed
-//!        |   ^     invitation        |     has all snapshots      |     replaced            no group |
-//!        |   |                       |                            |     or removed          has it   |
-//!        |   +-----------------------+----------------------------+----------------------------------+
-//!        v                 its data are lost or damaged, or it learns of its removal
-//!     refused
+//!            all listed nodes meet empty, or an explicit act
+//!        +------------------------------------------------------+
+//!        |                                                      v
+//!      joiner ----------------> Joining ---------------------> Active ---------> Leaving ----> Removed
+//!        |       invitation        |      has all snapshots            replaced         no group
+//!        v                         +--- silent for 20 s ------------>  or removed       has it
+//!     rejected
 //! ```
 //!
-//! **How it works.** Nodes send each other *greetings*, which say what a node is and what it wants. A greeting
-//! counts only if it answers one of the receiver's, so it is recent and its address works. The *table* lists the
-//! nodes. It is the state of a Raft group of its own, beside those of the application. The leader of that group
-//! compares the table with the latest greetings, and proposes one correction at a time. Each node steers the groups
-//! that it leads towards the table. So no step is remembered anywhere but in the table, and any node can go on
-//! where another one stopped.
+//! **How it works.** Nodes send each other *greetings*, which say what a node is and what it wants. From these, a
+//! member derives its relation to each peer. The *table* lists the nodes. It is the state of a Raft group of its
+//! own, beside those of the application. The leader of that group compares the table with the latest greetings,
+//! and proposes one correction at a time. Each node steers the groups that it leads towards the table. So no step
+//! is remembered anywhere but in the table, and any node can go on where another one stopped.
 //!
 //! **Not included:** authentication, which is the transport's task.
 
