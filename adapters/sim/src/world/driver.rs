@@ -40,7 +40,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 .trace
                 .note(node, || Happening::Drop { frame: frame.number, reason: reason.into() });
         }
-        self.environment.network.recycle_frame(index, frame);
+        // A batch often has an old message beside a new one, such as a command behind the last vote.
+        let Environment { faults, network, queue, rng, is_healed, .. } = &mut self.environment;
+        if faults.max_batch_micros > 0 && !*is_healed && frame.is_urgent && rng.below(8) == 0 {
+            network.repeat(rng.below(self.nodes.len() as u64) as usize, node, queue);
+        }
+        network.recycle_frame(index, frame);
         if outcome? { self.after_input(node) } else { Ok(()) }
     }
 
@@ -401,6 +406,9 @@ impl Environment {
         }
         if self.network.drop_if_too_large(index, self.queue.now_micros()) {
             return (Fate::Lost, None);
+        }
+        if self.faults.max_batch_micros > 0 && fate == Fate::Delivered {
+            self.network.remember(index, self.queue.now_micros());
         }
         self.network.dispatch(index, fate, &mut self.queue, &mut self.rng, &mut self.coverage);
         (fate, None)

@@ -235,14 +235,17 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         Ok(())
     }
 
-    /// Slows all disks down for up to six seconds. The idle time after that is as long as the fault's span.
+    /// Slows all disks down. The clients write for up to four seconds more, and are idle until `span_micros` after
+    /// the end.
     fn slow_down_disks(&mut self, span_micros: u64) {
         let Environment { rng, queue, slow_disks, faults_end_micros, .. } = &mut self.environment;
-        let until_micros = (queue.now_micros() + span_micros.min(6_000_000)).min(*faults_end_micros);
-        let extra_micros = 100_000 + rng.below(span_micros.min(6_000_000) / 3);
-        if slow_disks.until_micros + slow_disks.extra_micros <= queue.now_micros() {
+        let (now, busy_micros) = (queue.now_micros(), span_micros.min(4_000_000));
+        let extra_micros = 100_000 + rng.below(busy_micros / 3);
+        // The last writes of the clients are slow too.
+        let until_micros = (now + busy_micros + 6 * extra_micros).min(*faults_end_micros);
+        if slow_disks.until_micros + slow_disks.extra_micros <= now {
             *slow_disks = SlowDisks { until_micros, extra_micros };
-            self.idle(until_micros.saturating_sub(extra_micros), until_micros + span_micros);
+            self.idle(now + busy_micros, until_micros + span_micros);
         }
     }
 

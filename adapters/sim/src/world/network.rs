@@ -14,6 +14,9 @@ const MAX_INTACT_LOSS: PartsPerMillion = 1_000;
 /// Nor is one that holds fewer frames than this.
 const MIN_INTACT_FRAMES: u32 = 1_000;
 
+/// A late duplicate is at most about this late.
+const MAX_LATENESS_MICROS: u64 = 4_000_000;
+
 /// A frame in flight. Its buffer is reused after the arrival.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkFrame {
@@ -43,6 +46,8 @@ struct NetworkLink {
     /// Until this time, each frame takes this much longer.
     detour: (u64, u64),
     size_limit: SizeLimit,
+    /// The last frame that was not urgent, if the link makes late duplicates: its time, number and bytes.
+    last_ordinary: (u64, u32, Vec<u8>),
 }
 
 /// The loss of large messages that are not urgent, as on a path with a wrong MTU.
@@ -112,6 +117,7 @@ impl Network {
             idle_at_micros: 0,
             detour: (0, 0),
             size_limit: SizeLimit::default(),
+            last_ordinary: (0, 0, Vec::new()),
         });
         Self {
             nodes,
@@ -186,6 +192,32 @@ impl Network {
         is_selected
     }
 
+    /// Keeps an encoded frame for [`repeat`](Self::repeat).
+    pub(crate) fn remember(&mut self, index: u32, now_micros: u64) {
+        let frame = &self.frames[index as usize];
+        let NetworkLink { faults, last_ordinary: (at, number, bytes), .. } =
+            &mut self.links[usize::from(frame.link)];
+        if faults.duplicate_late > 0 && !frame.is_urgent {
+            (*at, *number) = (now_micros, frame.number);
+            bytes.clone_from(&frame.bytes);
+        }
+    }
+
+    /// Delivers a late duplicate of the frame that a link has remembered, right behind the present input.
+    pub(crate) fn repeat(&mut self, from: usize, to: usize, queue: &mut EventQueue) {
+        let link = self.link(from, to);
+        let (at, number, bytes) = &self.links[link].last_ordinary;
+        if bytes.is_empty() || at + MAX_LATENESS_MICROS < queue.now_micros() {
+            return;
+        }
+        let (number, bytes) = (*number, bytes.clone());
+        let index = self.allocate_frame(from, to);
+        let frame = self.frame(index);
+        (frame.number, frame.bytes, frame.is_urgent) = (number, bytes, false);
+        self.links[link].in_flight += 1;
+        queue.schedule_after(1, SimEvent::Arrival { frame: index });
+    }
+
     /// Loses the large messages of a node.
     pub(crate) fn limit_size(&mut self, from: usize, max_bytes: usize, until_micros: u64) {
         for link in self.links.iter_mut().skip(from * self.nodes).take(self.nodes) {
@@ -246,7 +278,7 @@ impl Network {
             }
             Fate::DuplicatedLate => {
                 let copy = self.copy(index);
-                let later = 100_000 + rng.below(4_000_000);
+                let later = 100_000 + rng.below(MAX_LATENESS_MICROS);
                 self.schedule(copy, later, queue, rng, coverage);
             }
             Fate::Damaged => self.damage(index, rng, coverage),
