@@ -386,13 +386,14 @@ fn snapshot_crosses_a_slow_link_once() {
             cluster.request(leader, 0, replicated::Request::OpenSession { client_id });
             cluster.run_for(SECOND / 20);
         }
-        let before = cluster.workload().sent_bytes;
+        let (before, restarted_at) = (cluster.workload().sent_bytes, cluster.now());
         cluster.restart(follower);
         cluster
-            .run_until(10 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 500_000);
+            .run_until(60 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 500_000);
         let sent_bytes = cluster.workload().sent_bytes - before;
         // The simulated disk damages a chunk now and then, and the snapshot is then sent again.
         let transfers = 1 + cluster.machine(follower).counters().damaged_snapshots as usize;
+        assert!(cluster.now().since(restarted_at) <= 10 * SECOND * transfers as u32, "{condition:?}");
         assert!(sent_bytes < transfers * 600_000, "{condition:?}: {sent_bytes} bytes");
     }
 }

@@ -392,6 +392,10 @@ impl Workload<Machine> for Operators {
             let voters = self.nodes.iter().copied().filter(|node| members.has_voter(*node));
             self.timing.on_voters(at.now, is_stable.then(|| voters.collect()));
         }
+        // A follower may hold a change that its leader has reversed in a later entry.
+        if Configuration::of_members(machine.members()).is_joint() {
+            self.timing.on_voters(at.now, None);
+        }
         self.timing.on_writes(at.now, machine.application().total);
         self.timing.after_step(at, Observation::of(machine))?;
         if status.role != Role::Leader {
