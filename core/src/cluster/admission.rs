@@ -6,7 +6,7 @@
 use super::lineage::{Claim, Finding};
 use super::member::Node;
 use super::message::MemberGreeting;
-use super::peers::{Peer, address_id};
+use super::peers::{LIVE_TIME, Peer, address_id};
 use super::status::Loss;
 use crate::NodeId;
 use crate::groups::{Member, MemberRole};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of its own addresses that a directory lists.
 const MAX_OWN_PLACES: usize = 32;
-/// A suspended node that a majority needs waits this long for its accuser, which may have later data.
+/// A suspended node with a supporter waits this long for its accuser, which may have later data.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
 /// What the process at an address is to a member.
@@ -132,10 +132,13 @@ impl Node {
         let is_forked = theirs.places.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.places);
         // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
         let is_forked = is_forked || others.clone().any(conflicts);
-        let mut addresses =
-            self.addresses_of(id, others.copied()).chain(self.info_of(id).map(|it| &*it.address));
+        // The original may have stopped together with this peer, whose last greeting is then hardly later.
+        let is_original = |(other, it): (&Peer, &MemberGreeting)| {
+            it.id == id && self.has_session(other) && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
+        };
+        let is_heard = self.addresses_of(id, others.copied()).any(|address| address != peer.info().address);
         // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
-        let is_duplicate = !self.has_session(peer) && addresses.any(|at| at != peer.info().address);
+        let is_duplicate = !self.has_session(peer) && (is_heard || self.peers.members().any(is_original));
         if is_forked {
             Relation::Forked
         } else if is_duplicate {
@@ -204,7 +207,7 @@ impl Node {
             self.save();
         }
         let Some(accuser) = self.record.accuser else {
-            return (self.condition.standing, self.needed_for) = Default::default();
+            return (self.condition.standing, self.accused_for) = Default::default();
         };
         let has_quorum = |first: NodeId, counts: &dyn Fn(&MemberGreeting) -> bool| {
             let is_counted = |id| self.supporters().any(|(_, theirs)| theirs.id == id && counts(theirs));
@@ -212,12 +215,16 @@ impl Node {
         };
         // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
         let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
-        let is_needed = has_quorum(self.id(), &|_| true)
-            && !has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
-        self.needed_for = if is_needed { self.needed_for + self.elapsed } else { Duration::ZERO };
-        // Rule cluster.disputed.needed: A node goes on if its majority serves, or has waited long for the accuser.
-        let stays = is_needed && (has_leader || self.needed_for >= MAX_SUSPENSION);
-        self.condition.standing = if outvotes || stays { Standing::Disputed } else { Standing::Suspended };
+        let is_dispensable = has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
+        // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
+        let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
+        // It cannot tell whether its supporters are a majority, because it may not know the latest voters.
+        let is_waiting = !is_dispensable && self.supporters().next().is_some();
+        self.accused_for = if is_waiting { self.accused_for + self.elapsed } else { Duration::ZERO };
+        // Rule cluster.disputed.waited: It does not wait for ever for its accuser to form a majority.
+        let has_waited = self.accused_for >= MAX_SUSPENSION;
+        self.condition.standing =
+            if outvotes || is_needed || has_waited { Standing::Disputed } else { Standing::Suspended };
         // Fixed members get no new ID, so a node stops once no majority can agree with it.
         let is_outvoted = !is_quorum(members, &accusers, |id| !accusers.contains(&id));
         if self.peers.is_fixed && (is_outvoted || self.record.lineage.is_new()) {

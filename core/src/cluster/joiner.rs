@@ -103,7 +103,7 @@ impl Joiner {
     fn advisers(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
         let own = self.greeting();
         // The data of one cluster are never given up for an ID of another.
-        let members = self.peers.members().filter(|(_, member)| own.may_join(member.cluster));
+        let members = self.peers.members().filter(|(peer, it)| peer.is_live(now) && own.may_join(it.cluster));
         let listed = members.clone().filter(|(peer, _)| self.known_addresses().any(|at| *at == peer.address));
         let is_listed = |peer: &Peer| {
             let mut listed = listed.clone();

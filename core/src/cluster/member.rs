@@ -55,8 +55,8 @@ pub(super) struct Node {
     ticked_at: Instant,
     /// For how long this node has been unable to commit in some group.
     stalled: Duration,
-    /// For how long it has had an accuser, and a majority that cannot do without this node.
-    pub(super) needed_for: Duration,
+    /// For how long it has had a supporter, and an accuser without a majority.
+    pub(super) accused_for: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<Session>,
@@ -103,7 +103,7 @@ impl Member {
             elapsed: Duration::ZERO,
             ticked_at: now,
             stalled: Duration::ZERO,
-            needed_for: Duration::ZERO,
+            accused_for: Duration::ZERO,
             record,
             peers,
             sessions: Vec::new(),

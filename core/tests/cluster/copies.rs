@@ -157,3 +157,18 @@ fn emptied_node_follows_its_list_and_not_the_copies_that_call_it() {
     hosts.restart(2);
     hosts.settle(1, &[1, 2, 4]);
 }
+
+#[test]
+fn duplicate_that_stops_just_after_its_original_does_not_take_its_place() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.host(4).disk = hosts.host(3).disk.clone();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.run(1);
+    hosts.kill(3);
+    hosts.run(1);
+    hosts.kill(4);
+    hosts.run(3);
+    hosts.restart(3);
+    assert_eq!(hosts.add(3, 1), Some(1));
+}
