@@ -20,8 +20,6 @@ pub(super) struct Limit {
     pub(super) has_unnoticed_copy: bool,
     /// A copy was put back that has run at the addresses of the originals. These may take themselves for old copies.
     pub(super) has_ambiguous_copy: bool,
-    /// A node has joined since, so the accused may be no majority, and wait.
-    pub(super) has_unaccused: bool,
 }
 
 impl Limit {
@@ -48,8 +46,8 @@ impl Limit {
         is_allowed
     }
 
-    /// Notes the loss of a directory that no cluster can need yet.
-    pub(super) fn lose_early(&mut self, id: NodeId) {
+    /// Notes the loss of an ID's data that the operator has not caused, or that no cluster can need yet.
+    pub(super) fn lose(&mut self, id: NodeId) {
         self.lost.insert(id);
     }
 

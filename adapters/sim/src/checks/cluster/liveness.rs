@@ -117,6 +117,13 @@ impl<M: Shape> Site<M> {
                 }
                 context.restart(node, Duration::ZERO);
             }
+            // A removed node that has moved is not dialled, and all peers that it knows may have moved too.
+            let host = &mut self.hosts[node_index(node)];
+            if host.has_moved && !knows_all && host.directory.id().is_some_and(|id| self.limit.is_removed(id))
+            {
+                host.config.seeds.clone_from(&addresses);
+                context.restart(node, Duration::ZERO);
+            }
             for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())
             {
                 let has_host = self.hosts.iter().any(|host| host.directory.id() == Some(row.id));

@@ -117,6 +117,10 @@ impl<M: Shape> Site<M> {
             Act::Mishap(mishap) => {
                 host.mishap = Some(mishap);
                 context.restart(node, down);
+                if matches!(mishap, Mishap::MountToggled | Mishap::OldCopy) {
+                    // The directory may have an ID that the copies have never met.
+                    self.dismiss_visitors(context);
+                }
             }
             Act::PowerCut => {
                 (0..self.hosts.len()).for_each(|index| context.restart(node_id(index), down));
@@ -305,7 +309,7 @@ impl<M: Shape> Site<M> {
                 nodes.iter().find(|(_, address)| **address == host.config.node.address).map(|(id, _)| *id);
             let start = id.map(|id| Start::Listed { id, nodes: nodes.clone() });
             // Its nonce may be void.
-            id.filter(|_| host.directory.id().is_none()).into_iter().for_each(|id| self.limit.lose_early(id));
+            id.filter(|_| host.directory.id().is_none()).into_iter().for_each(|id| self.limit.lose(id));
             if start.as_ref() != Some(&host.config.start) {
                 (host.is_in_use, host.config.start) = (start.is_some(), start.unwrap_or(Start::Wait));
                 context.restart(node_id(index), Duration::ZERO);
@@ -461,7 +465,7 @@ impl<M: Shape> Site<M> {
         let is_early =
             self.cluster.is_none() && !self.is_fixed && 2 * self.most_members <= self.used_hosts().len();
         let id = self.host(node).claimed_id().filter(|_| is_early && is_plain);
-        id.map(|id| self.limit.lose_early(id)).is_some()
+        id.map(|id| self.limit.lose(id)).is_some()
     }
 
     /// Returns true if the directory of a host may be lost, and notes that it is.
@@ -477,7 +481,10 @@ impl<M: Shape> Site<M> {
     /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then,
     /// because listed nodes that are all empty cannot know of their cluster.
     fn exceed_limit(&mut self, node: NodeId) -> bool {
-        let is_possible = |keeper| keeper != node && self.hosts[node_index(keeper)].directory.has_data;
+        let is_possible = |keeper| {
+            let directory = &self.hosts[node_index(keeper)].directory;
+            keeper != node && directory.has_data && !directory.is_foreign
+        };
         let exceeds = self.cluster.is_some() && self.keeper.is_some_and(is_possible);
         self.limit.is_exceeded |= exceeds;
         exceeds

@@ -54,8 +54,11 @@ impl<M: Shape> Site<M> {
                 // The accused go on once they all hear the claim.
                 quorums.push(used.clone());
             }
+            // Those that have heard it may be no majority, and wait for long.
+            let is_accuser_gone =
+                self.limit.has_ambiguous_copy && self.hosts.iter().all(|host| !host.directory.is_foreign);
             let is_promised =
-                !self.limit.is_exceeded && !self.limit.has_unaccused && (!self.is_fixed || self.have_all_met);
+                !self.limit.is_exceeded && !is_accuser_gone && (!self.is_fixed || self.have_all_met);
             let service = &mut self.services[group];
             if service.quorums != quorums || quorums.is_empty() || !is_promised {
                 service.quorums = quorums;

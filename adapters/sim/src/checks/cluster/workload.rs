@@ -490,15 +490,19 @@ impl<M: Shape> Site<M> {
         let (directory, rejoins) = (&host.directory, host.config.rejoins);
         let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
         let removal = old.and_then(|id| self.roster.removed.get(&id));
+        let is_removed = removal.is_some();
         let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
-        self.ensure_unambiguous(
-            old.is_none() || removal.is_some(),
-            "a healthy member keeps its data",
-            || format!("host {} gives up {old:?} for {file:?}", at.node),
-        )?;
+        self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
+            format!("host {} gives up {old:?} for {file:?}", at.node)
+        })?;
         self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
             format!("host {} returns with {file:?}", at.node)
         })?;
+        let has_data = self.host(at.node).directory.id().is_some();
+        self.host(at.node).has_had_mishap |= has_data;
+        if let Some(id) = old.filter(|_| !is_removed) {
+            self.limit.lose(id);
+        }
         match &file {
             IdentityFile::Member(identity) => {
                 is_dismissed.then(|| self.hit(Path::Rejoined));
@@ -506,7 +510,7 @@ impl<M: Shape> Site<M> {
             }
             IdentityFile::Empty { .. } => {
                 if let Some(id) = self.host(at.node).directory.id() {
-                    self.limit.lose_early(id);
+                    self.limit.lose(id);
                     self.hit(Path::StartedOver);
                 }
                 Ok(())
@@ -517,7 +521,6 @@ impl<M: Shape> Site<M> {
     fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
         // A new node cannot tell a copy from an original that it has never met.
         self.dismiss_visitors(context);
-        self.limit.has_unaccused |= self.limit.has_ambiguous_copy;
         if self.cluster.is_none() && self.healed_at.is_none() {
             self.disturb_bootstrap(context);
         }
@@ -537,7 +540,7 @@ impl<M: Shape> Site<M> {
         let record = self.hosts[node_index(node)].directory.record.as_ref();
         for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
             if self.host_of(id).is_none() && !self.is_fixed {
-                self.limit.lose_early(id);
+                self.limit.lose(id);
             }
         }
     }
