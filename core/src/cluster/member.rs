@@ -237,9 +237,10 @@ impl Member {
                 Relation::Outsider => Some(Problem::OtherCluster { address, cluster }),
                 Relation::Accuser if node.condition.standing == Standing::Suspended => None,
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
+                Relation::TooNew => Some(Problem::TooOld { address, version: theirs.version }),
                 Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
-                Relation::Duplicate | Relation::TooOld | Relation::TooNew => None,
+                Relation::Duplicate | Relation::TooOld => None,
             });
         }
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));

@@ -134,6 +134,13 @@ pub enum Problem {
         /// Its address.
         address: String,
     },
+    /// A node of this cluster uses a version that this node cannot run. It is not admitted.
+    TooOld {
+        /// Its address.
+        address: String,
+        /// Its version.
+        version: u8,
+    },
     /// This node has not been able to commit for two seconds.
     Stalled {
         /// The first group in which it cannot.
@@ -192,6 +199,9 @@ impl fmt::Display for Problem {
                 "the node at {address} has another history, because copies of data directories have run: stop the \
                  nodes whose data should not count, and empty their directories or keep them off this network"
             ),
+            Self::TooOld { address, version } => {
+                write!(f, "the node at {address} uses version {version}, which this node cannot run: upgrade this node")
+            }
             Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(

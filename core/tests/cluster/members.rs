@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Fact, Identity, IdentityFile, Proposal, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
@@ -191,6 +191,7 @@ fn version_that_one_peer_claims_stops_nobody() {
     hosts.start(9, release(joining(9, 1, Role::Voter, None), 200));
     hosts.run(5);
     assert_eq!([1, 2, 3].map(|host| hosts.node(host).status().version), [1; 3]);
+    assert_eq!(hosts.problems(1), [Problem::TooOld { address: address(9), version: 200 }]);
     assert_eq!(hosts.add(1, 1), Some(1));
 }
 

@@ -8,6 +8,7 @@ pub(crate) fn log_problem(problem: &Problem) {
         Problem::AwaitsId(_) | Problem::LostData(_) => warn!(code = "Q401", "{problem}"),
         Problem::Diverged(_) | Problem::Differs { .. } => error!(code = "Q402", "{problem}"),
         Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
+        Problem::TooOld { .. } => error!(code = "Q409", "{problem}"),
         Problem::Stalled { .. } => warn!(code = "Q101", "{problem}"),
         Problem::AwaitsNodes(_)
         | Problem::NoCluster

@@ -151,8 +151,8 @@ fn format_status(
             Problem::Diverged(node) => diverged.push(number(node)),
             Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
             Problem::OtherHistory { address } => histories.push(Value::text(address)),
-            // The groups say that without a delay.
-            Problem::Stalled { .. } => {}
+            // The groups say without a delay that writes fail.
+            Problem::Stalled { .. } | Problem::TooOld { .. } => {}
             Problem::AwaitsId(_) => lost.extend(cluster.member.iter().map(|(_, id)| number(id))),
             // A node with these has no ID, and reports them when it is asked for the members.
             Problem::AwaitsNodes(_)
