@@ -15,6 +15,7 @@ mod liveness;
 mod operator;
 mod past;
 mod service;
+mod trial;
 mod workload;
 
 pub(crate) use application::vary_snapshots;

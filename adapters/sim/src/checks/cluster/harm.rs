@@ -25,11 +25,17 @@ pub(super) struct Roster {
     pub(super) demoted: BTreeSet<NodeId>,
     /// IDs that a table has shown as voters with all data.
     voters: BTreeSet<NodeId>,
+    /// The role with which a table has first shown each ID.
+    pub(super) first_roles: BTreeMap<NodeId, Role>,
     /// The IDs that each one was to replace.
     replaces: BTreeMap<NodeId, BTreeSet<NodeId>>,
     pub(super) removed: BTreeMap<NodeId, Removal>,
     /// Voters that a table has shown as gone from all groups, or has forgotten.
     gone: BTreeSet<NodeId>,
+    /// IDs that a table has shown without their data.
+    joining: BTreeSet<NodeId>,
+    /// IDs whose replicas have each been a member of its group.
+    ready: BTreeSet<NodeId>,
     /// The latest entry at each index of the table's log.
     entries: BTreeMap<Index, (Term, Vec<Threat>)>,
     /// The latest members that a replica has applied, for each group.
@@ -139,8 +145,16 @@ impl<M: Shape> Site<M> {
     /// Checks each removal that a table shows for the first time, and each node that it shows as gone.
     pub(super) fn check_table(&mut self, status: &Status) -> Check {
         for row in status.nodes.iter().map(|node| &node.row) {
+            let is_new = row.joining.is_none() && self.roster.joining.remove(&row.id);
+            self.ensure_within_limit(
+                !is_new || self.roster.ready.contains(&row.id),
+                "a node gets its role only with all data",
+                || format!("{} has not loaded all groups", row.id),
+            )?;
             let roster = &mut self.roster;
+            roster.joining.extend(row.joining.map(|_| row.id));
             roster.voters.extend((row.role == Role::Voter && row.joining.is_none()).then_some(row.id));
+            roster.first_roles.entry(row.id).or_insert(row.role);
             roster.replaces.entry(row.id).or_default().extend(&row.replaces);
             let Some(removal) = row.removal.filter(|_| !roster.removed.contains_key(&row.id)) else {
                 continue;
@@ -164,6 +178,14 @@ impl<M: Shape> Site<M> {
         };
         self.roster.gone.extend(self.roster.voters.iter().filter(|id| is_gone(**id)));
         Ok(())
+    }
+
+    /// Notes a node that has the data of all groups.
+    pub(super) fn note_readiness(&mut self, id: NodeId, machine: &M) {
+        let is_member = |members: &[Member]| members.iter().any(|it| it.id == id && it.role.is_member());
+        self.roster
+            .ready
+            .extend(machine.replicas().all(|replica| is_member(replica.members())).then_some(id));
     }
 
     /// Checks the members of the replicas on a host.

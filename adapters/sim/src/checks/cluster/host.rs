@@ -87,6 +87,8 @@ pub(super) struct Process {
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
     pub(super) started_at: Option<Instant>,
     pub(super) is_member: bool,
+    /// It has followed a leader of the table.
+    pub(super) has_had_leader: bool,
     /// The time since which its first group has had no leader.
     pub(super) leaderless_since: Option<Instant>,
     pub(super) is_incarnation_durable: bool,

@@ -78,6 +78,19 @@ impl<M: Shape> Site<M> {
             {
                 return Some(format!("host {node} is not a {role:?} in all groups"));
             }
+            let voters = rows.iter().filter(|node| node.row.role == Role::Voter);
+            let best = voters.clone().map(|node| node.row.leadership).max();
+            let is_wanted = |leader| {
+                voters.clone().any(|node| Some(node.row.id) == leader && Some(node.row.leadership) == best)
+            };
+            if !machine
+                .machine()
+                .into_iter()
+                .flat_map(M::replicas)
+                .all(|replica| is_wanted(replica.status().leader))
+            {
+                return Some(format!("host {node} does not follow a leader that is wanted most"));
+            }
             // A wrong digest that no majority has outvoted stays in the status.
             if status.problems.iter().any(|problem| !matches!(problem, Problem::Differs { .. })) {
                 return Some(format!("host {node} has a problem"));
@@ -97,13 +110,19 @@ impl<M: Shape> Site<M> {
         for &(node, machine) in machines {
             let has_begun = self.cluster.is_some();
             let host = self.host(node);
+            for problem in &machine.status().problems {
+                if let Problem::TooOld { version, .. } = *problem {
+                    host.config.node.version = version;
+                    context.restart(node, Duration::ZERO);
+                }
+            }
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =
                 machine.status().problems.iter().any(|it| matches!(it, Problem::OtherHistory { .. }));
             if is_forked && host.has_moved && host.directory.witnesses.is_some() {
-                host.next_directory = Some(Default::default());
-                context.restart(node, Duration::ZERO);
+                self.empty(node, context);
             }
+            let host = self.host(node);
             let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
             let is_joining = matches!(host.config.start, Start::Join { .. }) && knows_all;
             // The addresses in its command line may all be out of use, and the table may lack its own.

@@ -138,7 +138,9 @@ impl<M: Shape> Site<M> {
             Act::Relist => self.relist(node, context),
             Act::Drill if self.drill.is_over() => self.bring_back_copies(node, context),
             Act::Drill if has_begun => self.begin_drill(context),
-            Act::Duplicate if host.backup.is_none() => context.copy_disk(node),
+            Act::Duplicate if host.backup.as_ref().is_none_or(|(copy, _)| copy.record.is_none()) => {
+                context.copy_disk(node)
+            }
             Act::Duplicate => self.start_duplicate(node, now, context),
             Act::SwitchOff | Act::Grow | Act::Move | Act::Swap | Act::Drill => {}
             Act::Upgrade => {
@@ -427,7 +429,9 @@ impl<M: Shape> Site<M> {
 
     fn put_back_copy(&mut self, node: NodeId, disk: &mut Disk) {
         let copy = self.host(node).backup.as_ref().map(|(copy, _)| copy.clone());
-        let Some(Directory { record: Some(record), was_alone, .. }) = copy else { return };
+        let Some(Directory { record: Some(record), was_alone, .. }) = copy else {
+            return self.put_back_nonce(node, disk);
+        };
         let (id, copied) = (record.identity.id, record.lineage.incarnation().get());
         let others =
             (0..self.hosts.len()).filter(|index| *index != node_index(node)).map(|index| &self.hosts[index]);
@@ -456,6 +460,28 @@ impl<M: Shape> Site<M> {
         host.unmounted = None;
         self.limit.has_unnoticed_copy |= !is_harmless;
         self.hit(if is_harmless { Path::OldCopy } else { Path::UnnoticedCopy });
+    }
+
+    /// Puts back a copy from before the invitation, once all other first voters remember that it was used.
+    fn put_back_nonce(&mut self, node: NodeId, disk: &mut Disk) {
+        let Some(id) = self.host(node).directory.id() else { return };
+        let remembers = |directory: &Directory| {
+            directory
+                .record
+                .as_ref()
+                .is_some_and(|record| record.identity.id == id || record.lineage.remembered(id).is_some())
+        };
+        let is_known =
+            self.hosts.iter().filter(|host| host.is_in_use).all(|host| {
+                host.directory.is_intact() && remembers(&host.directory) && host.unmounted.is_none()
+            });
+        if is_known && self.host(node).backup.is_some() && self.try_lose(node) {
+            self.hosts
+                .iter_mut()
+                .filter(|host| host.directory.id() != Some(id))
+                .for_each(|host| host.backup = None);
+            (self.host(node).directory, *disk) = self.host(node).backup.take().unwrap_or_default();
+        }
     }
 
     /// Returns true if no majority has an ID yet, so that any number of directories may be emptied, and notes

@@ -175,7 +175,10 @@ impl<M: Shape> Site<M> {
     /// Starts a copy of a directory beside its original, while all nodes hear that one.
     pub(super) fn start_duplicate(&mut self, node: NodeId, now: Instant, context: &mut Context<M>) {
         let (used, original) = (self.used_hosts(), &self.hosts[node_index(node)]);
-        let Some((directory, disk)) = &original.backup else { return };
+        let Some((directory, disk)) = original.backup.as_ref().filter(|(copy, _)| copy.record.is_some())
+        else {
+            return;
+        };
         let is_heard = |other: &NodeId| {
             let heard = directory.id().and_then(|id| self.hosts[node_index(*other)].hears_since(id));
             heard.is_some()

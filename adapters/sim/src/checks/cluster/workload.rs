@@ -7,6 +7,7 @@ use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
 use super::service::{PROBE_INTERVAL, Service};
+use super::trial::Trial;
 use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use crate::{Coverage, Disk, Health, NodeView, SimRng};
@@ -86,6 +87,8 @@ crate::paths! {
         RestartInterrupted = "cluster: crash while a new identity is stored",
         /// A node whose members are fixed stopped for good.
         FixedLost = "cluster: fixed member stopped after a loss",
+        /// A settled cluster got a last fault.
+        Trial = "cluster: reaction of a settled cluster tried",
         /// A run beyond the limit ended with a problem in the status.
         LossReported = "cluster: loss beyond the limit reported",
     }
@@ -135,6 +138,7 @@ pub struct Site<M: Shape> {
     pub(super) roster: Roster,
     pub(super) services: Vec<Service>,
     pub(super) drill: Drill,
+    pub(super) trial: Trial,
     /// The incarnations of each first voter before the run, if the cluster is old.
     age: Option<u64>,
     /// The two lists of a run in which they differ, until the operator has settled on one.
@@ -214,6 +218,7 @@ impl<M: Shape> Site<M> {
             roster: Roster::default(),
             services: (0..groups).map(|_| Service::new()).collect(),
             drill: Drill::default(),
+            trial: Trial::NotBegun,
             age: None,
             lists: Vec::new(),
             limit: Limit::default(),
@@ -307,7 +312,8 @@ impl<M: Shape> Site<M> {
                     let is_wrong =
                         std::mem::take(&mut self.host(at.node).process.miscomputes) && self.try_lose(at.node);
                     self.host(at.node).directory.differs |= is_wrong;
-                    let hash = if is_wrong { context.rng.next_u64() } else { link.hash };
+                    let is_tried = matches!(self.trial, Trial::WrongState(node, _) if node == at.node);
+                    let hash = if is_wrong || is_tried { context.rng.next_u64() } else { link.hash };
                     let digest = Digest { group, index: link.index, scheme: 0, hash };
                     context.submit(at.node, 0, Request::Fact(Fact::Digest(digest)));
                 }
@@ -487,10 +493,11 @@ impl<M: Shape> Site<M> {
     fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
         let host = &mut self.hosts[node_index(at.node)];
         host.new_file = Some(file.clone());
-        let (directory, rejoins) = (&host.directory, host.config.rejoins);
+        let (directory, rejoins) = (&host.directory, host.config.rejoins && !host.process.has_had_leader);
         let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
         let removal = old.and_then(|id| self.roster.removed.get(&id));
         let is_removed = removal.is_some();
+        let was_silent = removal == Some(&Removal::Silent) && !host.has_had_mishap && !host.has_moved;
         let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
         self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
             format!("host {} gives up {old:?} for {file:?}", at.node)
@@ -505,6 +512,12 @@ impl<M: Shape> Site<M> {
         }
         match &file {
             IdentityFile::Member(identity) => {
+                let role = self.roster.first_roles.get(&identity.id).filter(|_| was_silent);
+                self.ensure_within_limit(
+                    role.is_none_or(|role| *role == Role::Spare),
+                    "a replaced voter returns as a spare",
+                    || format!("host {} returns as {role:?}", at.node),
+                )?;
                 is_dismissed.then(|| self.hit(Path::Rejoined));
                 self.on_id_given(at, identity, context)
             }
@@ -526,6 +539,11 @@ impl<M: Shape> Site<M> {
         }
         self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
         self.critical_node = Some(at.node);
+        let host = self.host(at.node);
+        if !identity.founders.is_empty() && context.rng.below(2) == 0 {
+            // A copy from before the invitation has the nonce.
+            host.backup = Some((host.directory.clone(), Disk::default()));
+        }
         let is_new = self.given_ids.insert((identity.cluster, identity.id));
         let members = self.given_ids.iter().filter(|(cluster, _)| *cluster == identity.cluster).count();
         self.most_members = self.most_members.max(members);
@@ -756,6 +774,12 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 message: replicated::Message::Raft(raft::Message::AppendEntries { prev_log, entries, .. }),
                 ..
             } => self.on_table_entries(at, prev_log.index, entries),
+            Message::Table {
+                message: replicated::Message::Raft(raft::Message::HeartbeatReply { .. }),
+                ..
+            } => {
+                self.host(at.node).process.has_had_leader = true;
+            }
             _ => {}
         }
         let (host, peer) = (&self.hosts[node_index(at.node)], &self.hosts[node_index(to)].directory);
@@ -842,7 +866,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn after_step(&mut self, at: At, machine: &Cluster<M>) -> Check {
-        let (Some(groups), Some((cluster, _))) = (machine.machine(), machine.status().member) else {
+        let (Some(groups), Some((cluster, id))) = (machine.machine(), machine.status().member) else {
             return Ok(());
         };
         let directory = &mut self.hosts[node_index(at.node)].directory;
@@ -859,6 +883,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 .into_iter()
                 .for_each(|it| it.availability.on_election_timeout(replica.election_timeout()));
         }
+        self.note_readiness(id, groups);
         self.inspect_guest(at.node, groups)?;
         if machine.deadline().is_some() {
             self.check_report(at, groups, &machine.status().problems)?;
@@ -896,15 +921,26 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         machines: &[(NodeId, &Cluster<M>)],
         context: &mut Context<M>,
     ) -> Result<Option<String>, BrokenInvariant> {
+        if !matches!(self.trial, Trial::NotBegun | Trial::Over) {
+            return self.continue_trial(now, machines, context);
+        }
         for (node, _) in machines.iter().filter(|(_, machine)| machine.status().disk != DiskState::Ample) {
             let space = DiskSpace { free_bytes: u64::MAX, ..DiskSpace::default() };
             context.submit(*node, 0, Request::Fact(Fact::DiskSpace(space)));
         }
         self.tidy(machines, context);
-        Ok(self.missing(now.since(self.healed_at.unwrap_or(now)), machines))
+        let missing = self.missing(now.since(self.healed_at.unwrap_or(now)), machines);
+        let has_operator = !self.acts.is_empty() && self.inspect.is_none() && !self.is_fixed;
+        let may_begin =
+            missing.is_none() && self.trial == Trial::NotBegun && has_operator && !self.limit.is_exceeded;
+        if may_begin && self.begin_trial(now, machines[0].1, context) {
+            return Ok(Some("a trial has begun".into()));
+        }
+        Ok(missing)
     }
 
-    /// A node that vanished while it joined keeps its place for 20 seconds.
+    /// A node that vanished while it joined keeps its place for 20 seconds, and a suspension lasts for 30. A trial
+    /// follows.
     fn liveness_timeout(&self) -> Duration {
         Duration::from_secs(60)
     }
