@@ -8,17 +8,21 @@
 //! run of ten, the members are fixed.
 
 mod application;
+mod events;
 mod harm;
+mod history;
 mod host;
 mod limit;
 mod liveness;
 mod operator;
 mod past;
+mod path;
 mod service;
 mod trial;
 mod workload;
 
 pub(crate) use application::vary_snapshots;
 pub use application::{Chain, Group, Link, ManyGroups, Nothing, OneGroup, Shape};
+pub use path::Path;
 pub(crate) use workload::Guest;
-pub use workload::{Path, Site};
+pub use workload::Site;

@@ -2,7 +2,8 @@
 
 use super::application::Shape;
 use super::host::Host;
-use super::workload::{Context, Path, Site};
+use super::path::Path;
+use super::workload::{Context, Site};
 use crate::world::driver::{node_id, node_index};
 use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start, Status};
 use quorate::raft::MemberRole;

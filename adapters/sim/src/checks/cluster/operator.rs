@@ -2,7 +2,8 @@
 
 use super::application::Shape;
 use super::host::{Directory, Host};
-use super::workload::{Context, Path, Site};
+use super::path::Path;
+use super::workload::{Context, Site};
 use crate::Disk;
 use crate::world::driver::{node_id, node_index};
 use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, address_id};

@@ -3,7 +3,8 @@
 use super::application::Shape;
 use super::host::{Directory, Host};
 use super::operator::Mishap;
-use super::workload::{Context, Path, Site};
+use super::path::Path;
+use super::workload::{Context, Site};
 use crate::world::driver::{node_id, node_index};
 use crate::{Disk, Faults, World};
 use quorate::cluster::{

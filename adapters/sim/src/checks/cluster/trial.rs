@@ -3,7 +3,8 @@
 
 use super::application::Shape;
 use super::host::Host;
-use super::workload::{Context, Path, Site};
+use super::path::Path;
+use super::workload::{Context, Site};
 use crate::world::driver::node_index;
 use crate::world::workload::{BrokenInvariant, ensure};
 use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Problem, Removal, Request, Role, Start};

@@ -2,10 +2,12 @@
 
 use super::application::{GroupEvent, Link, Nothing, Shape};
 use super::harm::Roster;
+use super::history::History;
 use super::host::{Directory, Heard, Host, Process, RESTART_STEPS};
 use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
+use super::path::Path;
 use super::service::{PROBE_INTERVAL, Service};
 use super::trial::Trial;
 use crate::world::driver::{node_id, node_index};
@@ -27,83 +29,6 @@ pub(super) type Context<M> = WorkloadContext<Cluster<M>>;
 const CLIENT_TIMER: u64 = 0;
 const OPERATOR_TIMER: u64 = 1;
 const PROBE_TIMER: u64 = 2;
-/// Replicas compare their states after every so many commands.
-const DIGEST_INTERVAL: u64 = 4;
-
-crate::paths! {
-    /// Rare paths that many seeds together must reach.
-    pub enum Path {
-        /// Listed nodes met empty, and began a cluster.
-        Bootstrapped = "cluster: begun by listed nodes",
-        /// A directory was emptied.
-        Emptied = "cluster: directory emptied",
-        /// All hosts were stopped at once.
-        PowerCut = "cluster: power cut",
-        /// A directory returned after its host had run without it.
-        MountedLate = "cluster: volume mounted late",
-        /// An old copy was put back, and all peers could notice that.
-        OldCopy = "cluster: old copy",
-        /// Some could not.
-        UnnoticedCopy = "cluster: old copy that may go unnoticed",
-        /// The file of identity was lost.
-        FileLost = "cluster: file of identity lost",
-        /// The log was lost, and the file was not.
-        LogLost = "cluster: log lost",
-        /// A host got a new address.
-        Moved = "cluster: new address",
-        /// Two hosts exchanged their addresses.
-        Swapped = "cluster: addresses swapped",
-        /// Another cluster runs at the former address of a member.
-        OtherCluster = "cluster: address passed to another cluster",
-        /// The hosts began with two lists.
-        ListsDiffer = "cluster: lists differ",
-        /// A first voter gave up an attempt without a majority.
-        StartedOver = "cluster: bootstrap started over",
-        /// The run began with a full table, high IDs and many incarnations.
-        Aged = "cluster: old cluster",
-        /// A copy that had run elsewhere was started beside its original.
-        CopyBeside = "cluster: copy from a drill beside its original",
-        /// Such a copy took the place of its original.
-        CopyInPlace = "cluster: copy from a drill in the place of its original",
-        /// A copy that had not run was started beside its original.
-        Duplicate = "cluster: duplicate of a running node",
-        /// A removed node joined with its old directory.
-        Rejoined = "cluster: removed node rejoined",
-        /// The table gave an ID to a node.
-        Joined = "cluster: node joined",
-        /// A node learned from a peer that it has lost data.
-        Outdated = "cluster: node suspended with outdated data",
-        /// A node gave up its data because of its digest.
-        Differed = "cluster: node stopped with a differing digest",
-        /// A node learned of its removal.
-        Removed = "cluster: node stopped after its removal",
-        /// A spare replaced a silent voter.
-        SpareUsed = "cluster: silent voter replaced by a spare",
-        /// A node could not run the version of its cluster.
-        TooOld = "cluster: node too old",
-        /// A node had a full disk.
-        DiskFull = "cluster: disk full",
-        /// A host crashed while it stored a new identity.
-        RestartInterrupted = "cluster: crash while a new identity is stored",
-        /// A node whose members are fixed stopped for good.
-        FixedLost = "cluster: fixed member stopped after a loss",
-        /// A settled cluster got a last fault.
-        Trial = "cluster: reaction of a settled cluster tried",
-        /// A run beyond the limit ended with a problem in the status.
-        LossReported = "cluster: loss beyond the limit reported",
-    }
-}
-
-/// The history of a group.
-#[derive(Debug, Default)]
-pub(super) struct History {
-    /// The commands that any replica has applied, each with the link after it, by their count.
-    links: BTreeMap<u64, (u64, Link)>,
-    /// The count of each of these commands.
-    counts: BTreeMap<u64, u64>,
-    /// The latest link in a reply or a read.
-    acknowledged: Link,
-}
 
 /// Checks a state. Returns a hash that equal states share, and its text.
 type Inspect<A> = Box<dyn Fn(&A) -> Result<(u64, String), BrokenInvariant>>;
@@ -127,7 +52,7 @@ pub struct Site<M: Shape> {
     pub(super) chains: Vec<History>,
     /// The cluster that has committed an entry.
     pub(super) cluster: Option<ClusterId>,
-    given_ids: BTreeSet<(ClusterId, NodeId)>,
+    pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
     /// The greatest number of IDs that any cluster has given.
     pub(super) most_members: usize,
     /// The latest version that a node has shown.
@@ -155,7 +80,7 @@ pub struct Site<M: Shape> {
     pub(super) is_fixed: bool,
     /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
     pub(super) have_all_met: bool,
-    critical_node: Option<NodeId>,
+    pub(super) critical_node: Option<NodeId>,
     pub(super) healed_at: Option<Instant>,
     coverage: Coverage,
 }
@@ -296,75 +221,6 @@ impl<M: Shape> Site<M> {
         self.ensure_within_limit(holds || self.limit.has_ambiguous_copy, invariant, detail)
     }
 
-    fn on_group_event(
-        &mut self,
-        at: At,
-        group: GroupId,
-        event: GroupEvent<'_, M>,
-        context: &mut Context<M>,
-    ) -> Check {
-        let history = &mut self.chains[group.get() as usize];
-        match event {
-            replicated::Event::Notification((number, link)) => {
-                let (first_number, first) = *history.links.entry(link.count).or_insert((number, link));
-                let count = *history.counts.entry(number).or_insert(link.count);
-                if link.count.is_multiple_of(DIGEST_INTERVAL) {
-                    let is_wrong =
-                        std::mem::take(&mut self.host(at.node).process.miscomputes) && self.try_lose(at.node);
-                    self.host(at.node).directory.differs |= is_wrong;
-                    let is_tried = matches!(self.trial, Trial::WrongState(node, _) if node == at.node);
-                    let hash = if is_wrong || is_tried { context.rng.next_u64() } else { link.hash };
-                    let digest = Digest { group, index: link.index, scheme: 0, hash };
-                    context.submit(at.node, 0, Request::Fact(Fact::Digest(digest)));
-                }
-                let detail = || {
-                    format!(
-                        "host {} has {link:?} in {group} after command {number}, another one had {first:?}",
-                        at.node
-                    )
-                };
-                self.ensure_within_limit(
-                    (first_number, first.index) == (number, link.index),
-                    "nothing that was applied is lost",
-                    detail,
-                )?;
-                self.ensure_within_limit(count == link.count, "no command is applied twice", detail)?;
-                self.ensure_within_limit(first == link, "replicas give the same replies", detail)
-            }
-            replicated::Event::RequestCompleted {
-                outcome: replicated::Outcome::Queried((seen, link)),
-                ..
-            } => {
-                let is_applied =
-                    history.links.get(&link.count).map_or(link.count == 0, |(_, applied)| *applied == link);
-                if link.count > history.acknowledged.count {
-                    history.acknowledged = link;
-                }
-                self.ensure_within_limit(
-                    is_applied && link.count >= seen.count,
-                    "reads are linearizable",
-                    || format!("host {} reads {link:?} in {group}, after {seen:?}", at.node),
-                )
-            }
-            replicated::Event::RequestCompleted {
-                outcome: replicated::Outcome::Applied { reply: (seen, link, _), .. },
-                ..
-            } => {
-                if link.count > history.acknowledged.count {
-                    history.acknowledged = link;
-                }
-                self.host(at.node).served.insert(group);
-                self.services.get_mut(group.get() as usize).into_iter().for_each(|it| it.on_write(at.now));
-                self.ensure_within_limit(
-                    link.count > seen.count && link.index > seen.index,
-                    "replies are linearizable, and their tokens rise",
-                    || format!("host {} acknowledges {link:?} in {group}, after {seen:?}", at.node),
-                )
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Checks the state of the application, once after each entry.
     fn inspect_guest(&mut self, node: NodeId, machine: &M) -> Check {
         let (Some(inspect), Some(replica)) = (&self.inspect, machine.replicas().next()) else {
@@ -379,207 +235,6 @@ impl<M: Shape> Site<M> {
         ensure(hash == expected.0, "replicas have the same state", || {
             format!("after {applied}, host {first} had {}, and host {node} has {text}", expected.1)
         })
-    }
-
-    fn on_status(&mut self, at: At, status: &Status) -> Check {
-        let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
-        for node in &status.nodes {
-            match (process.hears.get_mut(&node.row.id), node.is_live) {
-                (Some(Heard { until: None, .. }), true) | (None, false) => {}
-                (Some(Heard { until, .. }), false) => _ = until.get_or_insert(at.now),
-                (_, true) => _ = process.hears.insert(node.row.id, Heard { since: at.now, until: None }),
-            }
-        }
-        let lineage = directory.record.as_ref().map(|record| &record.lineage);
-        let admitted = std::mem::replace(&mut process.admitted, status.admitted.clone());
-        let new = status.admitted.iter().filter(|id| !admitted.contains(id));
-        for (id, recorded) in
-            new.map(|id| (*id, lineage.and_then(|it| it.remembered(*id)))).collect::<Vec<_>>()
-        {
-            self.check_recorded(at, id, recorded)?;
-        }
-        if status.member.map(|(cluster, _)| cluster) != self.cluster && self.cluster.is_some() {
-            return Ok(());
-        }
-        if status.version > self.version {
-            self.version = status.version;
-            let is_old = |host: &&Host| {
-                let is_member =
-                    |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
-                status.version == LATEST_VERSION
-                    && !host.has_run_latest
-                    && host.directory.cluster() == status.member.map(|(cluster, _)| cluster)
-                    && host.directory.id().is_some_and(is_member)
-            };
-            let old = self.hosts.iter().find(is_old);
-            self.ensure_within_limit(
-                old.is_none(),
-                "the version rises only if all members can run it",
-                || format!("{old:?}"),
-            )?;
-        }
-        self.limit.on_status(status);
-        if status.disk == DiskState::Full {
-            self.hit(Path::DiskFull);
-        }
-        if status.nodes.iter().any(|node| node.row.removal == Some(Removal::Silent)) {
-            self.hit(Path::SpareUsed);
-        }
-        self.check_table(status)
-    }
-
-    /// Checks that a node has durably recorded the incarnation of a peer that it begins to admit.
-    fn check_recorded(&self, at: At, id: NodeId, recorded: Option<Incarnation>) -> Check {
-        let peer = self.host_of(id).filter(|peer| {
-            // Otherwise the status may be about its previous incarnation.
-            let [peer, own] = [*peer, at.node].map(|node| &self.hosts[node_index(node)].process);
-            peer.is_incarnation_durable && peer.started_at < own.started_at
-        });
-        let record = peer.and_then(|peer| self.hosts[node_index(peer)].directory.record.as_ref());
-        let is_recorded = record.is_none_or(|record| Some(record.lineage.incarnation()) == recorded);
-        self.ensure_unambiguous(
-            recorded.is_some() && is_recorded,
-            "a peer is admitted only after it is recorded",
-            || format!("host {} admits {id}, and has stored {recorded:?}", at.node),
-        )
-    }
-
-    /// Acts like a driver, and checks that the node has a reason to stop.
-    fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context<M>) -> Check {
-        context.restart(at.node, Duration::from_millis(1));
-        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign) || !self.lists.is_empty();
-        let host = &mut self.hosts[node_index(at.node)];
-        if host.own_config.is_some() {
-            // A visitor that would get an ID is switched off.
-            host.is_lost = true;
-            return Ok(());
-        }
-        host.directory.is_given_up |= matches!(stop, Stop::Lost(_));
-        let (has_reason, path) = match &stop {
-            Stop::Restart(file) => return self.on_restart(at, file.clone(), context),
-            Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
-            Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
-            Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
-            Stop::Rejected(rejection) => {
-                host.rejection = Some(rejection.clone());
-                match rejection {
-                    Rejection::TooOld(_) => (true, Some(Path::TooOld)),
-                    Rejection::Removed | Rejection::UnknownAddress => {
-                        let is_removed =
-                            host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
-                        let is_astray = host.directory.id().is_none() && has_visitors;
-                        (
-                            host.is_dismissed || host.has_moved || is_astray,
-                            is_removed.then_some(Path::Removed),
-                        )
-                    }
-                    // An empty host at a new address joins as a further member, until the operator tidies up.
-                    Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
-                    _ => (false, None),
-                }
-            }
-        };
-        path.into_iter().for_each(|path| self.hit(path));
-        if self.is_fixed {
-            self.host(at.node).is_lost = true;
-            self.hit(Path::FixedLost);
-        }
-        self.ensure_within_limit(has_reason, "a node stops only with a reason", || {
-            format!("host {}: {stop:?}", at.node)
-        })
-    }
-
-    /// Checks that a node may give up its directory, and get this file.
-    fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
-        let host = &mut self.hosts[node_index(at.node)];
-        host.new_file = Some(file.clone());
-        let (directory, rejoins) = (&host.directory, host.config.rejoins && !host.process.has_had_leader);
-        let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
-        let removal = old.and_then(|id| self.roster.removed.get(&id));
-        let is_removed = removal.is_some();
-        let was_silent = removal == Some(&Removal::Silent) && !host.has_had_mishap && !host.has_moved;
-        let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
-        self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
-            format!("host {} gives up {old:?} for {file:?}", at.node)
-        })?;
-        self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
-            format!("host {} returns with {file:?}", at.node)
-        })?;
-        let has_data = self.host(at.node).directory.id().is_some();
-        self.host(at.node).has_had_mishap |= has_data;
-        if let Some(id) = old.filter(|_| !is_removed) {
-            self.limit.lose(id);
-        }
-        match &file {
-            IdentityFile::Member(identity) => {
-                let role = self.roster.first_roles.get(&identity.id).filter(|_| was_silent);
-                self.ensure_within_limit(
-                    role.is_none_or(|role| *role == Role::Spare),
-                    "a replaced voter returns as a spare",
-                    || format!("host {} returns as {role:?}", at.node),
-                )?;
-                is_dismissed.then(|| self.hit(Path::Rejoined));
-                self.on_id_given(at, identity, context)
-            }
-            IdentityFile::Empty { .. } => {
-                if let Some(id) = self.host(at.node).directory.id() {
-                    self.limit.lose(id);
-                    self.hit(Path::StartedOver);
-                }
-                Ok(())
-            }
-        }
-    }
-
-    fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
-        // A new node cannot tell a copy from an original that it has never met.
-        self.dismiss_visitors(context);
-        if self.cluster.is_none() && self.healed_at.is_none() {
-            self.disturb_bootstrap(context);
-        }
-        self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
-        self.critical_node = Some(at.node);
-        let host = self.host(at.node);
-        if !identity.founders.is_empty() && context.rng.below(2) == 0 {
-            // A copy from before the invitation has the nonce.
-            host.backup = Some((host.directory.clone(), Disk::default()));
-        }
-        let is_new = self.given_ids.insert((identity.cluster, identity.id));
-        let members = self.given_ids.iter().filter(|(cluster, _)| *cluster == identity.cluster).count();
-        self.most_members = self.most_members.max(members);
-        self.ensure_within_limit(is_new, "no ID is given to two directories", || {
-            format!("host {} gets {} again", at.node, identity.id)
-        })
-    }
-
-    /// Counts the first voters that have not got their ID as lost, until they have.
-    fn on_first_commit(&mut self, node: NodeId, cluster: ClusterId) {
-        self.cluster = Some(cluster);
-        let record = self.hosts[node_index(node)].directory.record.as_ref();
-        for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
-            if self.host_of(id).is_none() && !self.is_fixed {
-                self.limit.lose(id);
-            }
-        }
-    }
-
-    /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.
-    fn store_identity(&mut self, node: NodeId, file: IdentityFile, disk: &mut Disk) {
-        let may_crash = self.healed_at.is_none() && !self.acts.is_empty() && self.keeper != Some(node);
-        let crashes = may_crash && self.rng.below(6) == 0;
-        let steps = if crashes { self.rng.below(RESTART_STEPS) } else { RESTART_STEPS };
-        match &file {
-            // The directory keeps its nonce, so it may be invited again.
-            IdentityFile::Member(new) if crashes && !new.founders.is_empty() => {
-                self.given_ids.remove(&(new.cluster, new.id));
-            }
-            IdentityFile::Member(new) if !crashes => self.limit.on_found(new.id, false),
-            IdentityFile::Member(_) | IdentityFile::Empty { .. } => {}
-        }
-        if crashes {
-            self.hit(Path::RestartInterrupted);
-        }
-        self.host(node).directory.replace(disk, file, steps);
     }
 
     /// The settings of a host for its next start.

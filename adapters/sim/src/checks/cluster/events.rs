@@ -1,0 +1,218 @@
+//! Checks what a node reports of itself, and acts on it as its driver would.
+
+use super::application::Shape;
+use super::host::{Heard, Host, RESTART_STEPS};
+use super::operator::LATEST_VERSION;
+use super::path::Path;
+use super::workload::{Context, Site};
+use crate::Disk;
+use crate::world::driver::node_index;
+use crate::world::workload::{At, Check, ensure};
+use quorate::cluster::{
+    DiskState, Identity, IdentityFile, Incarnation, Loss, Problem, Rejection, Removal, Role, Status, Stop,
+};
+use quorate::{ClusterId, NodeId};
+use std::time::Duration;
+
+impl<M: Shape> Site<M> {
+    pub(super) fn on_status(&mut self, at: At, status: &Status) -> Check {
+        let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
+        for node in &status.nodes {
+            match (process.hears.get_mut(&node.row.id), node.is_live) {
+                (Some(Heard { until: None, .. }), true) | (None, false) => {}
+                (Some(Heard { until, .. }), false) => _ = until.get_or_insert(at.now),
+                (_, true) => _ = process.hears.insert(node.row.id, Heard { since: at.now, until: None }),
+            }
+        }
+        let lineage = directory.record.as_ref().map(|record| &record.lineage);
+        let admitted = std::mem::replace(&mut process.admitted, status.admitted.clone());
+        let new = status.admitted.iter().filter(|id| !admitted.contains(id));
+        for (id, recorded) in
+            new.map(|id| (*id, lineage.and_then(|it| it.remembered(*id)))).collect::<Vec<_>>()
+        {
+            self.check_recorded(at, id, recorded)?;
+        }
+        if status.member.map(|(cluster, _)| cluster) != self.cluster && self.cluster.is_some() {
+            return Ok(());
+        }
+        if status.version > self.version {
+            self.version = status.version;
+            let is_old = |host: &&Host| {
+                let is_member =
+                    |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
+                status.version == LATEST_VERSION
+                    && !host.has_run_latest
+                    && host.directory.cluster() == status.member.map(|(cluster, _)| cluster)
+                    && host.directory.id().is_some_and(is_member)
+            };
+            let old = self.hosts.iter().find(is_old);
+            self.ensure_within_limit(
+                old.is_none(),
+                "the version rises only if all members can run it",
+                || format!("{old:?}"),
+            )?;
+        }
+        self.limit.on_status(status);
+        if status.disk == DiskState::Full {
+            self.hit(Path::DiskFull);
+        }
+        if status.nodes.iter().any(|node| node.row.removal == Some(Removal::Silent)) {
+            self.hit(Path::SpareUsed);
+        }
+        self.check_table(status)
+    }
+
+    /// Checks that a node has durably recorded the incarnation of a peer that it begins to admit.
+    pub(super) fn check_recorded(&self, at: At, id: NodeId, recorded: Option<Incarnation>) -> Check {
+        let peer = self.host_of(id).filter(|peer| {
+            // Otherwise the status may be about its previous incarnation.
+            let [peer, own] = [*peer, at.node].map(|node| &self.hosts[node_index(node)].process);
+            peer.is_incarnation_durable && peer.started_at < own.started_at
+        });
+        let record = peer.and_then(|peer| self.hosts[node_index(peer)].directory.record.as_ref());
+        let is_recorded = record.is_none_or(|record| Some(record.lineage.incarnation()) == recorded);
+        self.ensure_unambiguous(
+            recorded.is_some() && is_recorded,
+            "a peer is admitted only after it is recorded",
+            || format!("host {} admits {id}, and has stored {recorded:?}", at.node),
+        )
+    }
+
+    /// Acts like a driver, and checks that the node has a reason to stop.
+    pub(super) fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context<M>) -> Check {
+        context.restart(at.node, Duration::from_millis(1));
+        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign) || !self.lists.is_empty();
+        let host = &mut self.hosts[node_index(at.node)];
+        if host.own_config.is_some() {
+            // A visitor that would get an ID is switched off.
+            host.is_lost = true;
+            return Ok(());
+        }
+        host.directory.is_given_up |= matches!(stop, Stop::Lost(_));
+        let (has_reason, path) = match &stop {
+            Stop::Restart(file) => return self.on_restart(at, file.clone(), context),
+            Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
+            Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
+            Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
+            Stop::Rejected(rejection) => {
+                host.rejection = Some(rejection.clone());
+                match rejection {
+                    Rejection::TooOld(_) => (true, Some(Path::TooOld)),
+                    Rejection::Removed | Rejection::UnknownAddress => {
+                        let is_removed =
+                            host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
+                        let is_astray = host.directory.id().is_none() && has_visitors;
+                        (
+                            host.is_dismissed || host.has_moved || is_astray,
+                            is_removed.then_some(Path::Removed),
+                        )
+                    }
+                    // An empty host at a new address joins as a further member, until the operator tidies up.
+                    Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
+                    _ => (false, None),
+                }
+            }
+        };
+        path.into_iter().for_each(|path| self.hit(path));
+        if self.is_fixed {
+            self.host(at.node).is_lost = true;
+            self.hit(Path::FixedLost);
+        }
+        self.ensure_within_limit(has_reason, "a node stops only with a reason", || {
+            format!("host {}: {stop:?}", at.node)
+        })
+    }
+
+    /// Checks that a node may give up its directory, and get this file.
+    pub(super) fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
+        let host = &mut self.hosts[node_index(at.node)];
+        host.new_file = Some(file.clone());
+        let (directory, rejoins) = (&host.directory, host.config.rejoins && !host.process.has_had_leader);
+        let old = directory.id().filter(|_| directory.is_intact() && directory.cluster() == self.cluster);
+        let removal = old.and_then(|id| self.roster.removed.get(&id));
+        let is_removed = removal.is_some();
+        let was_silent = removal == Some(&Removal::Silent) && !host.has_had_mishap && !host.has_moved;
+        let is_dismissed = removal == Some(&Removal::Requested) && !host.has_had_mishap && !host.has_moved;
+        self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
+            format!("host {} gives up {old:?} for {file:?}", at.node)
+        })?;
+        self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
+            format!("host {} returns with {file:?}", at.node)
+        })?;
+        let has_data = self.host(at.node).directory.id().is_some();
+        self.host(at.node).has_had_mishap |= has_data;
+        if let Some(id) = old.filter(|_| !is_removed) {
+            self.limit.lose(id);
+        }
+        match &file {
+            IdentityFile::Member(identity) => {
+                let role = self.roster.first_roles.get(&identity.id).filter(|_| was_silent);
+                self.ensure_within_limit(
+                    role.is_none_or(|role| *role == Role::Spare),
+                    "a replaced voter returns as a spare",
+                    || format!("host {} returns as {role:?}", at.node),
+                )?;
+                is_dismissed.then(|| self.hit(Path::Rejoined));
+                self.on_id_given(at, identity, context)
+            }
+            IdentityFile::Empty { .. } => {
+                if let Some(id) = self.host(at.node).directory.id() {
+                    self.limit.lose(id);
+                    self.hit(Path::StartedOver);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
+        // A new node cannot tell a copy from an original that it has never met.
+        self.dismiss_visitors(context);
+        if self.cluster.is_none() && self.healed_at.is_none() {
+            self.disturb_bootstrap(context);
+        }
+        self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
+        self.critical_node = Some(at.node);
+        let host = self.host(at.node);
+        if !identity.founders.is_empty() && context.rng.below(2) == 0 {
+            // A copy from before the invitation has the nonce.
+            host.backup = Some((host.directory.clone(), Disk::default()));
+        }
+        let is_new = self.given_ids.insert((identity.cluster, identity.id));
+        let members = self.given_ids.iter().filter(|(cluster, _)| *cluster == identity.cluster).count();
+        self.most_members = self.most_members.max(members);
+        self.ensure_within_limit(is_new, "no ID is given to two directories", || {
+            format!("host {} gets {} again", at.node, identity.id)
+        })
+    }
+
+    /// Counts the first voters that have not got their ID as lost, until they have.
+    pub(super) fn on_first_commit(&mut self, node: NodeId, cluster: ClusterId) {
+        self.cluster = Some(cluster);
+        let record = self.hosts[node_index(node)].directory.record.as_ref();
+        for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
+            if self.host_of(id).is_none() && !self.is_fixed {
+                self.limit.lose(id);
+            }
+        }
+    }
+
+    /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.
+    pub(super) fn store_identity(&mut self, node: NodeId, file: IdentityFile, disk: &mut Disk) {
+        let may_crash = self.healed_at.is_none() && !self.acts.is_empty() && self.keeper != Some(node);
+        let crashes = may_crash && self.rng.below(6) == 0;
+        let steps = if crashes { self.rng.below(RESTART_STEPS) } else { RESTART_STEPS };
+        match &file {
+            // The directory keeps its nonce, so it may be invited again.
+            IdentityFile::Member(new) if crashes && !new.founders.is_empty() => {
+                self.given_ids.remove(&(new.cluster, new.id));
+            }
+            IdentityFile::Member(new) if !crashes => self.limit.on_found(new.id, false),
+            IdentityFile::Member(_) | IdentityFile::Empty { .. } => {}
+        }
+        if crashes {
+            self.hit(Path::RestartInterrupted);
+        }
+        self.host(node).directory.replace(disk, file, steps);
+    }
+}
