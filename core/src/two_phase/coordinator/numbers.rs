@@ -12,7 +12,7 @@ use core::ops::Range;
 const MIN_SKIPPED: u64 = 1 << 40;
 /// A new log skips less than this, which leaves room for millions of incarnations.
 const MAX_FIRST_SKIPPED: u64 = 1 << 61;
-/// Skipped ranges that a log remembers: the first, and those of its latest incarnations.
+/// Skipped ranges that a log remembers: those of its latest incarnations, and one for all earlier ones.
 const MAX_RANGES: usize = 8;
 
 /// The ranges of numbers that a log has skipped, in their order.
@@ -31,7 +31,8 @@ impl SkippedNumbers {
 
     pub(super) fn push(&mut self, range: Range<u64>) {
         if self.0.is_full() {
-            self.0.remove(1);
+            // The numbers between the two count as skipped, too. To forget a range would cover it.
+            self.0[0].end = self.0.remove(1).end;
         }
         let fits = self.0.push(range).is_ok();
         assert!(fits, "an old range has made room");
@@ -44,5 +45,19 @@ impl SkippedNumbers {
     /// Returns true if no other log can have used a number.
     pub(super) fn covers(&self, reserved_below: u64, number: u64) -> bool {
         number < reserved_below.max(MIN_SKIPPED) && !self.0.iter().any(|range| range.contains(&number))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_numbers_stay_uncovered_after_many_incarnations() {
+        let mut skipped = SkippedNumbers::default();
+        let copied = skipped.skip(0, 1) + 1;
+        let used = (0..3 * MAX_RANGES as u64).fold(copied, |used, random| skipped.skip(used, random) + 1);
+        assert!(!skipped.covers(used, copied));
+        assert!(skipped.covers(used, used - 1));
     }
 }
