@@ -2,8 +2,8 @@
 //!
 //! Each is an index of a log, and two clusters that get the same commands have the same indexes. A client
 //! that reaches the wrong cluster would renew or close the session of another client there. So a cluster adds
-//! an offset that follows from its ID. The sum is still exact in Lua and JavaScript, and rises with the
-//! index.
+//! an offset that follows from its ID. The sum rises with the index. It is exact in Lua and JavaScript,
+//! except in a restored cluster with more than four groups.
 //!
 //! A cluster that begins with the data of another one keeps its offset, so the sessions in the data keep
 //! their numbers and tokens go on rising. The two differ by their indexes instead. The ID has room for both
