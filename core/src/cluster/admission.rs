@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of its own addresses that a directory lists.
 const MAX_OWN_PLACES: usize = 32;
-/// A suspended node with a supporter waits this long for its accuser, which may have later data.
+/// A suspended node with a supporter waits this long for a silent accuser, which may have later data.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
 /// What the process at an address is to a member.
@@ -31,6 +31,8 @@ pub(super) enum Relation {
     Forked,
     /// Its ID runs at another address too.
     Duplicate,
+    /// Its ID last ran at another address, and this process is too young to know whether it still does.
+    Moved,
     /// It was removed, and has left all groups.
     Departed,
     /// It cannot run the version of the cluster.
@@ -139,10 +141,15 @@ impl Node {
         let is_heard = self.addresses_of(id, others.copied()).any(|address| address != peer.info().address);
         // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
         let is_duplicate = !self.has_session(peer) && (is_heard || self.peers.members().any(is_original));
+        let has_moved = own.peers.get(&id).is_some_and(|at| *at != place(&peer.info().address));
+        // Rule cluster.duplicate.start: A process listens for the original before it accepts another address.
+        let is_early = self.now < self.started_at.after(LIVE_TIME);
         if is_forked {
             Relation::Forked
         } else if is_duplicate {
             Relation::Duplicate
+        } else if has_moved && is_early {
+            Relation::Moved
         } else if departed.contains(&id) {
             Relation::Departed
         } else if peer.info().version < self.identity().version {
@@ -196,13 +203,16 @@ impl Node {
     }
 
     /// Notes a peer that accuses this node, and decides what follows. `members` is empty without groups.
-    pub(super) fn update_standing(&mut self, members: &[Member], has_leader: bool) {
+    pub(super) fn update_standing(&mut self, members: &[Member], leader: Option<NodeId>) {
+        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
+        let running: BTreeSet<_> = running.map(|(_, theirs)| theirs.id).collect();
+        // Rule cluster.disputed.leader: A leader that accuses this node is no reason to go on.
+        let has_leader = leader.is_some_and(|leader| !running.contains(&leader));
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
         let is_withdrawn = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
         // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
         let earlier = self.record.accuser.filter(|id| !is_withdrawn(*id));
-        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
-        let accusers: BTreeSet<_> = running.map(|(_, theirs)| theirs.id).chain(earlier).collect();
+        let accusers: BTreeSet<_> = running.iter().copied().chain(earlier).collect();
         if core::mem::replace(&mut self.record.accuser, accusers.first().copied()) != self.record.accuser {
             self.save();
         }
@@ -219,9 +229,9 @@ impl Node {
         // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
         let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
         // It cannot tell whether its supporters are a majority, because it may not know the latest voters.
-        let is_waiting = !is_dispensable && self.supporters().next().is_some();
+        let is_waiting = running.is_empty() && !is_dispensable && self.supporters().next().is_some();
         self.accused_for = if is_waiting { self.accused_for + self.elapsed } else { Duration::ZERO };
-        // Rule cluster.disputed.waited: It does not wait for ever for its accuser to form a majority.
+        // Rule cluster.disputed.waited: It does not wait for ever for an accuser that is gone.
         let has_waited = self.accused_for >= MAX_SUSPENSION;
         self.condition.standing =
             if outvotes || is_needed || has_waited { Standing::Disputed } else { Standing::Suspended };
@@ -253,7 +263,7 @@ impl Node {
     }
 
     /// Returns true if a peer vouches for this node, and each descends from what the other one remembers.
-    fn agrees_with(&self, peer: &Peer) -> bool {
+    pub(super) fn agrees_with(&self, peer: &Peer) -> bool {
         self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_answer(&claim))
     }
 

@@ -21,7 +21,7 @@ impl Controller {
         let is_in_doubt = is_removed || is_isolated || node.condition.standing == Standing::Suspended;
         let counts = match peer.relation {
             Relation::Accepted | Relation::Accuser | Relation::TooNew => peer.is_live(node.now),
-            Relation::Outsider | Relation::Forked | Relation::Duplicate => false,
+            Relation::Outsider | Relation::Forked | Relation::Duplicate | Relation::Moved => false,
             Relation::Departed | Relation::TooOld | Relation::Suspended => false,
         };
         let (start, previous) = (self.config.start.clone(), Some((cluster, id)));
@@ -47,7 +47,11 @@ impl Controller {
             Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
                 peer.as_member()?.request.as_ref()
             }
-            Relation::Accepted | Relation::Accuser | Relation::Forked | Relation::TooNew => None,
+            Relation::Accepted
+            | Relation::Accuser
+            | Relation::Forked
+            | Relation::Moved
+            | Relation::TooNew => None,
         }
     }
 

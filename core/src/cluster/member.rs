@@ -66,7 +66,7 @@ pub(super) struct Node {
     pub(super) disk: DiskState,
     /// The file of identity differs from the record.
     pub(super) is_file_due: bool,
-    started_at: Instant,
+    pub(super) started_at: Instant,
     ledger: Ledger,
     /// Opens once this incarnation is durable.
     begun: Gated<()>,
@@ -156,15 +156,15 @@ impl Member {
                 node.save();
             }
         }
-        let has_leader = table.as_ref().or(node.groups.first()).is_some_and(|group| group.leader.is_some());
+        let leader = table.as_ref().or(node.groups.first()).and_then(|group| group.leader);
         let ids = node.peers.members().map(|(_, theirs)| theirs.id);
         let departed = ids.filter(|id| controller.as_ref().is_some_and(|it| it.has_left(node, *id)));
-        node.classify(&Vec::from_iter(departed), has_leader);
+        node.classify(&Vec::from_iter(departed), leader.is_some());
         let members = match controller {
             Some(controller) => controller.table_group().members().to_vec(),
             None => node.groups.first().map(|group| group.members.clone()).unwrap_or_default(),
         };
-        node.update_standing(&members, has_leader);
+        node.update_standing(&members, leader);
         node.update_sessions();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
             // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
@@ -240,7 +240,7 @@ impl Member {
                 Relation::TooNew => Some(Problem::TooOld { address, version: theirs.version }),
                 Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
-                Relation::Duplicate | Relation::TooOld => None,
+                Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             });
         }
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
@@ -387,7 +387,8 @@ impl Node {
 
     /// The addresses at which this node or one of its peers hears a member.
     pub(super) fn heard_at(&self, id: NodeId) -> impl Iterator<Item = &str> {
-        self.addresses_of(id, self.live_members())
+        let peers = self.related(Relation::Accepted).chain(self.related(Relation::Moved));
+        self.addresses_of(id, peers.filter(|(peer, _)| peer.is_live(self.now) && self.agrees_with(peer)))
     }
 
     /// A voter that is down stores nothing, so it counts as one without space.

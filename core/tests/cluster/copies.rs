@@ -172,3 +172,44 @@ fn duplicate_that_stops_just_after_its_original_does_not_take_its_place() {
     hosts.restart(3);
     assert_eq!(hosts.add(3, 1), Some(1));
 }
+
+/// The links between two hosts, in both directions.
+fn links(one: u64, other: u64) -> [(u64, u64); 2] {
+    [(one, other), (other, one)]
+}
+
+#[test]
+fn node_that_restarts_and_hears_a_copy_first_waits_for_the_original() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.host(6).disk = hosts.host(3).disk.clone();
+    hosts.start(6, joining(6, 2, Role::Voter, None));
+    hosts.run(1);
+    hosts.restart(2);
+    hosts.cuts = [links(2, 1), links(2, 3)].concat();
+    hosts.run(1);
+    hosts.cuts.clear();
+    hosts.run(10);
+    assert_eq!((hosts.add(1, 1), hosts.add(2, 10)), (Some(1), Some(11)));
+}
+
+#[test]
+fn old_copy_forms_no_majority_with_a_lagging_node_while_its_accuser_runs() {
+    for restarts in [false, true] {
+        let mut hosts = Hosts::three();
+        hosts.run(1);
+        let leader = hosts.leader(1).expect("the cluster has settled");
+        let (old, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let copy = hosts.host(old).disk.clone();
+        hosts.cuts = links(leader, lagging).into();
+        if restarts {
+            hosts.restart(old);
+        }
+        assert_eq!(hosts.add(leader, 100), Some(100));
+        hosts.swap_disk(old, copy);
+        hosts.run(40);
+        hosts.cuts.clear();
+        hosts.run(10);
+        assert_eq!(hosts.add(lagging, 1), Some(101));
+    }
+}
