@@ -465,7 +465,8 @@ impl<M: Shape> Site<M> {
 
     /// Puts back a copy from before the invitation, once all other first voters remember that it was used.
     fn put_back_nonce(&mut self, node: NodeId, disk: &mut Disk) {
-        let Some(id) = self.host(node).directory.id() else { return };
+        let identity = self.host(node).directory.record.as_ref().map(|record| &record.identity);
+        let Some(id) = identity.filter(|it| !it.founders.is_empty()).map(|it| it.id) else { return };
         let remembers = |directory: &Directory| {
             directory
                 .record
