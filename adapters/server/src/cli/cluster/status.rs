@@ -204,7 +204,8 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
         ));
     }
     // One line for each node is enough, and the lack of a leader was named above.
-    let led = findings.stalls.iter().filter(|stall| !leaderless.contains(&stall.group.to_string()));
+    let lacks_leader = quorate::raft::Stall::NoLeader.to_string();
+    let led = findings.stalls.iter().filter(|stall| stall.cause != lacks_leader);
     for (node, Stall { group, cause, .. }) in BTreeMap::from_iter(led.rev().map(|stall| (stall.node, stall)))
     {
         lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));

@@ -65,7 +65,10 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
     };
     match reason {
         // A node without data does not know that it was removed.
-        StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => Ok(ExitCode::from(REMOVED_STATUS)),
+        StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => {
+            tracing::info!("to take part again, start this node with `--rejoin`, or empty and with `--join`");
+            Ok(ExitCode::from(REMOVED_STATUS))
+        }
         StopReason::Rejected(Rejection::Alone) => Err(format!(
             "there is no other node with the data of this one; see what is left with `quorate recover --from {} --data \
              NEW_DIR`, or restore a backup",
