@@ -32,7 +32,8 @@ impl SkippedNumbers {
     pub(super) fn push(&mut self, range: Range<u64>) {
         if self.0.is_full() {
             // The numbers between the two count as skipped, too. To forget a range would cover it.
-            self.0[0].end = self.0.remove(1).end;
+            let oldest = self.0.remove(0);
+            self.0.iter_mut().take(1).for_each(|next| next.start = oldest.start);
         }
         let fits = self.0.push(range).is_ok();
         assert!(fits, "an old range has made room");

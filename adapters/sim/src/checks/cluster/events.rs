@@ -7,9 +7,9 @@ use super::path::Path;
 use super::workload::{Context, Site};
 use crate::Disk;
 use crate::world::driver::node_index;
-use crate::world::workload::{At, Check, ensure};
+use crate::world::workload::{At, Check};
 use quorate::cluster::{
-    DiskState, Identity, IdentityFile, Incarnation, Loss, Problem, Rejection, Removal, Role, Status, Stop,
+    DiskState, Identity, IdentityFile, Incarnation, Loss, Rejection, Removal, Role, Status, Stop,
 };
 use quorate::{ClusterId, NodeId};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::application::{GroupEvent, Link, Shape};
 use super::trial::Trial;
 use super::workload::{Context, Site};
-use crate::world::workload::{At, Check, ensure};
+use crate::world::workload::{At, Check};
 use quorate::cluster::{Digest, Fact, Request};
 use quorate::{GroupId, replicated};
 use std::collections::BTreeMap;

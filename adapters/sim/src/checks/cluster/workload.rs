@@ -1,9 +1,9 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
-use super::application::{GroupEvent, Link, Nothing, Shape};
+use super::application::{Nothing, Shape};
 use super::harm::Roster;
 use super::history::History;
-use super::host::{Directory, Heard, Host, Process, RESTART_STEPS};
+use super::host::{Directory, Host, Process};
 use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
@@ -14,9 +14,8 @@ use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use crate::{Coverage, Disk, Health, NodeView, SimRng};
 use quorate::cluster::{
-    Cluster, Config, Configure, Digest, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile,
-    Incarnation, Loss, Message, NodeRecord, Problem, Record, Rejection, Removal, Request, Role, Settings,
-    Start, Status, Stop,
+    Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
+    NodeRecord, Problem, Record, Request, Role, Settings, Start, Status,
 };
 use quorate::{Application, ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
 use std::collections::{BTreeMap, BTreeSet};
