@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// The time in which empty nodes would have begun a cluster.
 const BOOTSTRAP_TIME: Duration = Duration::from_secs(2);
+/// A node that has just started refuses peers that have moved for this long.
+const START_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trial {
@@ -106,7 +108,7 @@ impl<M: Shape> Site<M> {
                 self.submit_command(node, Default::default(), context);
                 self.host(node).directory.id() != Some(id)
             }
-            Trial::FullDisks(since, refuses) if now.since(since) > self.handshake_time() => {
+            Trial::FullDisks(since, refuses) if now.since(since) > START_TIME + self.handshake_time() => {
                 let wrong = machines.iter().find(|(_, machine)| machine.status().refuses_data != refuses);
                 ensure(wrong.is_none(), "data are refused exactly while no majority has space", || {
                     format!("host {:?} does not say {refuses}", wrong.map(|(node, _)| node))

@@ -432,7 +432,10 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 message: replicated::Message::Raft(raft::Message::HeartbeatReply { .. }),
                 ..
             } => {
-                self.host(at.node).process.has_had_leader = true;
+                // A node that is leaving may have asked to rejoin before it hears a leader.
+                let is_removed =
+                    self.host(at.node).directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
+                self.host(at.node).process.has_had_leader |= !is_removed;
             }
             _ => {}
         }
