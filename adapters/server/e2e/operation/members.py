@@ -102,7 +102,7 @@ def members(claims, binary, directory):
             equal((removed.stdout.splitlines()[-1:], removed.returncode), (["node 2: removed"], 0))
             writers[1].stop()
             equal(two.ended(), REMOVED)
-            assert "was removed: it can join again with an empty directory" in two.log.read_text()
+            assert "was removed: let it rejoin with its directory, or let it join with an empty one" in two.log.read_text()
         with claim("all machines of the first cluster are replaced, and no acknowledged write is lost") as note:
             join(cluster, two, [three])
             until("the machine votes", lambda: votes(cluster, three, two.number), REPLACED_SECONDS)
