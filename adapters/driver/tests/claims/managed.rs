@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use quorate::cluster::{Config, Identity, Loss, NodeState, Operation, Rejection, Role, Start, address_id};
+use quorate::cluster::{Config, Identity, NodeState, Operation, Rejection, Role, Start, address_id};
 use quorate::codec::{self, FrameHeader};
 use quorate::replicated::Settings;
 use quorate::space::Heap;
@@ -181,10 +181,9 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     let node = host.start(&MemoryDisk::default());
     let members = quorate::cluster::Members::Managed(Config::new(address, Start::Wait));
     let hello = LocalNode::new(&members, limits_without_timeouts()).hello(ONE, Lane::Urgent);
-    // The tag, the node, its run and sequence, no run that it has heard, no question, and an applicant that
-    // waits.
+    // The tag, the node, its stamp, no echo, no question, no list, and a joiner that waits.
     let mut greeting = Vec::new();
-    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)
+    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)
         .expect("it fits");
     let header = FrameHeader { cluster: ClusterId::new(0), from: address_id(address), to: NodeId::default() };
     let mut stream = connect(&host.config.node.address);
@@ -257,10 +256,8 @@ fn old_copy_heals_without_a_restart() {
     wait_until("the machine has the request", || node.handle().counters().requests == 1);
     old_copy.set_paused(false);
     let failed = wait_for_outcome("addition", pending);
-    assert!(
-        matches!(failed, Err(RequestError::Stopped(StopReason::DataLost(Loss::Outdated { .. })))),
-        "{failed:?}"
-    );
+    // The node keeps its data, and the request, until it has a new ID.
+    assert!(matches!(failed, Err(RequestError::Stopped(StopReason::NotMember))), "{failed:?}");
     trio.serve_and_kill(node, FOUR);
 }
 
