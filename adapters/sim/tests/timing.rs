@@ -525,6 +525,18 @@ fn stall_names_the_disk_or_the_missing_leader() {
 }
 
 #[test]
+fn follower_that_gets_only_heartbeats_reports_a_stall() {
+    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    let (leader, [starved, other]) = roles(&cluster);
+    cluster.hold(move |_, to, message| to == starved && !OneGroup::is_urgent(message));
+    load(&mut cluster, &[leader], 3);
+    assert_eq!(
+        [leader, starved, other].map(|node| cluster.machine(node).stall()),
+        [None, Some(Stall::NoEntries), None]
+    );
+}
+
+#[test]
 fn leader_waits_for_a_value_that_takes_seconds() {
     let mut faults = narrow_link(20);
     faults.network.bytes_per_second = Some(100_000);

@@ -127,6 +127,8 @@ pub enum Stall {
     NoQuorum,
     /// This node knows no leader. That is also the case during each election.
     NoLeader,
+    /// This node follows a leader, and gets none of the entries that it lacks. A long snapshot has that effect too.
+    NoEntries,
 }
 
 impl fmt::Display for Stall {
@@ -137,6 +139,9 @@ impl fmt::Display for Stall {
                 "no majority acknowledges entries: check the disks of the voters and the network"
             }
             Self::NoLeader => "no leader is known: check that a majority of the voters runs and is connected",
+            Self::NoEntries => {
+                "this node gets heartbeats but no entries: unless it copies a snapshot, check its link to the leader"
+            }
         })
     }
 }

@@ -70,6 +70,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         if let RoleState::Follower(follower) = &mut self.state {
             (follower.heartbeat_sent_at, follower.wake_due) = (Some(sent_at), false);
+            let earlier = follower.lag.filter(|(commit, _)| *commit == self.commit_index);
+            follower.lag =
+                (leader_commit > self.commit_index).then(|| earlier.unwrap_or((self.commit_index, self.now)));
             self.peers_due.insert(from);
         }
     }

@@ -77,6 +77,8 @@ pub(super) struct Follower {
     pub(super) conflict: Option<(Index, Position, Round)>,
     /// The time in a heartbeat that is not answered yet.
     pub(super) heartbeat_sent_at: Option<u32>,
+    /// A commit index of this node, and the time since which heartbeats have shown a greater one.
+    pub(super) lag: Option<(Index, Instant)>,
 }
 
 impl Follower {
@@ -91,6 +93,7 @@ impl Follower {
             snapshot_reply_due: false,
             conflict: None,
             heartbeat_sent_at: None,
+            lag: None,
         }
     }
 }

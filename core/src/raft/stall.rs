@@ -12,7 +12,7 @@
 //! The waits are counted in heartbeats, so a pause of the node or a quiescent time does not add to them. Safety does
 //! not depend on any of this.
 
-use super::role::RoleState;
+use super::role::{Follower, RoleState};
 use super::timing::is_much_slower;
 use super::{Content, Raft};
 use crate::groups::Stall;
@@ -82,7 +82,7 @@ impl Stalls {
 impl<C: Command, S: Space> Raft<C, S> {
     /// The reason why this node cannot commit commands, as far as it knows.
     ///
-    /// A write or an acknowledgement counts as overdue after seven times
+    /// A write, an acknowledgement or an entry counts as overdue after seven times
     /// [`election_timeout`](super::Config::election_timeout). A follower does not know whether its leader can
     /// commit, but a leader that cannot soon steps down.
     pub fn stall(&self) -> Option<Stall> {
@@ -93,6 +93,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             Some(Stall::NoLeader)
         } else if self.leader_first_index().is_some() && !self.has_working_quorum(&|_| limit_micros) {
             Some(Stall::NoQuorum)
+        } else if let RoleState::Follower(Follower { lag: Some((commit, since)), .. }) = self.state {
+            let is_overdue = commit == self.commit_index && self.now >= since.after_micros(limit_micros);
+            is_overdue.then_some(Stall::NoEntries)
         } else {
             None
         }
