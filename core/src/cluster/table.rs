@@ -220,8 +220,8 @@ impl fmt::Display for Rejection {
             ),
             Self::Duplicate(address) => write!(
                 f,
-                "a node with the same ID runs at {address}: stop that one, or let this one join with an empty \
-                 directory"
+                "a node with the same ID runs at {address}, so one of the two is a copy: keep the copy off this \
+                 network, or let it join with an empty directory"
             ),
             Self::Alone => {
                 f.write_str("no other node has the data: recover what is left, or restore a backup")
@@ -368,6 +368,10 @@ impl Table {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
         let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
+        // Rule cluster.join.dismissed: A successor that was removed does not return as that of the same member.
+        let removed =
+            join.previous.and_then(|id| self.row(id)).filter(|row| row.removal == Some(Removal::Requested));
+        let member = member.filter(|it| join.as_new.is_some() || removed.is_none_or(|row| row.id < it.id));
         let old = member.or_else(|| self.rows.iter().rfind(is_own));
         let (old, role) = match (old.map(|row| (row.removal, row.role)), join.as_new) {
             // The machine may repeat the command of its first start, long after its role has changed.

@@ -51,6 +51,18 @@ fn removed_node_returns_only_if_it_is_told_to_join() {
 }
 
 #[test]
+fn successor_that_is_removed_while_it_joins_stays_out() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+    hosts.kill(3);
+    hosts.run(3);
+    hosts.operate(1, Operation::Remove(id(4))).expect("it is a member");
+    hosts.restart(3);
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
+}
+
+#[test]
 fn cluster_shrinks_to_one_voter_and_no_further() {
     let mut hosts = Hosts::three();
     hosts.operate(1, Operation::Remove(id(2))).expect("it is a member");
