@@ -18,7 +18,7 @@ fn panic_of(run: impl FnOnce() + std::panic::UnwindSafe) -> String {
 #[test]
 fn recording_changes_no_run_and_each_arrival_has_its_send() {
     for machine in MACHINES {
-        let short = Simulation::from_input(&[3, 0, 40]);
+        let short = Simulation::from_input(&[3, 2, 40]);
         let (plain, recorded) = (machine.run(short.clone()), machine.run(short.recorded()));
         assert_eq!(plain.report, recorded.report, "{machine}");
         let mut sent = 0;

@@ -97,7 +97,9 @@ impl<M: Shape> Site<M> {
             Stop::Rejected(rejection) => {
                 host.rejection = Some(rejection.clone());
                 match rejection {
-                    Rejection::TooOld(_) => (true, Some(Path::TooOld)),
+                    Rejection::TooOld(version) => {
+                        (self.version >= *version || host.has_run_latest, Some(Path::TooOld))
+                    }
                     Rejection::Removed | Rejection::UnknownAddress => {
                         let is_removed =
                             host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));

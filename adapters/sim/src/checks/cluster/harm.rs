@@ -6,7 +6,7 @@ use super::workload::Site;
 use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, Check};
 use quorate::cluster::{Command, NodeState, Proposal, Removal, Role, Status};
-use quorate::raft::{Content, Entry, Member, MemberRole};
+use quorate::raft::{Content, Entry, Member, MemberRole, Message};
 use quorate::replicated::{LogOperation, StampedOperation};
 use quorate::{Batch, Index, Instant, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +55,23 @@ pub(super) fn votes(member: &&Member) -> bool {
 }
 
 impl<M: Shape> Site<M> {
+    /// Follows the table's group by a message that a host sends.
+    pub(super) fn on_table_message(&mut self, at: At, message: &Message<'_, StampedOperation<Proposal>>) {
+        match message {
+            Message::AppendEntries { prev_log, entries, .. } => {
+                self.on_table_entries(at, prev_log.index, entries)
+            }
+            Message::Heartbeat { .. } => self.table_leader = at.node,
+            Message::HeartbeatReply { .. } => {
+                // A node that is leaving may have asked to rejoin before it hears a leader.
+                let is_removed =
+                    self.host(at.node).directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
+                self.host(at.node).process.has_had_leader |= !is_removed;
+            }
+            _ => {}
+        }
+    }
+
     /// Judges the entries of the table that appear for the first time, which is on their leader.
     pub(super) fn on_table_entries(
         &mut self,
@@ -75,6 +92,9 @@ impl<M: Shape> Site<M> {
                 }) => self.threats(at, &proposal.command),
                 _ => Vec::new(),
             };
+            if !threats.is_empty() {
+                self.on_threat(at);
+            }
             self.roster.entries.insert(index, (*term, threats));
         });
     }
@@ -117,7 +137,8 @@ impl<M: Shape> Site<M> {
             let is_known = !one.has_moved && !other.has_moved
                 || other.directory.id().and_then(|id| one.hears_since(id)).is_some_and(|heard| heard < since);
             let is_connected = self.health.connected_since(&[from, to]).is_some_and(|at| at < since);
-            from == to || is_connected && is_known && self.is_intact(one) && self.is_intact(other)
+            let is_uncut = self.cut.intact_since(from, to).is_some_and(|at| at <= since);
+            from == to || is_connected && is_uncut && is_known && self.is_intact(one) && self.is_intact(other)
         };
         let mut peers = (0..self.hosts.len()).map(node_id);
         self.host_of(id).is_some_and(|host| peers.any(|peer| finds(at.node, peer) && finds(peer, host)))

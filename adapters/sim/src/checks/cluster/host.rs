@@ -4,7 +4,7 @@ use super::operator::Mishap;
 use crate::Disk;
 use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, address_id};
 use quorate::raft::Member;
-use quorate::{ClusterId, Index, Instant, NodeId};
+use quorate::{ClusterId, Index, Instant, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of steps that a driver takes after a `Stop::Restart`.
@@ -91,6 +91,8 @@ pub(super) struct Process {
     pub(super) has_had_leader: bool,
     /// The time since which its first group has had no leader.
     pub(super) leaderless_since: Option<Instant>,
+    /// The term and the commit index of that group while it has a leader and is behind, and since when.
+    pub(super) lag: Option<((Term, Index), Instant)>,
     pub(super) is_incarnation_durable: bool,
     pub(super) hears: BTreeMap<NodeId, Heard>,
     /// The peers that its status has shown as admitted.

@@ -213,7 +213,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Returns the ID of a host, if the limit allows its removal.
-    fn dismiss(&mut self, node: NodeId) -> Option<NodeId> {
+    pub(super) fn dismiss(&mut self, node: NodeId) -> Option<NodeId> {
         let id = self.host(node).directory.id().filter(|id| self.limit.try_dismiss(*id))?;
         self.roster.dismissed.insert(id);
         let host = self.host(node);
@@ -223,7 +223,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Lets an unused host join.
-    fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context<M>) {
+    pub(super) fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context<M>) {
         let Some(index) = self.hosts.iter().position(Host::is_free) else { return };
         let replaces = replaced.and_then(|node| self.dismiss(node));
         self.has_spares |= role == Role::Spare;
@@ -285,6 +285,8 @@ impl<M: Shape> Site<M> {
             self.hosts[node_index(id)].config.start = Start::Listed { id, nodes: other.clone() };
         }
         self.host(first).config.rejoins = false;
+        // Its data would prevent no second cluster of the other list.
+        self.keeper.take_if(|keeper| *keeper == first);
         self.lists = vec![list, other];
         self.hit(Path::ListsDiffer);
     }

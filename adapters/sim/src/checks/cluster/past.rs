@@ -75,7 +75,7 @@ pub(super) struct Drill {
     /// The number of disks that are still to be copied.
     missing: usize,
     /// They have run at the addresses of the originals, on a network of their own.
-    is_in_place: bool,
+    pub(super) is_in_place: bool,
 }
 
 impl Drill {

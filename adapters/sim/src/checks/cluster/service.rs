@@ -2,7 +2,7 @@
 
 use super::application::Shape;
 use super::harm::votes;
-use super::host::Host;
+use super::host::{Host, Process};
 use super::workload::{Context, Site};
 use crate::Availability;
 use crate::world::driver::node_index;
@@ -18,6 +18,8 @@ pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 const ALLOWANCE: Duration = Duration::from_secs(4);
 /// The time within which a node reports that it has no leader.
 const REPORT_TIME: Duration = Duration::from_secs(3);
+/// The same for a follower that gets no entries.
+const LAG_REPORT_TIME: Duration = Duration::from_secs(6);
 /// Stands for a voter that no host has intact.
 const NO_HOST: NodeId = NodeId::new(64);
 
@@ -54,6 +56,13 @@ impl<M: Shape> Site<M> {
                 // The accused go on once they all hear the claim.
                 quorums.push(used.clone());
             }
+            if quorums.len() > 1 {
+                // All these hosts have to be healthy, which the lost voters of a minority never are.
+                let is_minority =
+                    |set: &[NodeId]| 2 * set.iter().filter(|it| **it == NO_HOST).count() < set.len();
+                let sets = quorums.iter_mut().filter(|set| is_minority(set));
+                sets.for_each(|set| set.retain(|host| *host != NO_HOST));
+            }
             // Those that have heard it may be no majority, and wait for long.
             let is_accuser_gone =
                 self.limit.has_ambiguous_copy && self.hosts.iter().all(|host| !host.directory.is_foreign);
@@ -72,16 +81,24 @@ impl<M: Shape> Site<M> {
         Ok(())
     }
 
-    /// Checks that a node which has long known no leader says so.
+    /// Checks that a node says so if it has long known no leader, or has long lacked an acknowledged entry.
     pub(super) fn check_report(&mut self, at: At, machine: &M, problems: &[Problem]) -> Check {
-        let is_led = machine.replicas().next().is_some_and(|replica| replica.status().leader.is_some());
-        let since = &mut self.hosts[node_index(at.node)].process.leaderless_since;
-        *since = (!is_led).then(|| since.unwrap_or(at.now));
-        let since = since.zip(self.health.healthy_since(at.node)).map(|(one, other)| one.max(other));
-        let is_overdue = since.is_some_and(|since| at.now.since(since) > REPORT_TIME);
+        let Some(status) = machine.replicas().next().map(|replica| replica.status()) else { return Ok(()) };
+        let Process { leaderless_since, lag, .. } = &mut self.hosts[node_index(at.node)].process;
+        *leaderless_since = status.leader.is_none().then(|| leaderless_since.unwrap_or(at.now));
+        let (is_behind, seen) =
+            (status.commit < self.chains[0].acknowledged.index, (status.term, status.commit));
+        let earlier = lag.filter(|(earlier, _)| *earlier == seen);
+        *lag = (is_behind && status.leader.is_some()).then(|| earlier.unwrap_or((seen, at.now)));
+        let healthy_since = self.health.healthy_since(at.node);
+        let is_overdue = |since: Option<Instant>, limit| {
+            since.zip(healthy_since).is_some_and(|(one, other)| at.now.since(one.max(other)) > limit)
+        };
+        let is_overdue = is_overdue(*leaderless_since, REPORT_TIME)
+            || is_overdue(lag.map(|(_, since)| since), LAG_REPORT_TIME) && !self.limit.is_exceeded;
         let is_reported = problems.iter().any(|problem| matches!(problem, Problem::Stalled { .. }));
         ensure(is_reported || !is_overdue, "the status names the cause while writes fail", || {
-            format!("host {} has no leader since {since:?}, and reports {problems:?}", at.node)
+            format!("host {} has {status:?}, and reports {problems:?}", at.node)
         })
     }
 

@@ -3,11 +3,12 @@
 
 use super::application::Shape;
 use super::host::Host;
+use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
 use crate::world::driver::node_index;
-use crate::world::workload::{BrokenInvariant, ensure};
-use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Problem, Removal, Request, Role, Start};
+use crate::world::workload::{At, BrokenInvariant, ensure};
+use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Operation, Problem, Removal, Request, Role, Start};
 use quorate::{Instant, NodeId};
 use std::time::Duration;
 
@@ -15,12 +16,27 @@ use std::time::Duration;
 const BOOTSTRAP_TIME: Duration = Duration::from_secs(2);
 /// A node that has just started refuses peers that have moved for this long.
 const START_TIME: Duration = Duration::from_secs(2);
+/// Links stay cut, and copies run, for longer than a node takes to act on what it misses or hears.
+const FAULT_TIME: Duration = Duration::from_secs(7);
+/// No trial begins later after the faults, because the cluster has to settle again.
+const LATEST_BEGIN: Duration = Duration::from_secs(35);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trial {
     NotBegun,
     /// A voter is off until a spare has replaced it.
     Silence(NodeId),
+    /// The same, until the table's leader proposes that. The leader is cut off then, and the voter returns.
+    LateReturn(NodeId),
+    /// A voter with this ID is cut off until it has been removed.
+    Absence(NodeId, NodeId),
+    /// The disk of a voter is copied. The copy then starts at another address, while the other host restarts
+    /// and hears only the copy for a moment.
+    Duplicate(NodeId, NodeId),
+    /// A drill runs at the addresses of the originals. The copy of this voter then returns during a power cut.
+    Accusation(NodeId),
+    /// Links stay cut until the first time, and copies run until the second one.
+    Until(Instant, Instant),
     /// A host computes wrong digests until it has given up this ID. The members without a vote are off meanwhile.
     WrongState(NodeId, NodeId),
     /// Disks are almost full since this time. The nodes have to refuse data, or not.
@@ -30,6 +46,20 @@ pub(super) enum Trial {
     AllEmpty(Instant),
     /// The cluster has to settle again.
     Over,
+}
+
+/// The links that a trial cuts, in both directions.
+#[derive(Debug, Default)]
+pub(super) struct Cut {
+    links: Vec<[NodeId; 2]>,
+    ended_at: Option<Instant>,
+}
+
+impl Cut {
+    pub(super) fn intact_since(&self, from: NodeId, to: NodeId) -> Option<Instant> {
+        let is_cut = self.links.contains(&[from, to]) || self.links.contains(&[to, from]);
+        if is_cut { self.ended_at } else { Some(Instant::default()) }
+    }
 }
 
 impl<M: Shape> Site<M> {
@@ -47,20 +77,47 @@ impl<M: Shape> Site<M> {
         };
         let (voters, spares, used) = (with_role(Role::Voter), with_role(Role::Spare), self.used_hosts());
         self.trial = Trial::Over;
-        if voters.len() < 3 || used.iter().any(|node| !self.hosts[node_index(*node)].directory.is_intact()) {
+        let is_late = self.healed_at.is_some_and(|at| now.since(at) > LATEST_BEGIN);
+        let is_intact = |node: &NodeId| self.hosts[node_index(*node)].directory.is_intact();
+        if voters.len() < 3 || is_late || !used.iter().all(is_intact) {
             return false;
         }
         let victim = context.rng.choose(&voters);
+        let others: Vec<_> = used.iter().copied().filter(|node| *node != victim).collect();
         let Host { config, .. } = &self.hosts[node_index(victim)];
         let is_listed = |node: &NodeId| {
             let host = &self.hosts[node_index(*node)];
             !host.has_moved
                 && matches!(&host.config.start, Start::Listed { nodes, .. } if nodes.len() == used.len())
         };
-        self.trial = match context.rng.below(8) {
-            _ if !spares.is_empty() && config.replace_after <= Duration::from_secs(3) => {
+        let (replaces_soon, rejoins) = (config.replace_after < FAULT_TIME, config.rejoins);
+        self.trial = match context.rng.below(12) {
+            0..=2 if replaces_soon && !spares.is_empty() => {
+                self.cut.links.push([self.table_leader, victim]);
+                Trial::Until(now.after(FAULT_TIME), now.after(FAULT_TIME))
+            }
+            draw if replaces_soon && !spares.is_empty() => {
                 self.switch_off(&[victim], context);
-                Trial::Silence(victim)
+                if draw < 6 { Trial::Silence(victim) } else { Trial::LateReturn(victim) }
+            }
+            8..=11 if rejoins => {
+                let Some(id) = self.dismiss(victim) else { return false };
+                self.isolate(victim);
+                Trial::Absence(victim, id)
+            }
+            5 => {
+                self.host(victim).backup = None;
+                context.copy_disk(victim);
+                Trial::Duplicate(victim, context.rng.choose(&others))
+            }
+            6 => {
+                self.begin_drill(context);
+                self.drill.is_in_place = true;
+                Trial::Accusation(victim)
+            }
+            7 | 8 if replaces_soon && !self.has_spares && self.hosts.iter().any(Host::is_free) => {
+                self.grow(Role::Spare, None, context);
+                Trial::NotBegun
             }
             0 | 1 => {
                 self.switch_off(
@@ -79,7 +136,6 @@ impl<M: Shape> Site<M> {
                 Trial::FullDisks(now, 2 * with_space <= voters.len())
             }
             4 if used.iter().all(is_listed) => {
-                let others: Vec<_> = used.into_iter().filter(|node| *node != victim).collect();
                 self.limit.is_exceeded = true;
                 self.switch_off(&others[1..], context);
                 self.empty(victim, context);
@@ -100,9 +156,38 @@ impl<M: Shape> Site<M> {
     ) -> Result<Option<String>, BrokenInvariant> {
         let is_over = match self.trial {
             Trial::NotBegun | Trial::Over => true,
-            Trial::Silence(node) => {
+            Trial::Silence(node) | Trial::LateReturn(node) if self.cut.links.is_empty() => {
                 let id = self.hosts[node_index(node)].directory.id();
                 id.and_then(|id| self.roster.removed.get(&id)) == Some(&Removal::Silent)
+            }
+            Trial::Silence(_) | Trial::LateReturn(_) => {
+                self.switch_on(context);
+                self.trial = Trial::Until(now.after(FAULT_TIME / 2), now.after(FAULT_TIME));
+                false
+            }
+            Trial::Absence(node, id) => {
+                let asked = Some(self.any_host(context)).filter(|asked| *asked != node);
+                asked
+                    .into_iter()
+                    .for_each(|it| context.submit(it, 0, Request::Operation(Operation::Remove(id))));
+                self.limit.is_removed(id)
+            }
+            Trial::Duplicate(node, other) => {
+                self.start_duplicate(node, now, context);
+                context.restart(other, Duration::ZERO);
+                self.isolate(other);
+                self.trial = Trial::Until(now.after(START_TIME / 4), now.after(FAULT_TIME));
+                false
+            }
+            Trial::Accusation(node) => {
+                self.host(node).mishap = Some(Mishap::DrilledCopy);
+                self.used_hosts().into_iter().for_each(|node| context.restart(node, Duration::ZERO));
+                self.trial = Trial::Until(now, now.after(2 * FAULT_TIME));
+                false
+            }
+            Trial::Until(reconnect_at, end) => {
+                self.cut.ended_at = Some(reconnect_at).filter(|at| *at <= now);
+                now >= end
             }
             Trial::WrongState(node, id) => {
                 self.submit_command(node, Default::default(), context);
@@ -131,11 +216,28 @@ impl<M: Shape> Site<M> {
         };
         if is_over {
             self.trial = Trial::Over;
-            for node in self.used_hosts() {
-                std::mem::take(&mut self.host(node).is_lost).then(|| context.restart(node, Duration::ZERO));
-            }
+            self.cut.ended_at.get_or_insert(now);
+            self.dismiss_visitors(context);
+            self.switch_on(context);
         }
         Ok(Some(format!("the cluster does not react to {:?}", self.trial)))
+    }
+
+    /// A host has appended a proposal that would remove a member.
+    pub(super) fn on_threat(&mut self, at: At) {
+        if matches!(self.trial, Trial::LateReturn(_)) {
+            self.isolate(at.node);
+        }
+    }
+
+    fn isolate(&mut self, node: NodeId) {
+        self.cut.links = self.used_hosts().into_iter().map(|other| [node, other]).collect();
+    }
+
+    fn switch_on(&mut self, context: &mut Context<M>) {
+        for node in self.used_hosts() {
+            std::mem::take(&mut self.host(node).is_lost).then(|| context.restart(node, Duration::ZERO));
+        }
     }
 
     fn switch_off(&mut self, nodes: &[NodeId], context: &mut Context<M>) {

@@ -9,7 +9,7 @@ use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
 use super::path::Path;
 use super::service::{PROBE_INTERVAL, Service};
-use super::trial::Trial;
+use super::trial::{Cut, Trial};
 use crate::world::driver::{node_id, node_index};
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use crate::{Coverage, Disk, Health, NodeView, SimRng};
@@ -63,6 +63,9 @@ pub struct Site<M: Shape> {
     pub(super) services: Vec<Service>,
     pub(super) drill: Drill,
     pub(super) trial: Trial,
+    pub(super) cut: Cut,
+    /// The host that has last sent a heartbeat of the table's group.
+    pub(super) table_leader: NodeId,
     /// The incarnations of each first voter before the run, if the cluster is old.
     age: Option<u64>,
     /// The two lists of a run in which they differ, until the operator has settled on one.
@@ -143,6 +146,8 @@ impl<M: Shape> Site<M> {
             services: (0..groups).map(|_| Service::new()).collect(),
             drill: Drill::default(),
             trial: Trial::NotBegun,
+            cut: Cut::default(),
+            table_leader: node_id(0),
             age: None,
             lists: Vec::new(),
             limit: Limit::default(),
@@ -386,11 +391,11 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     fn on_health(&mut self, health: &Health) {
         self.health.clone_from(health);
         self.services.iter_mut().for_each(|service| service.availability.on_health(health));
-        if health.connected_since(&self.used_hosts()).is_none_or(|since| Some(since) != self.connected_since)
-        {
+        let since = health.connected_since(&self.used_hosts());
+        if self.healed_at.is_none() && since.is_none_or(|since| Some(since) != self.connected_since) {
             self.hosts.iter_mut().for_each(|host| host.is_name_stale |= host.is_duplicate);
         }
-        self.connected_since = health.connected_since(&self.used_hosts());
+        self.connected_since = since;
     }
 
     fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
@@ -403,11 +408,12 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
-        let from = &self.hosts[node_index(from)];
+        let host = &self.hosts[node_index(from)];
         let is_dialled =
-            from.process.dialled.contains(&address_id) && !(from.is_duplicate && from.is_name_stale);
+            host.process.dialled.contains(&address_id) && !(host.is_duplicate && host.is_name_stale);
         let is_there = |host: &Host| host.address_id == address_id && !host.is_name_stale && !host.is_free();
-        self.hosts.iter().position(|host| is_dialled && is_there(host)).map(node_id)
+        let to = self.hosts.iter().position(|host| is_dialled && is_there(host)).map(node_id)?;
+        self.cut.intact_since(from, to).map(|_| to)
     }
 
     fn address_id(&self, node: NodeId) -> NodeId {
@@ -424,18 +430,8 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         match message {
             Message::Greeting(_) => return Ok(()),
             _ if host.directory.is_foreign => return Ok(()),
-            Message::Table {
-                message: replicated::Message::Raft(raft::Message::AppendEntries { prev_log, entries, .. }),
-                ..
-            } => self.on_table_entries(at, prev_log.index, entries),
-            Message::Table {
-                message: replicated::Message::Raft(raft::Message::HeartbeatReply { .. }),
-                ..
-            } => {
-                // A node that is leaving may have asked to rejoin before it hears a leader.
-                let is_removed =
-                    self.host(at.node).directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
-                self.host(at.node).process.has_had_leader |= !is_removed;
+            Message::Table { message: replicated::Message::Raft(message), .. } => {
+                self.on_table_message(at, message)
             }
             _ => {}
         }
