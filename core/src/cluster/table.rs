@@ -368,10 +368,12 @@ impl Table {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
         let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
-        // Rule cluster.join.dismissed: A successor that was removed does not return as that of the same member.
-        let removed =
-            join.previous.and_then(|id| self.row(id)).filter(|row| row.removal == Some(Removal::Requested));
-        let member = member.filter(|it| join.as_new.is_some() || removed.is_none_or(|row| row.id < it.id));
+        let own =
+            join.previous.and_then(|id| self.row(id)).filter(|row| member.is_none_or(|it| it.id < row.id));
+        // Rule cluster.join.dismissed: A node that was removed does not return by another row at its address.
+        if join.as_new.is_none() && own.is_some_and(|row| row.removal == Some(Removal::Requested)) {
+            return Err(Rejection::Removed);
+        }
         let old = member.or_else(|| self.rows.iter().rfind(is_own));
         let (old, role) = match (old.map(|row| (row.removal, row.role)), join.as_new) {
             // The machine may repeat the command of its first start, long after its role has changed.
