@@ -242,6 +242,12 @@ impl Node {
         }
     }
 
+    /// Returns true if each group has a majority of other voters that this node or a peer hears.
+    pub(super) fn hears_quorums_without(&self, absent: NodeId) -> bool {
+        let is_heard = |id| id != absent && self.heard_at(id).next().is_some();
+        self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
+    }
+
     /// The running peers that agree with this node. Fixed members are quiet while they run.
     fn supporters(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
         let peers = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));

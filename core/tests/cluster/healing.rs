@@ -96,6 +96,31 @@ fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
 }
 
 #[test]
+fn accused_node_keeps_its_data_while_a_group_needs_its_vote() {
+    let mut hosts = Hosts::three();
+    let copy = hosts.kill(3);
+    hosts.restart(3);
+    for host in [4, 5] {
+        hosts.start(host, joining(host, 1, Role::Learner, None));
+        hosts.run(2);
+    }
+    // The table's group gets two more voters, and the machine's group does not.
+    for host in [4, 5] {
+        hosts.submit(1, Request::Operation(Operation::SetRole(id(host), Role::Voter))).expect("it runs");
+    }
+    hosts.kill(2);
+    for _ in 0..400 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+    }
+    hosts.swap_disk(3, copy);
+    hosts.run(5);
+    assert_eq!(hosts.id(3), Some(3));
+    hosts.restart(2);
+    hosts.settle(1, &[1, 2, 4, 5, 6]);
+}
+
+#[test]
 fn leader_notices_a_copy_of_a_running_node() {
     let mut hosts = Hosts::three();
     let leader = hosts.leader(1).expect("the cluster has settled");
