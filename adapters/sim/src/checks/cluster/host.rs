@@ -91,7 +91,8 @@ pub(super) struct Process {
     pub(super) has_had_leader: bool,
     /// The time since which its first group has had no leader.
     pub(super) leaderless_since: Option<Instant>,
-    /// The term and the commit index of that group while it has a leader and is behind, and since when.
+    /// The commit index of that group; the same with the term while it is behind its leader, and since when.
+    pub(super) commit: Index,
     pub(super) lag: Option<((Term, Index), Instant)>,
     pub(super) is_incarnation_durable: bool,
     pub(super) hears: BTreeMap<NodeId, Heard>,

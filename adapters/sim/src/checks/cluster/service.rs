@@ -81,15 +81,17 @@ impl<M: Shape> Site<M> {
         Ok(())
     }
 
-    /// Checks that a node says so if it has long known no leader, or has long lacked an acknowledged entry.
+    /// Checks that a node says so if it has long known no leader, or has long been behind its leader.
     pub(super) fn check_report(&mut self, at: At, machine: &M, problems: &[Problem]) -> Check {
         let Some(status) = machine.replicas().next().map(|replica| replica.status()) else { return Ok(()) };
-        let Process { leaderless_since, lag, .. } = &mut self.hosts[node_index(at.node)].process;
+        let leader = status.leader.and_then(|id| self.host_of(id)).map(|it| &self.hosts[node_index(it)]);
+        let is_behind = leader.is_some_and(|leader| status.commit < leader.process.commit);
+        let Process { leaderless_since, commit, lag, .. } = &mut self.hosts[node_index(at.node)].process;
         *leaderless_since = status.leader.is_none().then(|| leaderless_since.unwrap_or(at.now));
-        let (is_behind, seen) =
-            (status.commit < self.chains[0].acknowledged.index, (status.term, status.commit));
+        *commit = status.commit;
+        let seen = (status.term, status.commit);
         let earlier = lag.filter(|(earlier, _)| *earlier == seen);
-        *lag = (is_behind && status.leader.is_some()).then(|| earlier.unwrap_or((seen, at.now)));
+        *lag = is_behind.then(|| earlier.unwrap_or((seen, at.now)));
         let healthy_since = self.health.healthy_since(at.node);
         let is_overdue = |since: Option<Instant>, limit| {
             since.zip(healthy_since).is_some_and(|(one, other)| at.now.since(one.max(other)) > limit)
