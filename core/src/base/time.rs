@@ -36,6 +36,7 @@ impl Instant {
     }
 
     /// Duration since `earlier`; zero if `earlier` is not in the past.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn since(self, earlier: Self) -> Duration {
         duration_from_micros(self.0.saturating_sub(earlier.0))
     }

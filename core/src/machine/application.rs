@@ -27,6 +27,7 @@ impl Timestamp {
 
     /// The time `span` later.
     #[must_use]
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn after(self, span: Duration) -> Self {
         Self(self.0.saturating_add(crate::time::duration_to_micros(span)))
     }

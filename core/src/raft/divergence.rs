@@ -31,6 +31,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// The last index that this node knows to be committed, in this run or an earlier one.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub(super) fn known_commit(&self) -> Index {
         // Rule raft.diverged.restored: A node remembers across restarts how far its log is committed.
         let known = self.commit_index.max(self.stored_commit.restored);

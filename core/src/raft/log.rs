@@ -243,6 +243,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Position of an entry in the window.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     const fn offset(&self, index: Index) -> usize {
         index.get().saturating_sub(self.before_window()).saturating_sub(1) as usize
     }

@@ -104,6 +104,7 @@ pub(super) const fn stamp(now: Instant) -> u32 {
     now.as_micros() as u32
 }
 
+#[cfg_attr(target_pointer_width = "32", inline(never))]
 fn micros_between(earlier: Instant, later: Instant) -> u32 {
     saturate(later.as_micros().saturating_sub(earlier.as_micros()))
 }
