@@ -93,7 +93,10 @@ impl Controller {
         }
         // Only a leader with a table that needs no correction rejects a request. A duplicate may be the leader's.
         let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
-        let decides = is_leader && self.proposal.is_none() && !self.table().rows.is_empty();
+        let previous = self.request_of(node, peer)?.previous;
+        // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.
+        let is_behind = previous.is_some_and(|(_, id)| id > self.table().last_id);
+        let decides = is_leader && !is_behind && self.proposal.is_none() && !self.table().rows.is_empty();
         let rejection = self.decide(node, peer).and_then(Result::err);
         let rejection = rejection.filter(|rejection| decides || matches!(rejection, Rejection::Duplicate(_)));
         Some(rejection.map_or(Answer::Pending, Answer::Rejected))

@@ -2,7 +2,8 @@
 
 use crate::hosts::{Disk, Hosts, NO_LEADER, Packet, address, id, joining};
 use quorate::cluster::{
-    Config, Digest, DiskSpace, Fact, Loss, Operation, Problem, Rejection, Request, Role, Start, Stop,
+    Config, Digest, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request,
+    Role, Start, Stop,
 };
 use quorate::raft::Stall;
 use quorate::{GroupId, Index};
@@ -118,6 +119,19 @@ fn accused_node_keeps_its_data_while_a_group_needs_its_vote() {
     assert_eq!(hosts.id(3), Some(3));
     hosts.restart(2);
     hosts.settle(1, &[1, 2, 4, 5, 6]);
+}
+
+#[test]
+fn leader_does_not_reject_an_id_that_its_table_has_not_reached() {
+    let mut hosts = Hosts::three();
+    let Some(IdentityFile::Member(third)) = hosts.host(3).disk.identity.clone() else { panic!("a member") };
+    let mut identity = Identity { id: id(4), founders: Vec::new(), ..third };
+    identity.contacts.push(address(3));
+    hosts.host(4).disk =
+        Disk { identity: Some(IdentityFile::Member(identity)), is_damaged: true, ..Disk::default() };
+    hosts.start(4, Config::new(address(4), Start::Wait));
+    hosts.run(5);
+    assert_eq!(hosts.host(4).stops, []);
 }
 
 #[test]
