@@ -70,7 +70,13 @@ impl<M: Shape> Site<M> {
             peer.is_incarnation_durable && peer.started_at < own.started_at
         });
         let record = peer.and_then(|peer| self.hosts[node_index(peer)].directory.record.as_ref());
-        let is_recorded = record.is_none_or(|record| Some(record.lineage.incarnation()) == recorded);
+        // The originals refuse a node that was removed, and their duplicates may not know of that.
+        let is_removed = self.hosts[node_index(at.node)]
+            .directory
+            .id()
+            .is_some_and(|id| self.roster.removed.contains_key(&id));
+        let is_recorded =
+            is_removed || record.is_none_or(|record| Some(record.lineage.incarnation()) == recorded);
         self.ensure_unambiguous(
             recorded.is_some() && is_recorded,
             "a peer is admitted only after it is recorded",
@@ -111,6 +117,10 @@ impl<M: Shape> Site<M> {
                     }
                     // An empty host at a new address joins as a further member, until the operator tidies up.
                     Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
+                    Rejection::Alone => {
+                        let mut contacts = host.directory.identity().into_iter().flat_map(|it| &it.contacts);
+                        (contacts.all(|address| *address == host.config.node.address), None)
+                    }
                     _ => (false, None),
                 }
             }
@@ -192,6 +202,8 @@ impl<M: Shape> Site<M> {
     pub(super) fn on_first_commit(&mut self, node: NodeId, cluster: ClusterId) {
         self.cluster = Some(cluster);
         let record = self.hosts[node_index(node)].directory.record.as_ref();
+        // An attempt that has failed may have had a later one.
+        self.version = record.map_or(self.version, |record| record.identity.version);
         for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
             if self.host_of(id).is_none() && !self.is_fixed {
                 self.limit.lose(id);

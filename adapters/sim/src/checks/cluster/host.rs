@@ -50,7 +50,7 @@ impl Directory {
         }
     }
 
-    fn identity(&self) -> Option<&Identity> {
+    pub(super) fn identity(&self) -> Option<&Identity> {
         match &self.file {
             Some(IdentityFile::Member(identity)) => Some(identity),
             Some(IdentityFile::Empty { .. }) | None => self.record.as_ref().map(|record| &record.identity),

@@ -364,6 +364,7 @@ impl<M: Shape> Site<M> {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
                 }
                 Some(Rejection::UnknownAddress) if self.lists.is_empty() => self.rejoin(node),
+                Some(Rejection::Alone) => self.host(node).config.seeds = self.addresses(),
                 Some(_) => {}
             }
             context.restart(node, Duration::ZERO);
