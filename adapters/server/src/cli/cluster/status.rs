@@ -7,6 +7,7 @@ use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::terminal::LiveText;
 use futures_util::future::join_all;
+use quorate::raft;
 use quorate_front::DiskStatus;
 use quorate_server::GroupStatus;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -68,8 +69,14 @@ pub(crate) struct Redundancy {
 }
 
 impl Redundancy {
-    pub(crate) fn of(voters: &BTreeSet<u64>, nodes: &[NodeStatus]) -> Option<Self> {
-        let running = nodes.iter().filter(|node| node.reachable && voters.contains(&node.id)).count();
+    /// A voter that answers does not count if it has lost its data, or stores no entries.
+    fn of(findings: &Findings, nodes: &[NodeStatus]) -> Option<Self> {
+        let Findings { voters, lost, stalls, .. } = findings;
+        let causes = [raft::Stall::Disk, raft::Stall::NoEntries].map(|stall| stall.to_string());
+        let is_stuck = |id| stalls.iter().any(|stall| stall.node == id && causes.contains(&stall.cause));
+        let answering = nodes.iter().filter(|node| node.reachable).map(|node| node.id);
+        let running =
+            answering.filter(|id| voters.contains(id) && !lost.contains(id) && !is_stuck(*id)).count();
         (!voters.is_empty()).then(|| Self::new(voters.len(), running))
     }
 
@@ -163,7 +170,7 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     for node in &mut nodes {
         node.data_lost = findings.lost.contains(&node.id);
     }
-    let (groups, redundancy) = (group_leaders(&nodes), Redundancy::of(&findings.voters, &nodes));
+    let (groups, redundancy) = (group_leaders(&nodes), Redundancy::of(&findings, &nodes));
     let leaderless: Vec<_> =
         groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
     let has_two_histories = !findings.diverged_nodes.is_empty()
@@ -204,7 +211,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
         ));
     }
     // One line for each node is enough, and the lack of a leader was named above.
-    let lacks_leader = quorate::raft::Stall::NoLeader.to_string();
+    let lacks_leader = raft::Stall::NoLeader.to_string();
     let led = findings.stalls.iter().filter(|stall| stall.cause != lacks_leader);
     for (node, Stall { group, cause, .. }) in BTreeMap::from_iter(led.rev().map(|stall| (stall.node, stall)))
     {
@@ -318,4 +325,23 @@ fn parse_group_status(reply: &OwnedFrame) -> Option<GroupStatus> {
         commit: number_of("commit")?,
         applied: number_of("applied")?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voter_that_answers_and_cannot_store_is_no_redundancy() {
+        let nodes =
+            [1, 2, 3, 4, 5].map(|id| NodeStatus { reachable: true, ..NodeStatus::unreachable(id, None) });
+        let stall = |node, cause: raft::Stall| Stall { node, group: 0, cause: cause.to_string() };
+        let findings = Findings {
+            voters: (1..=5).collect(),
+            lost: [1].into(),
+            stalls: vec![stall(2, raft::Stall::Disk), stall(3, raft::Stall::NoLeader)],
+            ..Findings::default()
+        };
+        assert_eq!(Redundancy::of(&findings, &nodes).and_then(|it| it.tolerated_failures), Some(0));
+    }
 }
