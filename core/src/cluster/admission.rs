@@ -134,14 +134,16 @@ impl Node {
         let is_forked = theirs.places.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.places);
         // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
         let is_forked = is_forked || others.clone().any(conflicts);
+        let is_recorded_at = |peer: &Peer| own.peers.get(&id).map(|at| *at == place(&peer.info().address));
+        let has_moved = is_recorded_at(peer) == Some(false);
         // The original may have stopped together with this peer, whose last greeting is then hardly later.
         let is_original = |(other, it): (&Peer, &MemberGreeting)| {
-            it.id == id && self.has_session(other) && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
+            let is_there = (it.cluster, it.id) == (theirs.cluster, id) && is_recorded_at(other) == Some(true);
+            is_there && has_moved && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
         };
         let is_heard = self.addresses_of(id, others.copied()).any(|address| address != peer.info().address);
         // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
         let is_duplicate = !self.has_session(peer) && (is_heard || self.peers.members().any(is_original));
-        let has_moved = own.peers.get(&id).is_some_and(|at| *at != place(&peer.info().address));
         // Rule cluster.duplicate.start: A process listens for the original before it accepts another address.
         let is_early = self.now < self.started_at.after(LIVE_TIME);
         if is_forked {

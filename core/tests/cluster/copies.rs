@@ -173,6 +173,24 @@ fn duplicate_that_stops_just_after_its_original_does_not_take_its_place() {
     assert_eq!(hosts.add(3, 1), Some(1));
 }
 
+#[test]
+fn duplicate_that_has_stopped_is_not_recorded_when_its_original_restarts() {
+    let mut hosts = Hosts::three();
+    hosts.run(1);
+    hosts.host(4).disk = hosts.host(3).disk.clone();
+    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.run(3);
+    hosts.kill(4);
+    hosts.kill(3);
+    hosts.run(2);
+    // Its first greetings are lost, so the next ones count before it vouches for anybody.
+    hosts.cuts = [(3, 1), (3, 2)].into();
+    hosts.restart(3);
+    (0..40).for_each(|_| hosts.step());
+    hosts.cuts.clear();
+    assert_eq!(hosts.add(3, 1), Some(1));
+}
+
 /// The links between two hosts, in both directions.
 fn links(one: u64, other: u64) -> [(u64, u64); 2] {
     [(one, other), (other, one)]
