@@ -368,8 +368,8 @@ impl Table {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
         let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
-        let own =
-            join.previous.and_then(|id| self.row(id)).filter(|row| member.is_none_or(|it| it.id < row.id));
+        let is_old_copy = |own: &&Row| member.is_some_and(|it| it.id > own.id && it.joining.is_none());
+        let own = join.previous.and_then(|id| self.row(id)).filter(|own| !is_old_copy(own));
         // Rule cluster.join.dismissed: A node that was removed does not return by another row at its address.
         if join.as_new.is_none() && own.is_some_and(|row| row.removal == Some(Removal::Requested)) {
             return Err(Rejection::Removed);

@@ -56,7 +56,6 @@ fn successor_that_is_removed_while_it_joins_stays_out() {
     hosts.swap_disk(3, Disk::default());
     hosts.until(|hosts| hosts.id(3) == Some(4));
     hosts.kill(3);
-    hosts.run(3);
     hosts.operate(1, Operation::Remove(id(4))).expect("it is a member");
     hosts.restart(3);
     hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
