@@ -137,6 +137,12 @@ impl<M: Shape> Site<M> {
 
     /// Checks that a node may give up its directory, and get this file.
     pub(super) fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
+        let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
+        if self.hosts[node_index(at.node)].directory.is_foreign && self.hosts.iter().any(is_copy) {
+            // Its ID may be from the other copies.
+            self.dismiss_visitors(context);
+            return Ok(());
+        }
         let host = &mut self.hosts[node_index(at.node)];
         host.new_file = Some(file.clone());
         let (directory, rejoins) = (&host.directory, host.config.rejoins && !host.process.has_had_leader);
