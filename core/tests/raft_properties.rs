@@ -99,6 +99,8 @@ fn run_random_steps<S: Space>(seed: u64, steps: u64) -> String {
     let mut config = Config::<S>::new(ids[0], &ids);
     config.pre_vote = rng.below(2) == 0;
     config.check_quorum = rng.below(2) == 0;
+    // Its default depends on the space.
+    config.saves_idle_commit = rng.below(2) == 0;
     let mut raft = Raft::<u64, S>::new(config, seed, Instant::default()).expect("valid settings");
     let (mut now, mut pending, mut trace) = (Instant::default(), None::<Pending>, String::new());
     let bytes = [7; 64];
