@@ -215,15 +215,15 @@ fn read_log(
     durable: Option<u64>,
 ) -> Result<LogExtent, Error> {
     let base = read_base(&Segment::open(directory, last, identity)?, durable)?;
+    if (base..=last).any(|number| segments.binary_search(&number).is_err()) {
+        return Err(missing_file(
+            directory,
+            "a segment between the oldest needed one and the newest is missing",
+        ));
+    }
     let (mut body, mut retention) = (Vec::new(), Retention::default());
     let mut before = None;
     for number in base..=last {
-        if segments.binary_search(&number).is_err() {
-            return Err(missing_file(
-                directory,
-                "a segment between the oldest needed one and the newest is missing",
-            ));
-        }
         let tail = Segment::open(directory, number, identity)?;
         let SegmentHeader { first_batch, base: begins, .. } = tail.header;
         if before.is_some_and(|(next, earlier)| next != first_batch || earlier > begins) {
