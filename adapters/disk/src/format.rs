@@ -6,13 +6,16 @@ use crc32fast::Hasher;
 use crate::options::Identity;
 
 /// Version of the format of all files.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"qrt-log\0";
 pub(crate) const MARK_MAGIC: [u8; 8] = *b"qrt-mark";
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"qrt-snap";
 
-/// Size of the block for a segment header. Later writes touch none of its sectors.
-pub(crate) const SEGMENT_HEADER_BYTES: u64 = 4096;
+/// Size of a physical sector. A segment header and each batch take whole ones, so that no write touches the
+/// sector of an earlier one.
+pub(crate) const SECTOR_BYTES: u64 = 4096;
+/// Size of a segment header with its padding.
+pub(crate) const SEGMENT_HEADER_BYTES: u64 = SECTOR_BYTES;
 /// Size of a batch header.
 pub(crate) const FRAME_HEADER_BYTES: u64 = 24;
 /// Size of the base, the number of the oldest needed segment, at the start of a batch body.
@@ -23,12 +26,10 @@ pub(crate) const FIRST_RECORD_OFFSET: u64 = FRAME_HEADER_BYTES + BASE_BYTES;
 pub(crate) const MAX_RECORD_HEADER_BYTES: u64 = 10;
 /// Size of the length before each record. It counts the record header and the record.
 pub(crate) const LENGTH_BYTES: u64 = 4;
-/// Alignment of batches.
-pub(crate) const ALIGNMENT: u64 = 8;
 
-/// Rounds a length up to [`ALIGNMENT`].
+/// Rounds a length up to whole sectors.
 pub(crate) fn padded(bytes: u64) -> u64 {
-    bytes.next_multiple_of(ALIGNMENT)
+    bytes.next_multiple_of(SECTOR_BYTES)
 }
 
 /// An invalid file header.

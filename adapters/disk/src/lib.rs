@@ -14,8 +14,9 @@
 //!   for a checkpoint is reserved.
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
-//! Assumptions: the disk writes each sector of 512 bytes completely or not at all, and `sync` returns only
-//! after the data is durable. `docs/storage.md` describes the format, and which damage it cannot detect.
+//! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
+//! returns only after the data is durable. `docs/storage.md` describes the format, and which damage it cannot
+//! detect.
 #![cfg(unix)]
 
 mod batch;

@@ -136,8 +136,8 @@ impl Log {
 
     /// Makes all appended records and snapshot chunks durable. Returns the bytes written to the log.
     ///
-    /// Takes one write and one sync, unless the batch exceeds 1 MiB or begins a segment. A failure poisons
-    /// the log.
+    /// Takes one write and one sync, unless the batch exceeds 1 MiB or begins a segment. The batch is padded
+    /// to a multiple of 4,096 bytes. A failure poisons the log.
     pub fn sync(&mut self) -> Result<u64, Error> {
         self.check_not_poisoned()?;
         let synced = self.sync_all();

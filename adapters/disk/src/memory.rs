@@ -11,7 +11,10 @@ use crate::log::Log;
 use crate::options::{Identity, Options};
 use crate::recovery::{self, Recovered};
 
+/// A write may be torn between two logical sectors.
 const SECTOR: usize = 512;
+/// The disk rewrites a whole physical sector to change a part of it. A power failure may garble all of it.
+const PHYSICAL_SECTOR: usize = 4096;
 
 /// A simulated disk. Background jobs run synchronously, so that runs are deterministic.
 #[derive(Clone, Default)]
@@ -41,11 +44,13 @@ struct FileContents {
     durable: Vec<u8>,
     /// Sectors that the next sync makes durable. A failed sync clears the set, as on Linux.
     dirty: BTreeSet<usize>,
+    /// Physical sectors that were written to since the last successful sync.
+    touched: BTreeSet<usize>,
 }
 
 impl FileContents {
     fn durable(bytes: Vec<u8>) -> Self {
-        Self { written: bytes.clone(), durable: bytes, dirty: BTreeSet::new() }
+        Self { written: bytes.clone(), durable: bytes, ..Self::default() }
     }
 
     /// Makes one sector durable.
@@ -132,8 +137,8 @@ impl MemoryDisk {
         Arc::new(Self { state: Arc::new(state.into()) })
     }
 
-    /// Returns a copy as after a power failure. `choose` decides which unsynced sectors survive, and how many
-    /// of the unsynced names.
+    /// Returns a copy as after a power failure. `choose` decides which unsynced sectors survive or are
+    /// garbled, and how many of the unsynced names survive.
     pub fn after_power_failure(&self, choose: &mut dyn FnMut(usize) -> usize) -> Arc<Self> {
         let mut state = self.lock().clone();
         state.injected_fault = None;
@@ -164,14 +169,19 @@ pub fn chooser(mut seed: u64) -> impl FnMut(usize) -> usize {
 }
 
 fn lose_sectors(file: &mut FileContents, choose: &mut dyn FnMut(usize) -> usize) {
-    if file.written == file.durable {
+    if file.written == file.durable && file.touched.is_empty() {
         return;
     }
-    // No unsynced sector survives, or all do, or each by chance.
-    let mode = choose(3);
+    // No unsynced sector survives, or all do, or each by chance, or some physical sectors are garbled.
+    let mode = choose(4);
     for sector in 0..file.written.len().div_ceil(SECTOR) {
-        if mode == 2 || (mode == 1 && choose(2) == 1) {
+        if mode >= 2 || (mode == 1 && choose(2) == 1) {
             file.sync_sector(sector);
+        }
+    }
+    for (sector, bytes) in file.durable.chunks_mut(PHYSICAL_SECTOR).enumerate() {
+        if mode == 3 && file.touched.contains(&sector) && choose(2) == 1 {
+            bytes.fill(0xDB);
         }
     }
 }
@@ -317,6 +327,7 @@ impl DataFile for MemoryFile {
         }
         contents.written[offset as usize..end].copy_from_slice(bytes);
         contents.dirty.extend(offset as usize / SECTOR..end.div_ceil(SECTOR));
+        contents.touched.extend(offset as usize / PHYSICAL_SECTOR..end.div_ceil(PHYSICAL_SECTOR));
         let unsynced_bytes = contents.dirty.len() * SECTOR;
         state.max_unsynced_bytes = state.max_unsynced_bytes.max(unsynced_bytes);
         allowed
@@ -330,6 +341,9 @@ impl DataFile for MemoryFile {
             if allowed.is_ok() {
                 contents.sync_sector(sector);
             }
+        }
+        if allowed.is_ok() {
+            contents.touched.clear();
         }
         allowed
     }

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::format::{
-    FIRST_RECORD_OFFSET, LENGTH_BYTES, MAX_RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, padded,
+    FIRST_RECORD_OFFSET, LENGTH_BYTES, MAX_RECORD_HEADER_BYTES, SECTOR_BYTES, SEGMENT_HEADER_BYTES, padded,
 };
 
 /// Batches up to this size take one write and one sync.
@@ -49,9 +49,9 @@ impl Options {
             .min(self.segment_bytes - SEGMENT_HEADER_BYTES)
     }
 
-    /// Size of the first segment, which has space for a header at least.
+    /// Size of the first segment, which has space for a header and a batch at least.
     pub(crate) fn first_segment_bytes(&self) -> u64 {
-        self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + 512).min(self.segment_bytes)
+        self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + SECTOR_BYTES).min(self.segment_bytes)
     }
 
     /// Length of a batch that contains only the longest record.
@@ -64,10 +64,12 @@ impl Options {
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let longest = self.max_record_frame_bytes();
         if longest > u64::from(u32::MAX) {
-            return Err(Error::Options("max_record_bytes must be some bytes below 4 GiB"));
+            return Err(Error::Options("max_record_bytes must be some KiB below 4 GiB"));
         }
         if self.segment_bytes < SEGMENT_HEADER_BYTES + longest {
-            return Err(Error::Options("segment_bytes must exceed max_record_bytes by 4,160 or more"));
+            return Err(Error::Options(
+                "segment_bytes is too small: choose 8,240 more than max_record_bytes",
+            ));
         }
         Ok(())
     }

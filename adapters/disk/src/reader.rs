@@ -114,12 +114,12 @@ mod tests {
 
         let log = path.join("0000000000000002.log");
         let mut bytes = std::fs::read(&log).expect("a log of several segments");
-        bytes[8_000] ^= 1;
+        bytes[8_200] ^= 1;
         std::fs::write(&log, bytes).expect("it is there");
         assert!(matches!(Log::open(path, identity, options), Err(Error::Corrupt { .. })));
         let reader = LogReader::open(path, identity).expect("a part is intact");
         let intact: Vec<_> = reader.records().collect::<Result<_, _>>().expect("valid records");
-        assert!(intact.len() > 10 && intact.len() < 90 && records.starts_with(&intact), "{}", intact.len());
+        assert!(intact.len() > 2 && intact.len() < 90 && records.starts_with(&intact), "{}", intact.len());
         assert!(matches!(reader.damage(), Some(Error::Corrupt { file, .. }) if *file == log));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::batch::RetentionStart;
-use crate::format::{RecordHeader, padded};
+use crate::format::{MAX_RECORD_HEADER_BYTES, RecordHeader};
 
 /// Groups that get a checkpoint request at the same time.
 const MAX_CANDIDATES: usize = 64;
@@ -55,7 +55,7 @@ impl Retention {
             self.bytes -= group_retention.bytes;
             (group_retention.records, group_retention.bytes) = (0, 0);
         }
-        let bytes = padded(record_bytes as u64) + 8;
+        let bytes = record_bytes as u64 + MAX_RECORD_HEADER_BYTES;
         group_retention.records += 1;
         group_retention.bytes += bytes;
         self.bytes += bytes;

@@ -7,14 +7,11 @@ use std::sync::Arc;
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::format::{
-    ALIGNMENT, FRAME_HEADER_BYTES, FrameHeader, HeaderError, SEGMENT_FIELDS, SEGMENT_HEADER_BYTES,
-    SegmentHeader, header_bytes, split_base, split_record, u64_at,
+    FRAME_HEADER_BYTES, FrameHeader, HeaderError, SECTOR_BYTES, SEGMENT_FIELDS, SEGMENT_HEADER_BYTES,
+    SegmentHeader, header_bytes, split_base, split_record,
 };
 use crate::names;
 use crate::options::Identity;
-
-/// Bytes read at once in the search for a batch. A multiple of [`ALIGNMENT`].
-const SCAN_BYTES: usize = 1 << 16;
 
 /// A segment under its final name. Its header and its first batch are durable.
 pub(crate) struct Segment {
@@ -103,24 +100,10 @@ impl Segment {
 
     /// Searches for the header of a batch newer than `batch`, from `position` to the end of the file.
     pub(crate) fn find_newer_batch(&self, position: u64, batch: u64) -> Result<Option<u64>, Error> {
-        let mut chunk = vec![0; SCAN_BYTES];
-        let mut start = position;
-        while start < self.length_bytes {
-            let read = self.file.read_at(&mut chunk, start).map_err(|source| self.io(source))?;
-            for at in (0..read.saturating_sub(FRAME_HEADER_BYTES as usize - 1)).step_by(ALIGNMENT as usize) {
-                // Checks the batch number first, which is cheap. Zeros and old content of a reused file fail
-                // here.
-                let ahead = u64_at(&chunk, at + 16).wrapping_sub(batch);
-                if ahead == 0 || ahead > self.length_bytes / FRAME_HEADER_BYTES {
-                    continue;
-                }
-                let found = start + at as u64;
-                if FrameHeader::decode(&chunk[at..read], self.seed, found).is_some() {
-                    return Ok(Some(found));
-                }
+        for start in (position..self.length_bytes).step_by(SECTOR_BYTES as usize) {
+            if self.read_header(start)?.is_some_and(|header| header.batch > batch) {
+                return Ok(Some(start));
             }
-            // Overlaps the next chunk, which then contains a header that crosses the end of this one.
-            start += SCAN_BYTES as u64 - FRAME_HEADER_BYTES;
         }
         Ok(None)
     }

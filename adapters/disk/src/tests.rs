@@ -17,18 +17,22 @@ use crate::recovery::Recovered;
 
 const IDENTITY: Identity = Identity { cluster: 0xC1, node: 7 };
 
-/// A segment holds two records of 1,000 bytes.
+const SECTOR: usize = 4096;
+/// Length of a record that takes two sectors.
+const LONG: usize = 7000;
+
+/// A segment holds two long records, and one more sector.
 const SMALL_OPTIONS: Options = Options {
-    segment_bytes: 4096 + 2560,
-    first_segment_bytes: 4096 + 2560,
-    max_record_bytes: 1024,
+    segment_bytes: 6 * SECTOR as u64,
+    first_segment_bytes: 6 * SECTOR as u64,
+    max_record_bytes: 7168,
     reserve_bytes: 512,
     max_bytes: u64::MAX,
 };
 
-/// The first segments hold no record of 1,000 bytes, and later ones more and more.
+/// The first segment holds no long record, and later ones more and more.
 const GROWING_OPTIONS: Options =
-    Options { segment_bytes: 4096 + 8 * 1024, first_segment_bytes: 4096 + 512, ..SMALL_OPTIONS };
+    Options { segment_bytes: 12 * SECTOR as u64, first_segment_bytes: 2 * SECTOR as u64, ..SMALL_OPTIONS };
 
 fn open(disk: &Arc<MemoryDisk>) -> Result<(Log, Recovered), Error> {
     disk.open_log(IDENTITY, SMALL_OPTIONS)
@@ -45,7 +49,7 @@ fn all_records(log: &Log) -> Vec<(u64, Vec<u8>)> {
 
 /// A unique record. Some are long, so that segments fill up.
 fn record(number: usize) -> Vec<u8> {
-    let length = [0, 10, 900, 30, 600][number % 5];
+    let length = [0, 10, LONG, 30, 4500][number % 5];
     let mut record = (number as u64).to_le_bytes().to_vec();
     record.extend((0..length).map(|at| (at * 31 + number * 7) as u8));
     record

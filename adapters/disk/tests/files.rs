@@ -50,7 +50,7 @@ fn records_survive_checkpoints_and_reopening() {
     }
     let names = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name());
     let segments = names.filter(|name| name.to_string_lossy().ends_with(".log")).count();
-    assert!(segments < 8, "{segments} segments are left");
+    assert!(segments < 16, "{segments} segments are left");
 }
 
 #[test]

@@ -13,11 +13,11 @@ use std::io::{ErrorKind, Write};
 use std::sync::Arc;
 
 const IDENTITY: Identity = Identity { cluster: 0xC1, node: 7 };
-/// Two records of 1,000 bytes fill a segment, and none fits into the first.
+/// Two of the longest records fill a segment, and none fits into the first.
 const OPTIONS: Options = Options {
-    segment_bytes: 4096 + 2560,
-    first_segment_bytes: 4096 + 512,
-    max_record_bytes: 1024,
+    segment_bytes: 5 * 4096,
+    first_segment_bytes: 2 * 4096,
+    max_record_bytes: 8000,
     reserve_bytes: 512,
     max_bytes: u64::MAX,
 };
@@ -48,7 +48,7 @@ pub fn run(bytes: &[u8]) {
                 let kind = [ErrorKind::Other, ErrorKind::StorageFull][tape.below(2)];
                 disk.inject_fault(Some(InjectedFault { after_operation, kind, once: tape.flag() }));
             }
-            22 => disk.set_capacity(tape.flag().then(|| disk.used_bytes() + 64 * u64::from(tape.byte()))),
+            22 => disk.set_capacity(tape.flag().then(|| disk.used_bytes() + 256 * u64::from(tape.byte()))),
             23 => earlier = disk.after_process_death(),
             24 | 25 => {
                 // An orderly shutdown.
@@ -66,6 +66,7 @@ pub fn run(bytes: &[u8]) {
             _ => {
                 let mut choose = |choices: usize| usize::from(tape.byte()) % choices;
                 disk = power_off(disk.after_power_failure(&mut choose), log.take());
+                history.power_failed();
                 check_damaged_copies(&disk, &earlier, false, &mut tape, &history);
                 log = Some(open(&disk, &mut history));
             }
@@ -125,7 +126,7 @@ fn use_log(log: &mut Log, disk: &MemoryDisk, what: u8, tape: &mut Tape<'_>, hist
     let group = u64::from(what / 32 % 3);
     match what % 32 {
         0..=7 => {
-            let record = history.record(usize::from(tape.byte()) * 4);
+            let record = history.record(usize::from(tape.byte()) * 31);
             if log.append(group, &record).is_ok() {
                 history.appended((group, record));
             }

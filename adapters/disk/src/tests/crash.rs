@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quickcheck::quickcheck;
 
-use super::{GROWING_OPTIONS, IDENTITY, SMALL_OPTIONS, all_records, open, record, records};
+use super::{GROWING_OPTIONS, IDENTITY, LONG, SECTOR, SMALL_OPTIONS, all_records, open, record, records};
 use crate::log::Log;
 use crate::memory::{InjectedFault, MemoryDisk, chooser};
 use crate::options::Options;
@@ -201,13 +201,14 @@ fn torn_tail_is_truncated_and_reported() {
     log.append(0, b"synced").unwrap();
     log.sync().unwrap();
     let synced = disk.after_process_death();
-    log.append(0, &[9; 1000]).unwrap();
+    log.append(0, &[9; LONG]).unwrap();
     log.sync().unwrap();
     // Only the first sector of the second batch is on the disk.
     let written = disk.read("0000000000000001.log");
-    synced.tamper("0000000000000001.log", |bytes| bytes[4096..4608].copy_from_slice(&written[4096..4608]));
+    synced
+        .tamper("0000000000000001.log", |bytes| bytes[..3 * SECTOR].copy_from_slice(&written[..3 * SECTOR]));
     let (log, recovered) = open(&synced).unwrap();
-    assert_eq!(recovered.truncated_bytes, Some(24 + 8 + 4 + 1 + 1000 + 3));
+    assert_eq!(recovered.truncated_bytes, Some(2 * SECTOR as u64));
     assert_eq!(records(&log), [b"synced"]);
 }
 
@@ -215,7 +216,7 @@ fn torn_tail_is_truncated_and_reported() {
 fn records_after_a_torn_tail_are_read() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let long = |byte| vec![byte; 1000];
+    let long = |byte| vec![byte; LONG];
     for byte in [1, 2] {
         log.append(0, &long(byte)).unwrap();
         log.sync().unwrap();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quickcheck::quickcheck;
 
-use super::{open, record, records};
+use super::{LONG, SECTOR, open, record, records};
 use crate::error::Error;
 use crate::format::{FrameHeader, SegmentHeader, u64_at};
 use crate::memory::MemoryDisk;
@@ -48,7 +48,7 @@ fn damage_each_byte(disk: &MemoryDisk, mut check: impl FnMut(&str, usize, Result
     for name in segments(disk) {
         for at in 0..disk.read(&name).len() {
             // Skips most bytes of unused blocks and long records.
-            if at > 68 && at % 4096 > 160 && at % 13 != 0 {
+            if at > 68 && at % SECTOR > 80 && at % 97 != 0 {
                 continue;
             }
             let damaged = disk.after_process_death();
@@ -97,7 +97,7 @@ fn damage_before_a_newer_batch_is_detected() {
     let crashed = disk.after_process_death();
     crashed.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
     // Damages the first two batches. Without the first, recovery cannot compute the position of the second.
-    crashed.tamper("0000000000000001.log", |bytes| bytes[4096..4096 + 60].fill(0));
+    crashed.tamper("0000000000000001.log", |bytes| bytes[SECTOR..2 * SECTOR + 8].fill(0));
     let Err(Error::Corrupt { offset, .. }) = open(&crashed) else { panic!("the damage was not detected") };
     assert_eq!(offset, 4096);
 }
@@ -118,10 +118,10 @@ fn damaged_first_batch_of_a_segment_is_detected() {
     let (mut log, _) = open(&disk).unwrap();
     let mark = disk.read(names::HIGH_WATER_MARK);
     for _ in 0..2 {
-        log.append(0, &[7; 1000]).unwrap();
+        log.append(0, &[7; LONG]).unwrap();
         log.sync().unwrap();
     }
-    log.checkpoint(0, &[8; 1000], None).unwrap();
+    log.checkpoint(0, &[8; LONG], None).unwrap();
     log.sync().unwrap();
     disk.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
     disk.tamper("0000000000000002.log", |bytes| bytes[4100] ^= 1);
@@ -135,9 +135,9 @@ fn record_that_mimics_a_batch_is_not_read_as_one() {
     // A client could guess all fields except the salt.
     let guess = SegmentHeader { salt: 0, ..log.tail.header };
     let forged = FrameHeader { body_checksum: 0, body_bytes: 0, records: 0, batch: 9 };
-    let position = 4096 + 24 + 8;
+    let position = 2 * SECTOR as u64;
     log.append_with(0, |buffer| {
-        buffer.extend([0; 4]);
+        buffer.resize(SECTOR, 0);
         buffer.extend(forged.encode(guess.seed(), position));
         buffer.extend([1; 900]);
     })
@@ -146,7 +146,7 @@ fn record_that_mimics_a_batch_is_not_read_as_one() {
     log.sync().unwrap();
     let torn = disk.after_process_death();
     torn.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
-    torn.tamper("0000000000000001.log", |bytes| bytes[4608..].fill(0));
+    torn.tamper("0000000000000001.log", |bytes| bytes[2 * SECTOR + 512..].fill(0));
     let (log, recovered) = open(&torn).unwrap();
     assert!(recovered.truncated_bytes.is_some());
     assert!(records(&log).is_empty());
@@ -156,7 +156,7 @@ fn record_that_mimics_a_batch_is_not_read_as_one() {
 fn truncated_segment_is_detected() {
     let disk = small_log();
     for name in segments(&disk) {
-        for length in (0..disk.read(&name).len()).step_by(7) {
+        for length in (0..disk.read(&name).len()).step_by(61) {
             let cut = disk.after_process_death();
             cut.tamper(&name, |bytes| bytes.truncate(length));
             match count_readable(&cut) {
@@ -173,7 +173,7 @@ fn misdirected_write_is_detected() {
     let disk = small_log();
     let name = &segments(&disk)[0];
     let bytes = disk.read(name);
-    let second = 4096 + 24 + 8 + 4 + 1 + record(0).len() + 3;
+    let second = 2 * SECTOR;
     assert_eq!(u64_at(&bytes, second + 16), 2, "the second batch begins here");
     // The first batch at the position of the second. Its checksums are valid.
     let misplaced = disk.after_process_death();

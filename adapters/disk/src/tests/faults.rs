@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Write};
 
-use super::{GROWING_OPTIONS, IDENTITY, SMALL_OPTIONS, open, record, records};
+use super::{GROWING_OPTIONS, IDENTITY, LONG, SMALL_OPTIONS, open, record, records};
 use crate::error::Error;
 use crate::log::Log;
 use crate::memory::{InjectedFault, MemoryDisk};
@@ -103,7 +103,7 @@ fn full_disk_rejects_a_record_without_data_loss() {
     assert!(appended.len() > 2);
     log.sync().unwrap();
     assert_eq!(records(&log), appended);
-    assert!(matches!(log.append(0, &[1; 1000]), Err(Error::DiskFull { .. })));
+    assert!(matches!(log.append(0, &[1; LONG]), Err(Error::DiskFull { .. })));
     // Opening the log needs no free space.
     let (log, _) = open(&disk.after_process_death()).unwrap();
     assert_eq!(records(&log), appended);
@@ -129,7 +129,7 @@ fn checkpoint_succeeds_on_a_full_disk_and_frees_space() {
 fn checkpoint_of_the_whole_log_fits_on_a_full_disk_while_segments_grow() {
     for appended in 1..24 {
         let disk = MemoryDisk::new();
-        let options = Options { max_record_bytes: 8000, ..GROWING_OPTIONS };
+        let options = Options { max_record_bytes: 40_000, ..GROWING_OPTIONS };
         let (mut log, _) = disk.open_log(IDENTITY, options).unwrap();
         let mut bytes = 0;
         for number in 0..appended {
@@ -151,11 +151,11 @@ fn checkpoint_of_the_whole_log_fits_on_a_full_disk_while_segments_grow() {
 
 #[test]
 fn checkpoint_takes_the_place_of_smaller_preallocated_segments_on_a_full_disk() {
-    for capacity in (24_000..80_000).step_by(4_000) {
+    for capacity in (96_000..320_000).step_by(16_000) {
         let disk = MemoryDisk::new();
         disk.set_capacity(Some(capacity));
         let options = Options {
-            max_record_bytes: 8000,
+            max_record_bytes: 40_000,
             reserve_bytes: GROWING_OPTIONS.segment_bytes,
             ..GROWING_OPTIONS
         };
@@ -163,9 +163,9 @@ fn checkpoint_takes_the_place_of_smaller_preallocated_segments_on_a_full_disk() 
         while log.append(0, &[1; 200]).is_ok() {
             log.sync().unwrap();
         }
-        log.checkpoint(0, &[7; 8000], None).unwrap();
+        log.checkpoint(0, &[7; 40_000], None).unwrap();
         log.sync().unwrap();
-        assert_eq!(records(&log), [[7; 8000]]);
+        assert_eq!(records(&log), [[7; 40_000]]);
     }
 }
 
@@ -182,7 +182,7 @@ fn log_that_fills_the_disk_leaves_space_for_the_next_snapshot() {
     log.checkpoint(0, b"checkpoint", Some(first)).unwrap();
     log.sync().unwrap();
     disk.set_capacity(Some(disk.used_bytes() + 50_000));
-    while log.append(0, &[1; 1000]).is_ok() {
+    while log.append(0, &[1; LONG]).is_ok() {
         log.sync().unwrap();
     }
     write_snapshot(&log, 6).expect("the log has left space");
@@ -248,12 +248,12 @@ fn oversized_record_is_rejected_without_effect() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     log.append(0, b"before").unwrap();
-    assert!(matches!(log.append(0, &[0; 1025]), Err(Error::RecordTooLong { bytes: 1025, limit: 1024 })));
-    assert!(matches!(log.checkpoint(0, &[0; 1025], None), Err(Error::RecordTooLong { .. })));
-    log.append(0, &[1; 1024]).unwrap();
+    assert!(matches!(log.append(0, &[0; 7169]), Err(Error::RecordTooLong { bytes: 7169, limit: 7168 })));
+    assert!(matches!(log.checkpoint(0, &[0; 7169], None), Err(Error::RecordTooLong { .. })));
+    log.append(0, &[1; 7168]).unwrap();
     log.append(0, b"").unwrap();
     log.sync().unwrap();
-    assert_eq!(records(&log), [&b"before"[..], &[1; 1024], b""]);
+    assert_eq!(records(&log), [&b"before"[..], &[1; 7168], b""]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
 fn segment_header_encoding_is_stable() {
     let expected = concat!(
         "7172742d6c6f6700", // qrt-log
-        "01000000af719fb9", // version, checksum so far
+        "0200000041de2aab", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0300000000000000", // number
@@ -64,12 +64,12 @@ fn batch_and_high_water_mark_encoding_is_stable() {
         "06000000",
         "03",
         "7468726565", // group 1, checkpoint: three
-        "000000",     // padding
     );
-    assert_eq!(hex(&disk.read("0000000000000001.log")[4096..4096 + 64]), batch);
+    assert_eq!(hex(&disk.read("0000000000000001.log")[4096..8192]), format!("{batch:0<8192}"));
+    assert_eq!(log.tail_end, 8192);
     let mark = concat!(
         "7172742d6d61726b", // qrt-mark
-        "0100000018dff398", // version, checksum so far
+        "02000000f670468a", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0100000000000000", // the last durable batch

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 
-use super::{all_records, open, record};
+use super::{LONG, all_records, open, record};
 use crate::error::Error;
 use crate::log::Log;
 use crate::memory::{MemoryDisk, chooser};
@@ -84,6 +84,7 @@ fn segment_is_deleted_once_no_group_retains_it() {
         fill_and_checkpoint(&mut log, 1);
         assert!(segments(&disk) > round, "the idle group needs the first segment");
     }
+    log.checkpoint(1, b"checkpoint", None).unwrap();
     log.checkpoint(7, b"warm", None).unwrap();
     log.sync().unwrap();
     assert_eq!(segments(&disk), 1, "no group needs the other segments");
@@ -227,11 +228,11 @@ fn opening_deletes_segments_only_after_a_durable_batch() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     log.append(7, b"cold").unwrap();
-    log.append(7, &[1; 1000]).unwrap();
+    log.append(7, &[1; LONG]).unwrap();
     log.sync().unwrap();
-    log.append(1, &[1; 1000]).unwrap();
+    log.append(1, &[1; LONG]).unwrap();
     log.sync().unwrap();
-    log.checkpoint(1, &[2; 1000], None).unwrap();
+    log.checkpoint(1, &[2; LONG], None).unwrap();
     log.sync().unwrap();
     assert_eq!(segments(&disk), 2);
     // This checkpoint would free the first segment, but its sync fails.

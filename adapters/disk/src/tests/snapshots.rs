@@ -77,17 +77,21 @@ fn fully_written_snapshot_is_complete_after_reopening() {
 }
 
 #[test]
-fn crash_keeps_synced_snapshot_bytes() {
-    let bytes = 1300;
+fn crash_loses_at_most_the_last_sector_of_a_partial_snapshot() {
+    let (id, contents) = (SnapshotId { size: 12_000, ..SNAPSHOT }, contents().repeat(4));
+    // The first physical sector has the header and these bytes.
+    let safe_bytes = 7 * 504;
     for seed in 0..200 {
-        let disk = partial(bytes);
+        let disk = MemoryDisk::new();
         let (mut log, _) = open(&disk).unwrap();
-        log.write_snapshot_chunk(SNAPSHOT, bytes as u64, &contents()[bytes..2500]).unwrap();
+        log.write_snapshot_chunk(id, 0, &contents[..5000]).unwrap();
+        log.sync().unwrap();
+        log.write_snapshot_chunk(id, 5000, &contents[5000..9000]).unwrap();
         let left = disk.after_power_failure(&mut chooser(seed));
         let (log, recovered) = open(&left).unwrap();
-        let [(SNAPSHOT, durable)] = recovered.snapshots[..] else { panic!("{recovered:?}") };
-        assert!((bytes as u64..=2500).contains(&durable));
-        assert_eq!(log.read_snapshot(SNAPSHOT, 0, 9999).unwrap(), contents()[..durable as usize]);
+        let [(_, durable)] = recovered.snapshots[..] else { panic!("{recovered:?}") };
+        assert!((safe_bytes..=9000).contains(&durable));
+        assert_eq!(log.read_snapshot(id, 0, 9999).unwrap(), contents[..durable as usize]);
     }
 }
 

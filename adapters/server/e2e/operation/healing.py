@@ -47,7 +47,7 @@ def damage_log(data):
     """Overwrites some bytes in the middle of the log."""
     for segment in data.glob("*.log"):
         with open(segment, "r+b") as log:
-            log.seek(5_000)
+            log.seek(2 * 4096)
             log.write(bytes(range(64)))
 
 

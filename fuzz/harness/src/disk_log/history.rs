@@ -46,7 +46,7 @@ impl History {
     pub fn record(&mut self, length: usize) -> Vec<u8> {
         self.last_number += 1;
         let mut record = self.last_number.to_le_bytes().to_vec();
-        record.extend((0..length.min(1016)).map(|at| (at as u64 * 31 + self.last_number * 7) as u8));
+        record.extend((0..length).map(|at| (at as u64 * 31 + self.last_number * 7) as u8));
         record
     }
 
@@ -118,6 +118,15 @@ impl History {
     pub fn chunk_failed(&mut self, of: SnapshotId) {
         if self.incoming_snapshot(of).is_none() {
             self.incoming.remove(&of.group);
+        }
+    }
+
+    /// A power failure may garble the last physical sector of an incomplete snapshot. Each has eight sectors of
+    /// the file, which hold 504 bytes or the header.
+    pub fn power_failed(&mut self) {
+        for partial in self.incoming.values_mut() {
+            let safe_sectors = (1 + partial.durable / 504) / 8 * 8;
+            partial.durable = safe_sectors.saturating_sub(1) * 504;
         }
     }
 
