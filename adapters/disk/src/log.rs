@@ -312,11 +312,13 @@ impl Log {
         base: u64,
         retention_starts: &[RetentionStart],
     ) -> Result<(), Error> {
-        for number in self.base..base {
+        let obsolete = self.base..base;
+        // First, so that records can still be read if only some of the files are deleted.
+        self.base = self.base.max(base);
+        for number in obsolete {
             let name = names::segment(number);
             self.preallocated.recycle(&name).map_err(|source| Error::io(self.directory.path(), source))?;
         }
-        self.base = self.base.max(base);
         if retention_starts.iter().any(|start| start.header.is_checkpoint) {
             self.preallocated.on_checkpoint();
         }

@@ -295,6 +295,7 @@ fn crash_during_segment_deletion_leaves_a_valid_log() {
             once: false,
         }));
         let is_synced = log.sync().is_ok();
+        assert_eq!(all_records(&log).len(), 2, "a poisoned log can be read");
         drop(log);
         for seed in 0..20 {
             expected(&disk.after_power_failure(&mut chooser(seed * 31 + at as u64)));
