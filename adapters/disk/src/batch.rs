@@ -1,5 +1,6 @@
 //! Records since the last sync, encoded as they will be written.
 
+use crate::direct::align;
 use crate::format::{
     FIRST_RECORD_OFFSET, FRAME_HEADER_BYTES, FrameHeader, LENGTH_BYTES, RecordHeader, SEGMENT_HEADER_BYTES,
     padded,
@@ -54,8 +55,7 @@ impl BatchFrame {
             batch,
         };
         self.bytes[..FRAME_HEADER_BYTES as usize].copy_from_slice(&header.encode(seed, position));
-        self.bytes.resize(header.frame_bytes() as usize, 0);
-        &self.bytes
+        align(&mut self.bytes)
     }
 
     fn fits(&self, limit: u64) -> bool {
@@ -63,7 +63,7 @@ impl BatchFrame {
     }
 }
 
-/// Frames for the next sync, usually one. Records are encoded in place, so the sync copies nothing.
+/// Frames for the next sync, usually one. Records are encoded in place, so the sync needs no second buffer.
 pub(crate) struct Batch {
     pub(crate) frames: Vec<BatchFrame>,
     buffer: Vec<u8>,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::direct::DirectFile;
 use crate::directory::check_no_foreign_file;
 use crate::error::Error;
 use crate::{names, space};
@@ -27,6 +28,8 @@ pub(crate) trait Directory: Send + Sync {
     /// Creates an empty file. Fails if the name exists.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
+    /// Opens a segment for [`DataFile::write_durably`].
+    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes created, renamed and removed names durable.
@@ -47,6 +50,11 @@ pub(crate) trait DataFile: Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes written bytes and the length of the file durable.
     fn sync(&self) -> io::Result<()>;
+    /// Overwrites [aligned](crate::direct::align) sectors, and makes them durable.
+    fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()>;
+    /// Reads aligned sectors from the disk itself. Returns the number of bytes, or `None` if the system cannot
+    /// bypass its cache.
+    fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
 }
 
 /// A directory of the operating system, locked by this process.
@@ -92,6 +100,12 @@ impl RealDirectory {
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
         Ok(Self { path: path.into(), usage, is_read_only: true, lock })
     }
+
+    fn open_file(&self, name: &str) -> io::Result<RealFile> {
+        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(self.path.join(name))?;
+        let length_bytes = file.metadata()?.len().into();
+        Ok(RealFile { file, direct: None, length_bytes, usage: Arc::clone(&self.usage) })
+    }
 }
 
 fn try_lock(lock: &File, directory: &Path) -> Result<(), Error> {
@@ -120,13 +134,20 @@ impl Directory for RealDirectory {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
         let file = private_file().read(true).write(true).create_new(true).open(self.path.join(name))?;
-        Ok(Arc::new(RealFile { file, length_bytes: AtomicU64::new(0), usage: Arc::clone(&self.usage) }))
+        Ok(Arc::new(RealFile {
+            file,
+            direct: None,
+            length_bytes: AtomicU64::new(0),
+            usage: Arc::clone(&self.usage),
+        }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
-        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(self.path.join(name))?;
-        let length_bytes = file.metadata()?.len().into();
-        Ok(Arc::new(RealFile { file, length_bytes, usage: Arc::clone(&self.usage) }))
+        Ok(Arc::new(self.open_file(name)?))
+    }
+
+    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
+        Ok(Arc::new(RealFile { direct: DirectFile::open(&self.path.join(name))?, ..self.open_file(name)? }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -197,6 +218,7 @@ pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
 
 struct RealFile {
     file: File,
+    direct: Option<DirectFile>,
     length_bytes: AtomicU64,
     usage: Arc<Usage>,
 }
@@ -255,6 +277,20 @@ impl DataFile for RealFile {
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
+
+    fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
+        if let Some(direct) = &self.direct
+            && direct.write(sectors, offset)?.is_some()
+        {
+            return Ok(());
+        }
+        self.write_at(sectors, offset)?;
+        self.sync()
+    }
+
+    fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
+        self.direct.as_ref().map_or(Ok(None), |direct| direct.read(sectors, offset))
+    }
 }
 
 #[cfg(test)]
@@ -273,6 +309,21 @@ mod tests {
         assert_eq!(mode(&path), 0o700);
         for name in ["1.log", "settings"] {
             assert_eq!(mode(&path.join(name)), 0o600, "{name}");
+        }
+    }
+
+    #[test]
+    fn durable_writes_are_read_back_also_after_a_refusal() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let directory = RealDirectory::open(data.path(), u64::MAX).expect("it is new");
+        directory.create("1.log").and_then(|file| file.write_at(&[0; 8192], 0)).expect("there is room");
+        let file = directory.open_direct("1.log").expect("it is there");
+        // The odd offset is refused, as each one is by a disk with larger sectors.
+        for (byte, offset) in [(1, 4096), (2, 4096), (3, 7), (4, 4096)] {
+            let (mut buffer, mut read) = (vec![byte; 4096], [0; 4096]);
+            file.write_durably(crate::direct::align(&mut buffer), offset).expect("the disk works");
+            file.read_at(&mut read, offset).expect("the disk works");
+            assert_eq!(read, [byte; 4096]);
         }
     }
 

@@ -20,6 +20,7 @@
 #![cfg(unix)]
 
 mod batch;
+mod direct;
 mod directory;
 mod error;
 mod files;

@@ -136,7 +136,7 @@ impl Log {
 
     /// Makes all appended records and snapshot chunks durable. Returns the bytes written to the log.
     ///
-    /// Takes one write and one sync, unless the batch exceeds 1 MiB or begins a segment. The batch is padded
+    /// Takes one durable write, unless the batch exceeds 1 MiB or begins a segment. The batch is padded
     /// to a multiple of 4,096 bytes. A failure poisons the log.
     pub fn sync(&mut self) -> Result<u64, Error> {
         self.check_not_poisoned()?;
@@ -273,8 +273,7 @@ impl Log {
         let written = match target {
             FrameTarget::CurrentSegment => {
                 let bytes = frame.seal(self.tail.seed, self.tail_end, batch, base);
-                self.tail.file.write_at(bytes, self.tail_end).map_err(|source| self.tail.io(source))?;
-                self.tail.file.sync().map_err(|source| self.tail.io(source))?;
+                self.tail.file.write_durably(bytes, self.tail_end).map_err(|source| self.tail.io(source))?;
                 let written = bytes.len() as u64;
                 self.tail_end += written;
                 written

@@ -255,6 +255,10 @@ impl Directory for MemoryDisk {
         Ok(Arc::new(MemoryFile { disk: self.clone(), file }))
     }
 
+    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
+        self.open(name)
+    }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.lock();
         state.count_operation()?;
@@ -305,11 +309,7 @@ impl DataFile for MemoryFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let state = self.disk.lock();
-        let from = state.files[self.file].written.get(offset as usize..).unwrap_or_default();
-        let read = from.len().min(buffer.len());
-        buffer[..read].copy_from_slice(&from[..read]);
-        Ok(read)
+        Ok(read(&self.disk.lock().files[self.file].written, buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -347,4 +347,22 @@ impl DataFile for MemoryFile {
         }
         allowed
     }
+
+    fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
+        let numbers = [sectors.as_ptr().addr(), sectors.len(), offset as usize];
+        assert!(numbers.iter().all(|number| number.is_multiple_of(PHYSICAL_SECTOR)), "{numbers:?}");
+        self.write_at(sectors, offset)?;
+        self.sync()
+    }
+
+    fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
+        Ok(Some(read(&self.disk.lock().files[self.file].durable, sectors, offset)))
+    }
+}
+
+fn read(contents: &[u8], buffer: &mut [u8], offset: u64) -> usize {
+    let from = contents.get(offset as usize..).unwrap_or_default();
+    let read = from.len().min(buffer.len());
+    buffer[..read].copy_from_slice(&from[..read]);
+    read
 }

@@ -17,6 +17,9 @@ use crate::snapshot_index::SnapshotIndex;
 const MIN_READY_SEGMENTS: usize = 2;
 /// Preallocated segments to keep. Obsolete segments are reused up to this number, which saves writing zeros.
 const MAX_READY_SEGMENTS: usize = 4;
+/// Zeros to write at once. Larger writes make larger pages in the cache of Linux, and each later sync of a
+/// buffered write walks a whole one.
+const FILL_BYTES: u64 = 64 << 10;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -342,7 +345,7 @@ impl Preallocation {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = self.directory.create(name)?;
-        let zeros = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
+        let zeros = vec![0; FILL_BYTES.min(bytes) as usize];
         let mut filled = 0;
         while filled < bytes {
             if self.lock().is_closing {
@@ -350,8 +353,10 @@ impl Preallocation {
             }
             let chunk = zeros.len().min((bytes - filled) as usize);
             file.write_at(&zeros[..chunk], filled)?;
-            file.sync()?;
             filled += chunk as u64;
+            if filled == bytes || filled.is_multiple_of(SYNC_INTERVAL_BYTES) {
+                file.sync()?;
+            }
         }
         Ok(())
     }

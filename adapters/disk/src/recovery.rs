@@ -5,9 +5,11 @@
 //! write that a crash interrupted. It was never acknowledged, and is truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
 use crate::batch::{Batch, RetentionStart};
+use crate::direct::align;
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::format::{SEGMENT_HEADER_BYTES, SegmentHeader, split_base, split_record};
@@ -76,14 +78,16 @@ pub(crate) fn open(
     let contents = read_contents(&*directory)?;
     let (high_water_mark, marked_batch) = open_high_water_mark(&*directory, identity, &contents)?;
     // Reads everything before it changes anything, so that a damaged directory is left as it is.
-    let found = find_log(&*directory, identity, &contents, marked_batch)?;
+    let mut found = find_log(&*directory, identity, &contents, marked_batch)?;
     let Snapshots { durable: snapshots, partials } = read_snapshots(&*directory, identity, &contents)?;
 
-    // The last batch names the oldest needed segment. It must be durable before older ones are deleted.
-    if let Some(extent) = &found
-        && marked_batch.is_none_or(|batch| batch < extent.next_batch - 1)
-    {
-        rewrite_last_batch(extent)?;
+    if let Some(extent) = &mut found {
+        let name = names::segment(extent.tail.header.number);
+        extent.tail.file = directory.open_direct(&name).map_err(|source| extent.tail.io(source))?;
+        // The last batch names the oldest needed segment. It must be durable before older ones are deleted.
+        if marked_batch.is_none_or(|batch| batch < extent.next_batch - 1) {
+            sync_last_batch(extent).map_err(|source| extent.tail.io(source))?;
+        }
     }
     remove_leftovers(&*directory, &contents, found.as_ref(), &partials)?;
     let index = Arc::new(SnapshotIndex::default());
@@ -439,18 +443,22 @@ fn begin_log(
     })
 }
 
-/// Writes and syncs the last batch again.
+/// Makes the last batch durable.
 ///
 /// Its sync may have failed. Then the operating system treats its pages as clean although they are not on
-/// disk, and another sync alone has no effect.
-fn rewrite_last_batch(extent: &LogExtent) -> Result<(), Error> {
-    let LogExtent { tail, end, .. } = extent;
-    if let Some(last) = extent.last_batch_offset {
-        let mut bytes = vec![0; (end - last) as usize];
-        let read = tail.file.read_at(&mut bytes, last).map_err(|source| tail.io(source))?;
-        tail.file.write_at(&bytes[..read], last).map_err(|source| tail.io(source))?;
+/// disk, and the batch must be written again. A batch on the disk may be acknowledged, and is left alone.
+fn sync_last_batch(extent: &LogExtent) -> io::Result<()> {
+    let file = &extent.tail.file;
+    file.sync()?;
+    let Some(offset) = extent.last_batch_offset else { return Ok(()) };
+    let mut cached = vec![0; (extent.end - offset) as usize];
+    let mut stored = cached.clone();
+    let (cached, stored) = (align(&mut cached), align(&mut stored));
+    file.read_at(cached, offset)?;
+    if file.read_uncached(stored, offset)? == Some(cached.len()) && stored == cached {
+        return Ok(());
     }
-    tail.file.sync().map_err(|source| tail.io(source))
+    file.write_durably(cached, offset)
 }
 
 fn missing_file(directory: &dyn Directory, evidence: &'static str) -> Error {

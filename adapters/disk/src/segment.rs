@@ -134,7 +134,7 @@ pub(crate) fn create_segment(
     let name = names::segment(header.number);
     let path = directory.path().join(&name);
     let io = |source| Error::io(&path, source);
-    let file = directory.open(preallocated).map_err(io)?;
+    let file = directory.open_direct(preallocated).map_err(io)?;
     let mut block = header.encode();
     block.resize(SEGMENT_HEADER_BYTES as usize, 0);
     file.write_at(&block, 0).map_err(io)?;

@@ -195,6 +195,23 @@ quickcheck! {
 }
 
 #[test]
+fn crash_while_opening_keeps_the_last_acknowledged_batch() {
+    let disk = MemoryDisk::new();
+    let (mut log, _) = open(&disk).unwrap();
+    log.append(0, b"acknowledged").unwrap();
+    log.sync().unwrap();
+    for operations in 0..8 {
+        // The high-water mark is lost, so it does not show that the batch is durable.
+        let disk = disk.after_power_failure(&mut |_| 0);
+        let (after_operation, kind) = (disk.operations() + operations, std::io::ErrorKind::Other);
+        disk.inject_fault(Some(InjectedFault { after_operation, kind, once: false }));
+        drop(open(&disk));
+        let garbled = disk.after_power_failure(&mut |choices| choices - 1);
+        assert_eq!(records(&open(&garbled).unwrap().0), [b"acknowledged"]);
+    }
+}
+
+#[test]
 fn torn_tail_is_truncated_and_reported() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();

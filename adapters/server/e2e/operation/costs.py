@@ -1,4 +1,4 @@
-"""System calls, syncs and switches of threads for each request, on three nodes together. Needs `strace` and `redis-benchmark`."""
+"""System calls, writes and switches of threads for each request, on three nodes together. Needs `strace` and `redis-benchmark`."""
 
 import pathlib
 import re
@@ -40,5 +40,5 @@ def costs(claims, binary, directory):
                     finally:
                         tracer.send_signal(signal.SIGINT)
                 calls = {name: int(number) / count for number, name in re.findall(r"(\d+) (\w+)", table.read_text())}
-                note(f"{calls['total']:.1f} calls, {calls.get('fdatasync', 0):.2f} syncs, {waits / count:.2f} waits of threads")
+                note(f"{calls['total']:.1f} calls, {calls.get('pwrite64', 0):.2f} writes to files, {waits / count:.2f} waits of threads")
                 assert calls["total"] <= limit, calls

@@ -14,13 +14,18 @@ from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 CONDITIONS = [(0.001, 0), (0.3, 0), (0.8, 0), (0, 0.35)]
 STEADY_SECONDS = 30
 KILLS = 3
-# A library that delays each sync of a process.
+# A library that delays each sync of a process, and each write that includes one.
 SLOW_SYNC = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <fcntl.h>
 #include <unistd.h>
 #define SLOW(name) int name(int file) { usleep(MICROS); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(file); }
 SLOW(fsync) SLOW(fdatasync)
+ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t offset) {
+    if (fcntl(file, F_GETFL) & O_DSYNC) usleep(MICROS);
+    return ((typeof(&pwrite64))dlsym(RTLD_NEXT, "pwrite64"))(file, bytes, length, offset);
+}
 """
 
 

@@ -1,0 +1,98 @@
+//! Access to a segment that bypasses the page cache. A direct write needs no separate sync.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::format::{SECTOR_BYTES, padded};
+
+/// A second handle of a file. Offsets and lengths are whole sectors, and buffers come from [`align`].
+pub(crate) struct DirectFile {
+    file: File,
+    /// Some file systems open the handle, and then refuse to use it.
+    is_refused: AtomicBool,
+}
+
+impl DirectFile {
+    /// Returns `None` if the system has no direct writes to this file.
+    pub(crate) fn open(path: &Path) -> io::Result<Option<Self>> {
+        let Some(options) = direct_options() else { return Ok(None) };
+        let file = unless_refused(options.open(path))?;
+        Ok(file.map(|file| Self { file, is_refused: AtomicBool::new(false) }))
+    }
+
+    /// Writes durably. Returns `None` if the file system refuses.
+    pub(crate) fn write(&self, sectors: &[u8], offset: u64) -> io::Result<Option<()>> {
+        self.attempt(|file| file.write_all_at(sectors, offset))
+    }
+
+    /// Reads from the disk. Returns the number of bytes, or `None` if the file system refuses.
+    pub(crate) fn read(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
+        self.attempt(|file| file.read_at(sectors, offset))
+    }
+
+    fn attempt<T>(&self, call: impl FnOnce(&File) -> io::Result<T>) -> io::Result<Option<T>> {
+        if self.is_refused.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let result = unless_refused(call(&self.file))?;
+        self.is_refused.store(result.is_none(), Ordering::Relaxed);
+        Ok(result)
+    }
+}
+
+/// Pads the bytes in `buffer` to whole sectors, and moves them to an address that direct access accepts.
+pub(crate) fn align(buffer: &mut Vec<u8>) -> &mut [u8] {
+    let (sector, length) = (SECTOR_BYTES as usize, buffer.len());
+    let padded_length = padded(length as u64) as usize;
+    buffer.resize(padded_length + sector, 0);
+    let start = buffer.as_ptr().addr().wrapping_neg() % sector;
+    buffer.copy_within(..length, start);
+    &mut buffer[start..start + padded_length]
+}
+
+#[cfg(target_os = "linux")]
+fn direct_options() -> Option<OpenOptions> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let mut options = OpenOptions::new();
+    // `OFlags::DSYNC` of rustix 1.1 is `O_SYNC`, which also waits for the time of the last change.
+    options.read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+    Some(options)
+}
+
+/// Direct writes of macOS and Windows may end in the volatile cache of the disk, which only a sync flushes.
+#[cfg(not(target_os = "linux"))]
+fn direct_options() -> Option<OpenOptions> {
+    None
+}
+
+fn unless_refused<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aligned_bytes_are_padded_with_zeros() {
+        for length in [1, 4095, 4096, 4097, 100_000] {
+            let mut buffer = vec![7; length];
+            let sectors = align(&mut buffer);
+            assert_eq!((sectors.as_ptr().addr() % 4096, sectors.len()), (0, length.next_multiple_of(4096)));
+            assert!(sectors.iter().enumerate().all(|(at, byte)| *byte == if at < length { 7 } else { 0 }));
+        }
+    }
+
+    #[test]
+    fn file_without_direct_access_is_no_error() {
+        assert!(DirectFile::open(Path::new("/dev/null")).expect("it exists").is_none());
+    }
+}
