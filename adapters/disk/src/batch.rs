@@ -11,7 +11,6 @@ use crate::preallocation::PreallocatedSegment;
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// Destination of a frame.
-#[derive(Debug)]
 pub(crate) enum FrameTarget {
     /// After the previous frame.
     CurrentSegment,
@@ -28,7 +27,6 @@ pub(crate) struct RetentionStart {
 }
 
 /// An encoded batch: space for its header, then its records.
-#[derive(Debug)]
 pub(crate) struct BatchFrame {
     pub(crate) target: FrameTarget,
     bytes: Vec<u8>,

@@ -87,19 +87,20 @@ pub fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Resul
     let is_free = |target: &PathBuf| moved.iter().all(|file| !target.join(file).exists());
     let target = names.map(|name| directory.join(name)).find(is_free);
     let target = target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))?;
-    if has_data {
-        create_directory(&target)?;
-    }
+    // Both are opened first, so that a lack of descriptors leaves the log whole.
+    let handle = File::open(directory)?;
+    let target_handle =
+        has_data.then(|| create_directory(&target).and_then(|()| File::open(&target))).transpose()?;
     for file in moved {
         let from = directory.join(&file);
-        if has_data {
+        if let Some(target_handle) = &target_handle {
             fs::rename(from, target.join(file))?;
-            File::open(&target)?.sync_all()?;
+            target_handle.sync_all()?;
         } else {
             fs::remove_file(from)?;
         }
         // The order of the files has to survive a power failure.
-        File::open(directory)?.sync_all()?;
+        handle.sync_all()?;
     }
     Ok(has_data.then_some(target))
 }

@@ -83,6 +83,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns `true` if the call failed for lack of file descriptors. It had no effect, the log is not
+    /// poisoned, and the same call can be repeated later.
+    ///
+    /// [`Log::sync`](crate::Log::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no file.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source))
+    }
+
     /// Distinguishes a full disk from other errors, so that the caller can free space.
     pub(crate) fn io(file: &Path, source: io::Error) -> Self {
         if is_full(&source) {
@@ -98,9 +106,25 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Codes of the operating system for too many open files, in this process and in all.
+pub(crate) const OUT_OF_DESCRIPTORS: &[i32] =
+    &[rustix::io::Errno::MFILE.raw_os_error(), rustix::io::Errno::NFILE.raw_os_error()];
+
+/// Returns `true` if a call failed because the process or the system has too many open files.
+pub fn is_out_of_descriptors(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|code| OUT_OF_DESCRIPTORS.contains(&code))
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Io { file, source } if self.is_transient() => {
+                write!(
+                    f,
+                    "cannot open {}: {source}; try again, or raise the limit of open files",
+                    file.display()
+                )
+            }
             Self::Io { file, source } => {
                 write!(f, "cannot access {}: {source}; check the disk, then restart the node", file.display())
             }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::direct::DirectFile;
 use crate::directory::check_no_foreign_file;
-use crate::error::Error;
+use crate::error::{Error, is_out_of_descriptors};
 use crate::{names, space};
 
 /// Growth of a small file until a full disk matters.
@@ -21,6 +21,8 @@ const SPARE_BYTES: usize = 1 << 10;
 pub(crate) const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// A directory. Tests use one in memory that crashes and fails.
+///
+/// Only `list`, `create`, `open` and `open_direct` need a file descriptor.
 pub(crate) trait Directory: Send + Sync {
     fn path(&self) -> &Path;
     /// All file names, in any order.
@@ -30,6 +32,7 @@ pub(crate) trait Directory: Send + Sync {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
     /// Opens a segment for [`DataFile::write_durably`].
     fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
+    fn file_bytes(&self, name: &str) -> io::Result<u64>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes created, renamed and removed names durable.
@@ -61,7 +64,8 @@ pub(crate) trait DataFile: Send + Sync {
 pub(crate) struct RealDirectory {
     path: PathBuf,
     usage: Arc<Usage>,
-    is_read_only: bool,
+    /// Stays open for syncs. `None` if the files are only read.
+    handle: Option<File>,
     /// Unlocked when the directory is dropped.
     lock: File,
 }
@@ -88,21 +92,22 @@ impl RealDirectory {
             bytes += entry.and_then(|entry| entry.metadata()).map_err(io)?.len();
         }
         let usage = Arc::new(Usage { bytes: bytes.into(), max_bytes });
-        Ok(Self { path: path.into(), usage, is_read_only: false, lock })
+        Ok(Self { path: path.into(), usage, handle: Some(File::open(path).map_err(io)?), lock })
     }
 
     /// Opens a directory whose files are only read.
     pub(crate) fn open_read_only(path: &Path) -> Result<Self, Error> {
         // A copy of a directory may lack the lock file.
-        let lock = File::open(path.join(names::LOCK)).or_else(|_| File::open(path));
+        let lock = File::open(path.join(names::LOCK))
+            .or_else(|error| if is_out_of_descriptors(&error) { Err(error) } else { File::open(path) });
         let lock = lock.map_err(|source| Error::io(path, source))?;
         try_lock(&lock, path)?;
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
-        Ok(Self { path: path.into(), usage, is_read_only: true, lock })
+        Ok(Self { path: path.into(), usage, handle: None, lock })
     }
 
     fn open_file(&self, name: &str) -> io::Result<RealFile> {
-        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(self.path.join(name))?;
+        let file = OpenOptions::new().read(true).write(self.handle.is_some()).open(self.path.join(name))?;
         let length_bytes = file.metadata()?.len().into();
         Ok(RealFile { file, direct: None, length_bytes, usage: Arc::clone(&self.usage) })
     }
@@ -150,20 +155,23 @@ impl Directory for RealDirectory {
         Ok(Arc::new(RealFile { direct: DirectFile::open(&self.path.join(name))?, ..self.open_file(name)? }))
     }
 
+    fn file_bytes(&self, name: &str) -> io::Result<u64> {
+        Ok(fs::metadata(self.path.join(name))?.len())
+    }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         fs::rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let path = self.path.join(name);
-        let bytes = fs::metadata(&path)?.len();
-        fs::remove_file(path)?;
+        let bytes = self.file_bytes(name)?;
+        fs::remove_file(self.path.join(name))?;
         self.usage.bytes.fetch_sub(bytes, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        self.handle.as_ref().map_or(Ok(()), File::sync_all)
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -200,16 +208,19 @@ fn private_file() -> OpenOptions {
 /// Each call leaves a spare file for the next one, so that a node can start on a full disk.
 ///
 /// # Errors
-/// A call to the operating system failed. The file may have the old or the new content.
+/// A call to the operating system failed. The file may have the old or the new content. It has the old one if
+/// the process was [out of descriptors](is_out_of_descriptors).
 pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let handle = File::open(directory)?;
     let temporary = directory.join(format!("{name}.new"));
     // Overwrites the blocks of the spare file. Truncating it first would free them for others.
     let mut file = private_file().create(true).write(true).truncate(false).open(&temporary)?;
     file.write_all(bytes)?;
     file.set_len(bytes.len() as u64)?;
     file.sync_all()?;
+    drop(file);
     fs::rename(&temporary, directory.join(name))?;
-    File::open(directory)?.sync_all()?;
+    handle.sync_all()?;
     // The previous file has freed its blocks. Without a spare, the next call needs free space.
     let spare = private_file().create(true).write(true).truncate(true).open(&temporary);
     let _ = spare.and_then(|mut spare| spare.write_all(&vec![0; bytes.len() + SPARE_BYTES]));

@@ -172,20 +172,33 @@ impl IncomingSnapshots {
 
     /// Creates the file of a snapshot. Deletes the incomplete snapshot of its group.
     fn begin(&mut self, id: SnapshotId, preallocated: &Preallocation) -> Result<(), Error> {
+        // The file comes first, so that a lack of descriptors deletes nothing.
+        let unfinished = names::unfinished("chunk", self.directory.random());
+        let file = retry_with_reserve(preallocated, || self.directory.create(&unfinished));
+        let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
+        let begun = self.begin_in(&unfinished, file, id, preallocated);
+        if begun.is_err() {
+            // If this fails, the file is deleted when the log is opened.
+            let _ = self.directory.remove(&unfinished);
+        }
+        begun
+    }
+
+    fn begin_in(
+        &mut self,
+        unfinished: &str,
+        file: Arc<dyn DataFile>,
+        id: SnapshotId,
+        preallocated: &Preallocation,
+    ) -> Result<(), Error> {
         if let Some(other) = self.in_group(id.group) {
             self.remove(other)?;
         }
         preallocated.make_room(id.size)?;
         let name = names::partial_snapshot(id);
         let io = |source| Error::io(&self.directory.path().join(&name), source);
-        let file = retry_with_reserve(preallocated, || self.directory.create(&name)).map_err(io)?;
-        if let Err(source) =
-            retry_with_reserve(preallocated, || sectors::write_header(&*file, self.identity, id))
-        {
-            // The next attempt creates the file again.
-            self.directory.remove(&name).map_err(io)?;
-            return Err(io(source));
-        }
+        retry_with_reserve(preallocated, || sectors::write_header(&*file, self.identity, id)).map_err(io)?;
+        self.directory.rename(unfinished, &name).map_err(io)?;
         let sectors = Sectors::new(self.identity, id.group, id.term, id.index);
         let partial = PartialSnapshot { id, sectors, file: Some(file), durable_bytes: 0, is_new: true };
         self.partials.insert(id.group, partial);

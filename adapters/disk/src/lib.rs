@@ -12,6 +12,7 @@
 //! - After a failed write or sync, all further writes fail with [`Error::Poisoned`].
 //! - A record that does not fit on the disk is rejected with [`Error::DiskFull`] before it is buffered. Space
 //!   for a checkpoint is reserved.
+//! - A call that lacks a file descriptor has no effect, and can be repeated: see [`Error::is_transient`].
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
@@ -47,7 +48,7 @@ mod space;
 mod tests;
 
 pub use directory::{DirectoryLock, owner, set_aside};
-pub use error::Error;
+pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, replace_file};
 pub use log::Log;
 pub use names::{holds_log, is_log_file};

@@ -13,7 +13,7 @@ use crate::high_water_mark::HighWaterMark;
 use crate::incoming::IncomingSnapshots;
 use crate::names;
 use crate::options::{Identity, Options, SnapshotId};
-use crate::preallocation::{Preallocation, Purpose};
+use crate::preallocation::{PreallocatedSegment, Preallocation, Purpose};
 use crate::records::{Records, StoredRecords};
 use crate::recovery::{self, Recovered};
 use crate::retention::Retention;
@@ -173,7 +173,7 @@ impl Log {
             synced?;
         }
         let written = self.incoming.write(id, offset, bytes, &self.preallocated);
-        self.poisoned |= matches!(written, Err(Error::Io { .. }));
+        self.poisoned |= matches!(&written, Err(error @ Error::Io { .. }) if !error.is_transient());
         written
     }
 
@@ -256,6 +256,7 @@ impl Log {
         }
         self.delete_obsolete_snapshots()?;
         self.high_water_mark.write(self.next_batch - 1)?;
+        self.preallocated.on_sync();
         Ok(written)
     }
 
@@ -279,7 +280,7 @@ impl Log {
                 written
             }
             FrameTarget::NewSegment { preallocated } => {
-                self.write_first_frame(frame, &preallocated.name, number, base)?
+                self.write_first_frame(frame, preallocated, number, base)?
             }
         };
         self.next_batch += 1;
@@ -291,7 +292,7 @@ impl Log {
     fn write_first_frame(
         &mut self,
         frame: &mut BatchFrame,
-        preallocated: &str,
+        preallocated: PreallocatedSegment,
         number: u64,
         base: u64,
     ) -> Result<u64, Error> {

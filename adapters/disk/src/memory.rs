@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::error::Error;
+use crate::error::{Error, OUT_OF_DESCRIPTORS};
 use crate::files::{DataFile, Directory};
 use crate::log::Log;
 use crate::options::{Identity, Options};
@@ -32,6 +33,9 @@ struct DiskState {
     /// Number of operations so far: writes, syncs, and changes of names.
     operations: usize,
     injected_fault: Option<InjectedFault>,
+    /// Number of calls so far that need a file descriptor.
+    opens: usize,
+    failing_opens: Range<usize>,
     /// Maximum total size of all files.
     capacity: Option<u64>,
     /// The largest number of bytes of a file that waited for a sync.
@@ -100,6 +104,15 @@ impl MemoryDisk {
         self.lock().injected_fault = fault;
     }
 
+    pub fn opens(&self) -> usize {
+        self.lock().opens
+    }
+
+    /// Makes the calls with these numbers fail for lack of file descriptors.
+    pub fn fail_opens(&self, opens: Range<usize>) {
+        self.lock().failing_opens = opens;
+    }
+
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.lock().capacity = capacity;
     }
@@ -133,7 +146,7 @@ impl MemoryDisk {
     /// Returns a copy as after the death of the process: it has everything that was written.
     pub fn after_process_death(&self) -> Arc<Self> {
         let mut state = self.lock().clone();
-        state.injected_fault = None;
+        (state.injected_fault, state.failing_opens) = (None, 0..0);
         Arc::new(Self { state: Arc::new(state.into()) })
     }
 
@@ -141,7 +154,7 @@ impl MemoryDisk {
     /// garbled, and how many of the unsynced names survive.
     pub fn after_power_failure(&self, choose: &mut dyn FnMut(usize) -> usize) -> Arc<Self> {
         let mut state = self.lock().clone();
-        state.injected_fault = None;
+        (state.injected_fault, state.failing_opens) = (None, 0..0);
         for file in &mut state.files {
             lose_sectors(file, choose);
             *file = FileContents::durable(std::mem::take(&mut file.durable));
@@ -215,6 +228,12 @@ impl DiskState {
         }
     }
 
+    fn count_open(&mut self) -> io::Result<()> {
+        let fails = self.failing_opens.contains(&self.opens);
+        self.opens += 1;
+        if fails { Err(io::Error::from_raw_os_error(OUT_OF_DESCRIPTORS[0])) } else { Ok(()) }
+    }
+
     fn used_bytes(&self) -> u64 {
         self.names.values().map(|file| self.files[*file].written.len() as u64).sum()
     }
@@ -235,11 +254,13 @@ impl Directory for MemoryDisk {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
+        self.lock().count_open()?;
         Ok(self.file_names())
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
         let mut state = self.lock();
+        state.count_open()?;
         state.count_operation()?;
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -251,12 +272,18 @@ impl Directory for MemoryDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
+        self.lock().count_open()?;
         let file = self.lock().find(name)?;
         Ok(Arc::new(MemoryFile { disk: self.clone(), file }))
     }
 
     fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
         self.open(name)
+    }
+
+    fn file_bytes(&self, name: &str) -> io::Result<u64> {
+        let state = self.lock();
+        Ok(state.files[state.find(name)?].written.len() as u64)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, is_full};
-use crate::files::{Directory, SYNC_INTERVAL_BYTES};
+use crate::error::{Error, is_full, is_out_of_descriptors};
+use crate::files::{DataFile, Directory, SYNC_INTERVAL_BYTES};
 use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
@@ -31,10 +31,16 @@ pub(crate) enum Purpose {
 }
 
 /// A file of zeros that becomes a segment.
-#[derive(Debug)]
+struct ReadySegment {
+    name: String,
+    bytes: u64,
+}
+
+/// A file that the next sync turns into a segment. It is open, so that the sync needs no descriptor.
 pub(crate) struct PreallocatedSegment {
     pub(crate) name: String,
     pub(crate) bytes: u64,
+    pub(crate) file: Arc<dyn DataFile>,
 }
 
 /// The preallocated segments of a log, and the reserved space for its snapshots.
@@ -65,7 +71,7 @@ enum Reserve {
 
 struct AllocationState {
     /// The preallocated segments. A background allocation may exceed [`MAX_READY_SEGMENTS`].
-    ready: VecDeque<PreallocatedSegment>,
+    ready: VecDeque<ReadySegment>,
     next_number: u64,
     /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint is
     /// longer than the whole log before it, until all have the maximum size.
@@ -74,6 +80,8 @@ struct AllocationState {
     /// `true` while a thread allocates files.
     is_allocating: bool,
     is_closing: bool,
+    /// `true` if an allocation lacked a file descriptor.
+    is_interrupted: bool,
     /// Time at which the disk was full, unless a checkpoint has freed space since.
     full_since: Option<Instant>,
 }
@@ -92,9 +100,9 @@ impl Preallocation {
         for number in found {
             let name = names::preallocated(*number);
             let io = |source| Error::io(&directory.path().join(&name), source);
-            let bytes = directory.open(&name).and_then(|file| file.len()).map_err(io)?;
+            let bytes = directory.file_bytes(&name).map_err(io)?;
             if bytes <= segment_bytes && ready.len() < MAX_READY_SEGMENTS {
-                ready.push_back(PreallocatedSegment { name, bytes });
+                ready.push_back(ReadySegment { name, bytes });
                 next_bytes = next_bytes.max(2 * bytes).min(segment_bytes);
             } else {
                 directory.remove(&name).map_err(io)?;
@@ -109,6 +117,7 @@ impl Preallocation {
             reserve,
             is_allocating: false,
             is_closing: false,
+            is_interrupted: false,
             full_since: None,
         };
         Ok(Arc::new(Self {
@@ -136,9 +145,12 @@ impl Preallocation {
         let allocated = loop {
             let fitting = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
             if state.ready.len() > keep
-                && let Some(segment) = fitting.and_then(|at| state.ready.remove(at))
+                && let Some(at) = fitting
             {
-                break segment;
+                let file = self.directory.open_direct(&state.ready[at].name);
+                let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
+                let ReadySegment { name, bytes } = state.ready.remove(at).expect("it was just found");
+                break PreallocatedSegment { name, bytes, file };
             }
             if state.is_allocating {
                 state = self.progress.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -177,7 +189,7 @@ impl Preallocation {
     /// Reuses an obsolete segment as a preallocated one, or deletes it.
     pub(crate) fn recycle(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
-        let bytes = self.directory.open(name)?.len()?;
+        let bytes = self.directory.file_bytes(name)?;
         // Prefers segments of the maximum size.
         let limit = if bytes < self.segment_bytes { MIN_READY_SEGMENTS } else { MAX_READY_SEGMENTS };
         if state.ready.len() >= limit || bytes > self.segment_bytes {
@@ -186,7 +198,7 @@ impl Preallocation {
         let preallocated = names::preallocated(state.next_number);
         state.next_number += 1;
         self.directory.rename(name, &preallocated)?;
-        state.ready.push_back(PreallocatedSegment { name: preallocated, bytes });
+        state.ready.push_back(ReadySegment { name: preallocated, bytes });
         Ok(())
     }
 
@@ -199,6 +211,15 @@ impl Preallocation {
         }
         drop(state);
         self.refill();
+    }
+
+    /// Resumes an allocation that lacked a file descriptor.
+    pub(crate) fn on_sync(self: &Arc<Self>) {
+        let mut state = self.lock();
+        if !state.is_allocating && std::mem::take(&mut state.is_interrupted) {
+            drop(state);
+            self.refill();
+        }
     }
 
     /// Allocates missing segments and the reserve in the background.
@@ -317,7 +338,7 @@ impl Preallocation {
         drop(state);
         self.create_zeroed_file(&name, bytes)?;
         let mut state = self.lock();
-        state.ready.push_back(PreallocatedSegment { name, bytes });
+        state.ready.push_back(ReadySegment { name, bytes });
         state.next_bytes = (2 * bytes).min(self.segment_bytes);
         drop(state);
         self.progress.changed.notify_all();
@@ -333,6 +354,7 @@ impl Preallocation {
             if is_full(error) {
                 self.lock().full_since = Some(Instant::now());
             }
+            self.lock().is_interrupted |= is_out_of_descriptors(error);
             // If this fails, the file is deleted when the log is opened.
             let _ = self.directory.remove(&unfinished);
         }

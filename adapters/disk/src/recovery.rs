@@ -149,9 +149,10 @@ pub(crate) fn read(
     let (found, damage) = match find_log(directory, identity, &contents, marked_batch) {
         Err(damage @ Error::Corrupt { .. }) => {
             // Segments after the damage do not continue the log.
-            let end_in = |last: &u64| read_log(directory, identity, *last, &contents.segments, None).ok();
-            match contents.segments.iter().rev().find_map(end_in) {
-                Some(intact) => (Some(intact), Some(damage)),
+            let end_in = |last: &u64| read_log(directory, identity, *last, &contents.segments, None);
+            let mut attempts = contents.segments.iter().rev().map(end_in);
+            match attempts.find(|read| read.as_ref().err().is_none_or(Error::is_transient)) {
+                Some(intact) => (Some(intact?), Some(damage)),
                 None => return Err(damage),
             }
         }
@@ -430,7 +431,7 @@ fn begin_log(
 ) -> Result<LogExtent, Error> {
     let file = preallocated.allocate(Purpose::Checkpoint, SEGMENT_HEADER_BYTES)?;
     let header = SegmentHeader { identity, number: 1, base: 1, first_batch: 1, salt: directory.random() };
-    let tail = create_segment(directory, &file.name, header, &[])?;
+    let tail = create_segment(directory, file, header, &[])?;
     let (retention, end) = (Retention::default(), SEGMENT_HEADER_BYTES);
     Ok(LogExtent {
         base: 1,

@@ -12,6 +12,7 @@ use crate::format::{
 };
 use crate::names;
 use crate::options::Identity;
+use crate::preallocation::PreallocatedSegment;
 
 /// A segment under its final name. Its header and its first batch are durable.
 pub(crate) struct Segment {
@@ -127,20 +128,20 @@ impl Segment {
 /// `first_batch` may be empty.
 pub(crate) fn create_segment(
     directory: &dyn Directory,
-    preallocated: &str,
+    preallocated: PreallocatedSegment,
     header: SegmentHeader,
     first_batch: &[u8],
 ) -> Result<Segment, Error> {
     let name = names::segment(header.number);
     let path = directory.path().join(&name);
     let io = |source| Error::io(&path, source);
-    let file = directory.open_direct(preallocated).map_err(io)?;
+    let file = preallocated.file;
     let mut block = header.encode();
     block.resize(SEGMENT_HEADER_BYTES as usize, 0);
     file.write_at(&block, 0).map_err(io)?;
     file.write_at(first_batch, SEGMENT_HEADER_BYTES).map_err(io)?;
     file.sync().map_err(io)?;
-    directory.rename(preallocated, &name).map_err(io)?;
+    directory.rename(&preallocated.name, &name).map_err(io)?;
     directory.sync().map_err(io)?;
     let length_bytes = file.len().map_err(io)?;
     Ok(Segment { seed: header.seed(), header, path, file, length_bytes })

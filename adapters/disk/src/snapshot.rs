@@ -117,7 +117,7 @@ impl SnapshotWriter {
         self.file.sync()?;
         let name = names::snapshot(id);
         // Keeps an existing snapshot of the same state, which may be in use.
-        if self.directory.open(&name).is_err() {
+        if self.directory.file_bytes(&name).is_err() {
             self.directory.rename(&self.name, &name)?;
         }
         self.directory.sync()?;

@@ -237,7 +237,7 @@ fn snapshot_that_could_not_be_replaced_is_still_synced() {
     );
     log.write_snapshot_chunk(id, 0, b"one").unwrap();
     // Copy-on-write file systems need free space to delete a file.
-    fail_next(&disk, 0, ErrorKind::StorageFull);
+    fail_next(&disk, 1, ErrorKind::StorageFull);
     assert!(matches!(log.write_snapshot_chunk(other, 0, b"two"), Err(Error::DiskFull { .. })));
     log.sync().unwrap();
     assert_eq!(log.read_snapshot(id, 0, 3).unwrap(), b"one");
