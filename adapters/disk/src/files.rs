@@ -83,10 +83,7 @@ impl RealDirectory {
         check_no_foreign_file(path)?;
         let lock = private_file().create(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
         try_lock(&lock, path)?;
-        // Makes the name of the directory itself durable.
-        if let Some(parent) = path.canonicalize().map_err(io)?.parent() {
-            File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)?;
-        }
+        sync_name(path).map_err(io)?;
         let mut bytes = 0;
         for entry in fs::read_dir(path).map_err(io)? {
             bytes += entry.and_then(|entry| entry.metadata()).map_err(io)?.len();
@@ -194,6 +191,23 @@ impl Directory for RealDirectory {
 /// A call to the operating system failed.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Makes the names in a directory durable.
+///
+/// # Errors
+/// A call to the operating system failed.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Makes the name of a directory durable, in a parent that may belong to another user.
+fn sync_name(directory: &Path) -> io::Result<()> {
+    match directory.canonicalize()?.parent().map_or(Ok(()), sync_directory) {
+        // On journaling file systems, the sync of a new directory includes its name.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_directory(directory),
+        synced => synced,
+    }
 }
 
 /// Options for a file that only its owner can read, if they create it.
@@ -321,6 +335,23 @@ mod tests {
         for name in ["1.log", "settings"] {
             assert_eq!(mode(&path.join(name)), 0o600, "{name}");
         }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn parent_need_not_be_readable() {
+        let parent = tempfile::tempdir().expect("a temporary directory");
+        let set_mode =
+            |mode| fs::set_permissions(&parent, PermissionsExt::from_mode(mode)).expect("it is ours");
+        set_mode(0o333);
+        let open = || {
+            // Root reads any directory. The call fails for other users, and affects only this thread.
+            let _ = rustix::thread::set_thread_uid(rustix::fs::Uid::from_raw(65534));
+            RealDirectory::open(&parent.path().join("node"), u64::MAX).map(drop)
+        };
+        let opened = std::thread::scope(|scope| scope.spawn(open).join().expect("no panic"));
+        set_mode(0o700);
+        opened.expect("the parent can be entered");
     }
 
     #[test]

@@ -49,7 +49,7 @@ mod tests;
 
 pub use directory::{DirectoryLock, owner, set_aside};
 pub use error::{Error, is_out_of_descriptors};
-pub use files::{create_directory, replace_file};
+pub use files::{create_directory, replace_file, sync_directory};
 pub use log::Log;
 pub use names::{holds_log, is_log_file};
 pub use options::{Identity, Options, SnapshotId};
