@@ -8,8 +8,7 @@
 //! Run `cargo bench -p quorate-disk`, with `-- <directory>` to choose the disk.
 
 use std::fs::{File, remove_dir_all};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -36,11 +35,12 @@ struct PlainFile {
 
 impl PlainFile {
     fn create(path: &Path) -> io::Result<Self> {
-        let file = File::create(path)?;
-        for chunk in 0..PLAIN_BYTES >> 20 {
-            file.write_all_at(&[0; 1 << 20], chunk << 20)?;
+        let mut file = File::create(path)?;
+        for _ in 0..PLAIN_BYTES >> 20 {
+            file.write_all(&vec![0; 1 << 20])?;
         }
         file.sync_all()?;
+        file.rewind()?;
         Ok(Self { file, buffer: Vec::new(), offset: 0 })
     }
 }
@@ -52,11 +52,12 @@ impl BenchmarkedLog for PlainFile {
             self.buffer.extend((RECORD_BYTES as u32).to_le_bytes());
             self.buffer.extend_from_slice(record);
         }
+        let io = |source| Error::Io { file: PathBuf::from("plain"), source };
         if self.offset + self.buffer.len() as u64 > PLAIN_BYTES {
+            self.file.rewind().map_err(io)?;
             self.offset = 0;
         }
-        let io = |source| Error::Io { file: PathBuf::from("plain"), source };
-        self.file.write_all_at(&self.buffer, self.offset).map_err(io)?;
+        self.file.write_all(&self.buffer).map_err(io)?;
         self.offset += self.buffer.len() as u64;
         self.file.sync_data().map_err(io)
     }

@@ -2,11 +2,11 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::format::{SECTOR_BYTES, padded};
+use crate::system;
 
 /// A second handle of a file. Offsets and lengths are whole sectors, and buffers come from [`align`].
 pub(crate) struct DirectFile {
@@ -25,12 +25,12 @@ impl DirectFile {
 
     /// Writes durably. Returns `None` if the file system refuses.
     pub(crate) fn write(&self, sectors: &[u8], offset: u64) -> io::Result<Option<()>> {
-        self.attempt(|file| file.write_all_at(sectors, offset))
+        self.attempt(|file| system::write_all_at(file, sectors, offset))
     }
 
     /// Reads from the disk. Returns the number of bytes, or `None` if the file system refuses.
     pub(crate) fn read(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
-        self.attempt(|file| file.read_at(sectors, offset))
+        self.attempt(|file| system::read_at(file, sectors, offset))
     }
 
     fn attempt<T>(&self, call: impl FnOnce(&File) -> io::Result<T>) -> io::Result<Option<T>> {
@@ -92,6 +92,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(unix)]
     fn file_without_direct_access_is_no_error() {
         assert!(DirectFile::open(Path::new("/dev/null")).expect("it exists").is_none());
     }

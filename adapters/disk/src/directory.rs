@@ -9,6 +9,7 @@ use crate::files::{RealDirectory, create_directory};
 use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
 use crate::names::FileName;
 use crate::options::Identity;
+use crate::system::open_directory;
 
 /// More than the header of a segment takes.
 const HEADER_BYTES: u64 = 512;
@@ -88,9 +89,9 @@ pub fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Resul
     let target = names.map(|name| directory.join(name)).find(is_free);
     let target = target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))?;
     // Both are opened first, so that a lack of descriptors leaves the log whole.
-    let handle = File::open(directory)?;
+    let handle = open_directory(directory)?;
     let target_handle =
-        has_data.then(|| create_directory(&target).and_then(|()| File::open(&target))).transpose()?;
+        has_data.then(|| create_directory(&target).and_then(|()| open_directory(&target))).transpose()?;
     for file in moved {
         let from = directory.join(&file);
         if let Some(target_handle) = &target_handle {

@@ -5,6 +5,7 @@ use std::{fmt, io};
 
 use crate::format::VERSION;
 use crate::options::{Identity, SnapshotId};
+use crate::system::OUT_OF_DESCRIPTORS;
 
 /// Error of a [`Log`](crate::Log). The message says what to do next.
 #[derive(Debug)]
@@ -105,10 +106,6 @@ impl Error {
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
-
-/// Codes of the operating system for too many open files, in this process and in all.
-pub(crate) const OUT_OF_DESCRIPTORS: &[i32] =
-    &[rustix::io::Errno::MFILE.raw_os_error(), rustix::io::Errno::NFILE.raw_os_error()];
 
 /// Returns `true` if a call failed because the process or the system has too many open files.
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {

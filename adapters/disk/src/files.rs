@@ -1,17 +1,16 @@
 //! The file system operations that the log needs.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::direct::DirectFile;
 use crate::directory::check_no_foreign_file;
 use crate::error::{Error, is_out_of_descriptors};
-use crate::{names, space};
+use crate::names;
+use crate::system::{self, open_directory, private_directory, private_file};
 
 /// Growth of a small file until a full disk matters.
 const SPARE_BYTES: usize = 1 << 10;
@@ -67,13 +66,25 @@ pub(crate) struct RealDirectory {
     /// Stays open for syncs. `None` if the files are only read.
     handle: Option<File>,
     /// Unlocked when the directory is dropped.
-    lock: File,
+    lock: Option<File>,
 }
 
 /// Total size of all files in the directory, and its limit.
 struct Usage {
-    bytes: AtomicU64,
+    bytes: Mutex<u64>,
     max_bytes: u64,
+}
+
+impl Usage {
+    fn release(&self, bytes: u64) {
+        let mut used = locked(&self.bytes);
+        *used = used.saturating_sub(bytes);
+    }
+}
+
+/// Locks a count of bytes. Some processors have no atomics of 64 bits.
+fn locked(bytes: &Mutex<u64>) -> MutexGuard<'_, u64> {
+    bytes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RealDirectory {
@@ -81,7 +92,8 @@ impl RealDirectory {
         let io = |source| Error::io(path, source);
         create_directory(path).map_err(io)?;
         check_no_foreign_file(path)?;
-        let lock = private_file().create(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
+        let lock =
+            private_file().create(true).read(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
         try_lock(&lock, path)?;
         sync_name(path).map_err(io)?;
         let mut bytes = 0;
@@ -89,16 +101,23 @@ impl RealDirectory {
             bytes += entry.and_then(|entry| entry.metadata()).map_err(io)?.len();
         }
         let usage = Arc::new(Usage { bytes: bytes.into(), max_bytes });
-        Ok(Self { path: path.into(), usage, handle: Some(File::open(path).map_err(io)?), lock })
+        Ok(Self {
+            path: path.into(),
+            usage,
+            handle: Some(open_directory(path).map_err(io)?),
+            lock: Some(lock),
+        })
     }
 
     /// Opens a directory whose files are only read.
     pub(crate) fn open_read_only(path: &Path) -> Result<Self, Error> {
-        // A copy of a directory may lack the lock file.
-        let lock = File::open(path.join(names::LOCK))
-            .or_else(|error| if is_out_of_descriptors(&error) { Err(error) } else { File::open(path) });
-        let lock = lock.map_err(|source| Error::io(path, source))?;
-        try_lock(&lock, path)?;
+        let io = |source| Error::io(path, source);
+        let lock = match File::open(path.join(names::LOCK)) {
+            // A copy of a directory may lack the lock file.
+            Err(error) if !is_out_of_descriptors(&error) && path.is_dir() => None,
+            lock => Some(lock.map_err(io)?),
+        };
+        lock.iter().try_for_each(|lock| try_lock(lock, path))?;
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
         Ok(Self { path: path.into(), usage, handle: None, lock })
     }
@@ -121,7 +140,7 @@ impl Drop for RealDirectory {
     fn drop(&mut self) {
         // Closing the file is not enough: a child process that is being started may have inherited it. An
         // error can be ignored, because the file is also closed now.
-        let _ = self.lock.unlock();
+        let _ = self.lock.as_ref().map(File::unlock);
     }
 }
 
@@ -139,7 +158,7 @@ impl Directory for RealDirectory {
         Ok(Arc::new(RealFile {
             file,
             direct: None,
-            length_bytes: AtomicU64::new(0),
+            length_bytes: Mutex::new(0),
             usage: Arc::clone(&self.usage),
         }))
     }
@@ -163,7 +182,7 @@ impl Directory for RealDirectory {
     fn remove(&self, name: &str) -> io::Result<()> {
         let bytes = self.file_bytes(name)?;
         fs::remove_file(self.path.join(name))?;
-        self.usage.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.usage.release(bytes);
         Ok(())
     }
 
@@ -172,12 +191,12 @@ impl Directory for RealDirectory {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let limit = self.usage.max_bytes.saturating_sub(self.usage.bytes.load(Ordering::Relaxed));
-        Ok(limit.min(space::file_system_bytes(&self.path)?.free))
+        let limit = self.usage.max_bytes.saturating_sub(*locked(&self.usage.bytes));
+        Ok(limit.min(system::file_system_bytes(&self.path)?.free))
     }
 
     fn random(&self) -> u64 {
-        RandomState::new().hash_one(self.usage.bytes.load(Ordering::Relaxed))
+        RandomState::new().hash_one(*locked(&self.usage.bytes))
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {
@@ -185,12 +204,12 @@ impl Directory for RealDirectory {
     }
 }
 
-/// Creates a directory for data, and those above it, unless it exists. Only its owner can use it.
+/// Creates a directory for data, and those above it, unless it exists. On Unix, only its owner can use it.
 ///
 /// # Errors
 /// A call to the operating system failed.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+    private_directory().recursive(true).create(path)
 }
 
 /// Makes the names in a directory durable.
@@ -198,7 +217,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 /// # Errors
 /// A call to the operating system failed.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
+    open_directory(path)?.sync_all()
 }
 
 /// Makes the name of a directory durable, in a parent that may belong to another user.
@@ -210,13 +229,6 @@ fn sync_name(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Options for a file that only its owner can read, if they create it.
-fn private_file() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.mode(0o600);
-    options
-}
-
 /// Replaces a small file atomically and durably. After a crash, it has either the old or the new content.
 ///
 /// Each call leaves a spare file for the next one, so that a node can start on a full disk.
@@ -225,7 +237,7 @@ fn private_file() -> OpenOptions {
 /// A call to the operating system failed. The file may have the old or the new content. It has the old one if
 /// the process was [out of descriptors](is_out_of_descriptors).
 pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let handle = File::open(directory)?;
+    let handle = open_directory(directory)?;
     let temporary = directory.join(format!("{name}.new"));
     // Overwrites the blocks of the spare file. Truncating it first would free them for others.
     let mut file = private_file().create(true).write(true).truncate(false).open(&temporary)?;
@@ -244,30 +256,29 @@ pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
 struct RealFile {
     file: File,
     direct: Option<DirectFile>,
-    length_bytes: AtomicU64,
+    length_bytes: Mutex<u64>,
     usage: Arc<Usage>,
 }
 
 impl RealFile {
     /// Counts the growth of a file before a write. Fails if it exceeds the limit.
     fn reserve_growth(&self, end: u64) -> io::Result<()> {
-        let length = self.length_bytes.load(Ordering::Relaxed);
-        if end <= length {
+        let mut length = locked(&self.length_bytes);
+        if end <= *length {
             return Ok(());
         }
-        let growth = end - length;
-        let fits = |bytes: u64| bytes.checked_add(growth).filter(|total| *total <= self.usage.max_bytes);
-        let grown = self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
-        grown.map_err(|_| io::Error::new(io::ErrorKind::StorageFull, "`max_bytes` is reached"))?;
-        self.length_bytes.store(end, Ordering::Relaxed);
+        let mut used = locked(&self.usage.bytes);
+        let grown = used.checked_add(end - *length).filter(|total| *total <= self.usage.max_bytes);
+        *used = grown.ok_or_else(|| io::Error::new(io::ErrorKind::StorageFull, "`max_bytes` is reached"))?;
+        *length = end;
         Ok(())
     }
 
     /// Corrects the count after a failed write.
     fn release_unused_growth(&self) {
         if let Ok(metadata) = self.file.metadata() {
-            let counted = self.length_bytes.swap(metadata.len(), Ordering::Relaxed);
-            self.usage.bytes.fetch_sub(counted.saturating_sub(metadata.len()), Ordering::Relaxed);
+            let counted = std::mem::replace(&mut *locked(&self.length_bytes), metadata.len());
+            self.usage.release(counted.saturating_sub(metadata.len()));
         }
     }
 }
@@ -280,7 +291,7 @@ impl DataFile for RealFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut read = 0;
         while read < buffer.len() {
-            match self.file.read_at(&mut buffer[read..], offset + read as u64) {
+            match system::read_at(&self.file, &mut buffer[read..], offset + read as u64) {
                 Ok(0) => break,
                 Ok(bytes) => read += bytes,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -292,7 +303,7 @@ impl DataFile for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.reserve_growth(offset + bytes.len() as u64)?;
-        let written = self.file.write_all_at(bytes, offset);
+        let written = system::write_all_at(&self.file, bytes, offset);
         if written.is_err() {
             self.release_unused_growth();
         }
@@ -321,9 +332,11 @@ impl DataFile for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    #[cfg(unix)]
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
+    #[cfg(unix)]
     fn only_the_owner_can_read_new_data() {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let path = parent.path().join("node");
@@ -374,7 +387,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let first = RealDirectory::open(directory.path(), u64::MAX).expect("the directory is not locked");
         // A child process inherits the handle until it executes another program.
-        let inherited = first.lock.try_clone().expect("a descriptor");
+        let inherited = first.lock.as_ref().expect("it is locked").try_clone().expect("a descriptor");
         assert!(matches!(RealDirectory::open(directory.path(), u64::MAX), Err(Error::Locked { .. })));
         drop(first);
         assert!(RealDirectory::open(directory.path(), u64::MAX).is_ok());

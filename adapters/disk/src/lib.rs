@@ -18,7 +18,7 @@
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
 //! returns only after the data is durable. `docs/storage.md` describes the format, and which damage it cannot
 //! detect.
-#![cfg(unix)]
+#![cfg(any(unix, windows))]
 
 mod batch;
 mod direct;
@@ -44,6 +44,9 @@ mod segment;
 mod snapshot;
 mod snapshot_index;
 mod space;
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+mod system;
 #[cfg(test)]
 mod tests;
 

@@ -6,11 +6,12 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::error::{Error, OUT_OF_DESCRIPTORS};
+use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::log::Log;
 use crate::options::{Identity, Options};
 use crate::recovery::{self, Recovered};
+use crate::system::OUT_OF_DESCRIPTORS;
 
 /// A write may be torn between two logical sectors.
 const SECTOR: usize = 512;

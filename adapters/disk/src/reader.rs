@@ -102,6 +102,8 @@ mod tests {
         let files = || -> BTreeMap<_, _> {
             let entries =
                 std::fs::read_dir(path).expect("it exists").map(|entry| entry.expect("an entry").path());
+            // Windows does not let others read a locked file.
+            let entries = entries.filter(|file| !file.ends_with(names::LOCK));
             entries.map(|file| (file.clone(), std::fs::read(&file).expect("a file"))).collect()
         };
         let before = files();

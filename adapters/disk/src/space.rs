@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::names::FileName;
+use crate::system::file_system_bytes;
 
 /// Space on the disk of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,14 +54,4 @@ pub(crate) struct FileSystemBytes {
     pub(crate) total: u64,
     /// Free for this process.
     pub(crate) free: u64,
-}
-
-pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
-    let found = rustix::fs::statvfs(path)?;
-    // Some virtual file systems do not know their size.
-    if found.f_blocks == 0 {
-        return Ok(FileSystemBytes { total: u64::MAX, free: u64::MAX });
-    }
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    Ok(FileSystemBytes { total: bytes(found.f_blocks), free: bytes(found.f_bavail) })
 }

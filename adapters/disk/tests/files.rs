@@ -1,7 +1,6 @@
 //! Tests of the log on real files.
 
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -170,7 +169,7 @@ fn new_log_takes_less_than_64_mb_of_disk() {
         assert!(is_allocated, "the reserve is not allocated within 30 s");
         drop(log);
         let files = std::fs::read_dir(&directory).unwrap();
-        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().blocks() * 512).sum();
+        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
         assert!((16 << 20..64 << 20).contains(&bytes), "{bytes} bytes");
     }
 }

@@ -1,0 +1,48 @@
+//! The calls that differ between operating systems, on Windows.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::windows::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use crate::space::FileSystemBytes;
+
+/// `ERROR_TOO_MANY_OPEN_FILES`.
+pub(crate) const OUT_OF_DESCRIPTORS: &[i32] = &[4];
+/// A directory cannot be opened without this flag.
+const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
+
+/// A file inherits the permissions of its directory.
+pub(crate) fn private_file() -> OpenOptions {
+    OpenOptions::new()
+}
+
+/// A directory inherits the permissions of its parent.
+pub(crate) fn private_directory() -> DirBuilder {
+    DirBuilder::new()
+}
+
+/// Opens a directory in order to sync it, which needs the right to write.
+pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
+}
+
+pub(crate) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    file.seek_read(buffer, offset)
+}
+
+pub(crate) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    let mut written = 0;
+    while written < bytes.len() {
+        match file.seek_write(&bytes[written..], offset + written as u64)? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            more => written += more,
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
+    let found = fs4::statvfs(path)?;
+    Ok(FileSystemBytes { total: found.total_space(), free: found.available_space() })
+}
