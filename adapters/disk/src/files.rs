@@ -54,8 +54,8 @@ pub(crate) trait DataFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Overwrites [aligned](crate::direct::align) sectors, and makes them durable.
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()>;
-    /// Reads aligned sectors from the disk itself. Returns the number of bytes, or `None` if the system cannot
-    /// bypass its cache.
+    /// Reads aligned sectors from the disk itself. Returns the number of bytes, or `None` if the system
+    /// cannot bypass its cache.
     fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
 }
 

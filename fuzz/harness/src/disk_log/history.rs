@@ -121,8 +121,8 @@ impl History {
         }
     }
 
-    /// A power failure may garble the last physical sector of an incomplete snapshot. Each has eight sectors of
-    /// the file, which hold 504 bytes or the header.
+    /// A power failure may garble the last physical sector of an incomplete snapshot. Each has eight sectors
+    /// of the file, which hold 504 bytes or the header.
     pub fn power_failed(&mut self) {
         for partial in self.incoming.values_mut() {
             let safe_sectors = (1 + partial.durable / 504) / 8 * 8;
