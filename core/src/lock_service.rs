@@ -1,4 +1,5 @@
 //! Distributed lock service: [`LockTable`] is the replicated state, an [`Application`](crate::Application).
+//! [`LeaseHolder`] is its client.
 //!
 //! **A client can believe that it holds a lock after it has lost it.** It may be paused or disconnected while
 //! its lease expires. Each grant therefore has a fencing [`Token`], higher than all earlier ones of the lock.
@@ -43,6 +44,8 @@
 //! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks
 //! of the session.
 
+pub mod lease_holder;
+
 mod attempt;
 mod command;
 mod deadlock;
@@ -64,6 +67,7 @@ pub use command::{Command, Limit, Notification, Reply, Wait};
 pub use deadlock::MAX_CYCLE;
 pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl};
+pub use lease_holder::LeaseHolder;
 pub use local_lease::LocalLease;
 pub use name::Name;
 pub use options::{LockOptions, NoOptions, TermsStorage, Value};

@@ -1,0 +1,405 @@
+//! The client of one lock: [`LeaseHolder`] opens a session, acquires the lock, renews the lease, and closes
+//! the session.
+//!
+//! # Guarantees
+//!
+//! - While [`Status::remaining`] is not zero, the lock table has not passed the lock on, unless somebody else
+//!   has closed the session. A lease that has ended on the holder's clock stays lost.
+//! - The owner may [release](LeaseHolder::release) in any state. The holder then closes its session, even one
+//!   whose ID it has not learned yet.
+//! - Each state ends by itself unless the cluster renews the lease, so all retries are bounded.
+//!
+//! # Assumptions
+//!
+//! - `now` is from a clock that **also runs while the machine is suspended**, and that is at most 1 % slower
+//!   than the cluster's. Timers may be late.
+//! - A command that is in doubt takes effect before the later ones, or never. Otherwise a late `Open` can
+//!   leave a session without locks behind, until its lease ends.
+//!
+//! # States
+//!
+//! ```text
+//!   Opening ---Opened---> Waiting ---Granted---> Holding
+//!      |                     |                      |        downwards: released, refused by the table,
+//!      v                     v                      |        or out of time
+//!   Finding ---Opened---> Closing <-----------------+
+//!      |                     |
+//!      +------> Ended <------+   closed, never opened, or no reply for a whole lease
+//! ```
+
+use super::{Command, Limit, Name, Notification, Reply, SessionId, Token, Ttl, Wait};
+use crate::Instant;
+use core::time::Duration;
+
+/// A hundredth of a lease is a margin for a local clock that is slower than the cluster's.
+const CLOCK_DRIFT_DIVISOR: u64 = 100;
+/// A failed command is repeated after this part of a lease, within the limits below.
+const RETRY_DIVISOR: u64 = 64;
+const MIN_RETRY_MICROS: u64 = 50_000;
+const MAX_RETRY_MICROS: u64 = 1_000_000;
+
+/// One request for a lock, in a session of its own, as a machine without I/O.
+///
+/// The driver submits each [`Call`] from [`poll`](Self::poll) to the lock table, and reports one outcome of
+/// it to [`handle`](Self::handle). It may submit the calls one at a time, or concurrently.
+///
+/// ```
+/// use core::time::Duration;
+/// use quorate::lock_service::lease_holder::{Input, LeaseHolder, Reason, Status};
+/// use quorate::lock_service::{LockTable, Name, Ttl, Wait};
+/// use quorate::{Application, EntryMeta, Index, Instant, Timestamp};
+///
+/// let (mut table, mut entries, now) = (<LockTable>::default(), 1.., Instant::default());
+/// let name = Name::new("printer").expect("short enough");
+/// let mut drive = |holder: &mut LeaseHolder| {
+///     while let Some(call) = holder.poll(now) {
+///         let index = Index::new(entries.next().expect("they do not end"));
+///         let entry = EntryMeta { index, time: Timestamp::default() };
+///         let reply = table.apply(entry, &call.command(&name, Wait::Unlimited));
+///         holder.handle(now, Input::Replied(call, reply));
+///     }
+///     holder.status()
+/// };
+/// let ttl = Ttl::new(Duration::from_secs(100)).expect("within the limits");
+/// let mut holder = LeaseHolder::new(now, 7, ttl, Duration::from_secs(5));
+/// assert_eq!(drive(&mut holder).remaining(now), Duration::from_secs(99));
+/// holder.release(now);
+/// assert_eq!(drive(&mut holder), Status::Closed(Reason::Released));
+/// ```
+#[derive(Clone, Debug)]
+pub struct LeaseHolder {
+    client: u64,
+    ttl: Ttl,
+    state: State,
+    /// When the next `Open`, `Renew` or `Close` is due. `None` while one is in flight.
+    send_at: Option<Instant>,
+    /// When the state runs out of time. While the session is in use, this is the end of its lease.
+    ends_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    // `is_in_doubt`: an `Open` that has failed may have taken effect.
+    Opening { is_in_doubt: bool },
+    // `acquire_at` is `None` while a reply or a notification is awaited.
+    Waiting { session: SessionId, acquire_at: Option<Instant> },
+    Holding { session: SessionId, token: Token },
+    // The session may exist, and only the reply to an `Open` has its ID.
+    Finding { is_in_doubt: bool, reason: Reason },
+    Closing { session: SessionId, reason: Reason },
+    Ended { is_closed: bool, reason: Reason },
+}
+
+/// A command for the lock table. It returns to the holder with its outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call {
+    /// The command, without the lock that it is about.
+    pub action: Action,
+    sent_at: Instant,
+}
+
+/// The [`Command`]s that a holder uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Opens the session of the client with this number.
+    Open(u64, Ttl),
+    /// Acquires the lock. The driver may withhold the reply until the wait ends.
+    Acquire(SessionId),
+    /// Renews the lease.
+    Renew(SessionId),
+    /// Closes the session, which releases the lock or ends the wait.
+    Close(SessionId),
+}
+
+/// An event for a holder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// The lock table has executed a call.
+    Replied(Call, Reply),
+    /// A call has failed, and will never take effect. The holder repeats it after a pause.
+    Refused(Call),
+    /// A call has failed, and may have taken effect. The holder repeats it after a pause.
+    InDoubt(Call),
+    /// The wait or the session has ended: see [`Input::from_notification`].
+    Notified(Reply),
+    /// Notifications may have been skipped, as by a snapshot. A waiting holder repeats its request.
+    NotificationsMissed,
+}
+
+/// What the owner of a holder sees. A guard on another thread needs only a copy of this, and the clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// The holder opens its session, or waits for the lock.
+    Pending,
+    /// The lock was granted.
+    Held {
+        /// Fencing token of the grant.
+        token: Token,
+        /// The end of the lease, unless it is renewed. It may have passed since the holder's last call.
+        valid_until: Instant,
+    },
+    /// The lock is not held, and the holder closes its session.
+    Closing(Reason),
+    /// The holder has finished, and its session does not exist.
+    Closed(Reason),
+    /// The holder has finished, since no reply came for a whole lease. Its session is left to expire.
+    Abandoned(Reason),
+}
+
+/// Why a holder neither holds its lock nor waits for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The owner has called [`LeaseHolder::release`].
+    Released,
+    /// Another session holds the lock, and this one may not wait, or not any longer.
+    Denied,
+    /// The lock table has reached a limit.
+    Full(Limit),
+    /// The session was not opened in time.
+    Unavailable,
+    /// The lease has ended on the holder's clock: no renewal was confirmed in time.
+    Lapsed,
+    /// The lock table has ended the session.
+    SessionEnded,
+}
+
+impl LeaseHolder {
+    /// A holder that tries to open its session for `open_timeout`. `client` is a random number that no other
+    /// holder has.
+    pub const fn new(now: Instant, client: u64, ttl: Ttl, open_timeout: Duration) -> Self {
+        let state = State::Opening { is_in_doubt: false };
+        Self { client, ttl, state, send_at: Some(now), ends_at: now.after(open_timeout) }
+    }
+
+    /// Releases the lock, or withdraws the request for it. Has no effect on a holder that is closing or has
+    /// finished.
+    pub fn release(&mut self, now: Instant) {
+        self.become_closing(now, if now < self.ends_at { Reason::Released } else { self.timeout_reason() });
+    }
+
+    /// Processes an event. Outcomes and notifications may be late, and in any order.
+    pub fn handle(&mut self, now: Instant, input: Input) {
+        // Rule holder.late: A grant or a renewal that arrives after the end of the lease does not count.
+        self.on_time(now);
+        match input {
+            Input::Replied(call, Reply::Opened { session }) => self.on_opened(now, call, session),
+            Input::Replied(call, Reply::Renewed) => self.on_renewed(call),
+            Input::Replied(_, reply) | Input::Notified(reply) => self.on_reply(now, &reply),
+            Input::Refused(call) => self.on_failed(now, call, false),
+            Input::InDoubt(call) => self.on_failed(now, call, true),
+            Input::NotificationsMissed => {
+                if let State::Waiting { acquire_at, .. } = &mut self.state {
+                    acquire_at.get_or_insert(now);
+                }
+            }
+        }
+        // The reply to a slow `Open` confirms a lease that is already over.
+        self.on_time(now);
+    }
+
+    /// Returns the next call that is due. A lease that it confirms runs from `now`.
+    pub fn poll(&mut self, now: Instant) -> Option<Call> {
+        self.on_time(now);
+        let is_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
+        let action = match (&mut self.state, is_due(&mut self.send_at)) {
+            (State::Opening { .. } | State::Finding { .. }, true) => Action::Open(self.client, self.ttl),
+            (State::Waiting { session, .. } | State::Holding { session, .. }, true) => {
+                Action::Renew(*session)
+            }
+            (State::Closing { session, .. }, true) => Action::Close(*session),
+            (State::Waiting { session, acquire_at }, false) => {
+                is_due(acquire_at).then_some(Action::Acquire(*session))?
+            }
+            (State::Ended { .. }, _) | (_, false) => return None,
+        };
+        Some(Call { action, sent_at: now })
+    }
+
+    /// The time of the next [`poll`](Self::poll). `None` once the holder has finished, and can be dropped.
+    pub fn deadline(&self) -> Option<Instant> {
+        let next = self.send_at.map_or(self.ends_at, |at| at.min(self.ends_at));
+        match self.state {
+            State::Ended { .. } => None,
+            State::Waiting { acquire_at, .. } => Some(acquire_at.map_or(next, |at| at.min(next))),
+            State::Opening { .. } | State::Holding { .. } | State::Finding { .. } | State::Closing { .. } => {
+                Some(next)
+            }
+        }
+    }
+
+    /// The status after the last call.
+    pub const fn status(&self) -> Status {
+        match self.state {
+            State::Opening { .. } | State::Waiting { .. } => Status::Pending,
+            State::Holding { token, .. } => Status::Held { token, valid_until: self.ends_at },
+            State::Finding { reason, .. } | State::Closing { reason, .. } => Status::Closing(reason),
+            State::Ended { is_closed: true, reason } => Status::Closed(reason),
+            State::Ended { is_closed: false, reason } => Status::Abandoned(reason),
+        }
+    }
+
+    /// The session, while it waits for the lock or holds it. Only then do its notifications matter.
+    pub const fn session(&self) -> Option<SessionId> {
+        match self.state {
+            State::Waiting { session, .. } | State::Holding { session, .. } => Some(session),
+            State::Opening { .. } | State::Finding { .. } | State::Closing { .. } | State::Ended { .. } => {
+                None
+            }
+        }
+    }
+
+    fn on_time(&mut self, now: Instant) {
+        if now < self.ends_at {
+            return;
+        }
+        match self.status() {
+            Status::Pending | Status::Held { .. } => self.become_closing(now, self.timeout_reason()),
+            Status::Closing(reason) => self.state = State::Ended { is_closed: false, reason },
+            Status::Closed(_) | Status::Abandoned(_) => {}
+        }
+    }
+
+    fn on_opened(&mut self, now: Instant, call: Call, session: SessionId) {
+        if let State::Opening { .. } = self.state {
+            self.state = State::Waiting { session, acquire_at: Some(now) };
+            self.on_renewed(call);
+        } else if let State::Finding { reason, .. } = self.state {
+            (self.state, self.send_at) = (State::Closing { session, reason }, Some(now));
+        }
+    }
+
+    fn on_renewed(&mut self, call: Call) {
+        // Rule holder.closing: A late renewal does not postpone the `Close`.
+        if self.session().is_none() {
+            return;
+        }
+        let ttl = u64::from(self.ttl);
+        // Rule holder.drift: The holder's clock may be slower than the cluster's.
+        let margin = ttl / CLOCK_DRIFT_DIVISOR;
+        // The lease runs from the time when the call was sent, since the cluster's begins later.
+        self.ends_at = call.sent_at.after_micros(ttl - margin);
+        // Three quarters of the lease are left then, so several attempts may fail.
+        self.send_at = Some(call.sent_at.after_micros(ttl / 4 - margin));
+    }
+
+    fn on_reply(&mut self, now: Instant, reply: &Reply) {
+        match (self.state, reply) {
+            (State::Waiting { session, .. }, &Reply::Granted { token }) => {
+                self.state = State::Holding { session, token };
+            }
+            (State::Waiting { .. }, Reply::Held | Reply::Deadlock) => {
+                self.become_closing(now, Reason::Denied)
+            }
+            (State::Opening { .. } | State::Waiting { .. }, &Reply::Full(limit)) => {
+                self.become_closing(now, Reason::Full(limit));
+                self.on_no_session();
+            }
+            (State::Finding { .. }, Reply::Full(_)) => self.on_no_session(),
+            // The session of a server spans groups, and may have ended in only one. So it is closed, too.
+            (_, Reply::SessionExpired) => self.become_closing(now, Reason::SessionEnded),
+            (State::Closing { reason, .. }, Reply::Closed) => {
+                self.state = State::Ended { is_closed: true, reason };
+            }
+            // `Queued` changes nothing, and other replies are for an earlier state.
+            (_, _) => {}
+        }
+    }
+
+    fn on_failed(&mut self, now: Instant, call: Call, may_have_effect: bool) {
+        let delay = (u64::from(self.ttl) / RETRY_DIVISOR).clamp(MIN_RETRY_MICROS, MAX_RETRY_MICROS);
+        let retry_at = Some(now.after_micros(delay));
+        match (&mut self.state, call.action) {
+            (State::Opening { is_in_doubt } | State::Finding { is_in_doubt, .. }, Action::Open(..)) => {
+                // Rule holder.doubt: A session may exist once any `Open` was in doubt.
+                *is_in_doubt |= may_have_effect;
+                self.send_at = retry_at;
+                if !*is_in_doubt {
+                    self.on_no_session();
+                }
+            }
+            (State::Waiting { acquire_at, .. }, Action::Acquire(_)) => *acquire_at = retry_at,
+            (State::Waiting { .. } | State::Holding { .. }, Action::Renew(_))
+            | (State::Closing { .. }, Action::Close(_)) => self.send_at = retry_at,
+            // The call is of an earlier state.
+            (_, _) => {}
+        }
+    }
+
+    /// No `Open` has created a session, so there is none to find.
+    const fn on_no_session(&mut self) {
+        if let State::Finding { reason, .. } = self.state {
+            self.state = State::Ended { is_closed: true, reason };
+        }
+    }
+
+    fn become_closing(&mut self, now: Instant, reason: Reason) {
+        self.state = match self.state {
+            State::Opening { is_in_doubt } => {
+                // Rule holder.find: An `Open` that is in flight or in doubt may have created a session.
+                let may_exist = is_in_doubt || self.send_at.is_none();
+                if may_exist {
+                    State::Finding { is_in_doubt, reason }
+                } else {
+                    State::Ended { is_closed: true, reason }
+                }
+            }
+            State::Waiting { session, .. } | State::Holding { session, .. } => {
+                self.send_at = Some(now);
+                State::Closing { session, reason }
+            }
+            State::Finding { .. } | State::Closing { .. } | State::Ended { .. } => return,
+        };
+        // After another lease, the session expires without help.
+        self.ends_at = now.after_micros(self.ttl.into());
+    }
+
+    const fn timeout_reason(&self) -> Reason {
+        if self.session().is_some() { Reason::Lapsed } else { Reason::Unavailable }
+    }
+}
+
+impl Call {
+    /// The command of this call, for an exclusive lock.
+    pub fn command<const NAME: usize, T>(self, name: &Name<NAME>, wait: Wait) -> Command<NAME, T> {
+        match self.action {
+            Action::Open(client, ttl) => Command::Open { client, ttl },
+            Action::Acquire(session) => Command::Acquire { session, name: name.clone(), wait },
+            Action::Renew(session) => Command::Renew { session },
+            Action::Close(session) => Command::Close { session },
+        }
+    }
+}
+
+impl Input {
+    /// The input for a notification, and the [session](LeaseHolder::session) of the holder that gets it.
+    pub const fn from_notification<const NAME: usize>(
+        notification: &Notification<NAME>,
+    ) -> Option<(SessionId, Self)> {
+        let (session, reply) = match *notification {
+            Notification::Granted { session, token, .. } => (session, Reply::Granted { token }),
+            Notification::TimedOut { session, .. } | Notification::Cancelled { session, .. } => {
+                (session, Reply::Held)
+            }
+            Notification::Expired { session } | Notification::Closed { session } => {
+                (session, Reply::SessionExpired)
+            }
+            Notification::Changed { .. } => return None,
+        };
+        Some((session, Self::Notified(reply)))
+    }
+}
+
+impl Status {
+    /// How long the lock is surely held. The owner does not use it once this is zero.
+    pub const fn remaining(self, now: Instant) -> Duration {
+        if let Self::Held { valid_until, .. } = self { valid_until.since(now) } else { Duration::ZERO }
+    }
+
+    /// Why the lock is neither held nor awaited; `None` while it is.
+    pub const fn reason(self) -> Option<Reason> {
+        match self {
+            Self::Pending | Self::Held { .. } => None,
+            Self::Closing(reason) | Self::Closed(reason) | Self::Abandoned(reason) => Some(reason),
+        }
+    }
+}
