@@ -1,14 +1,18 @@
 //! Compares the replies to clients with the guarantees of the lock service.
 
-use super::client::{ClientAction, LockState, PendingAction, max_holders};
-use super::workload::{Clients, Path, Table};
-use crate::world::rng::SimRng;
+use super::client::{Connection, Pending};
+use super::workload::{Clients, KEYS, Path, Table};
 use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext, ensure};
-use quorate::EntryMeta;
-use quorate::lock_service::{LockStatus, Notification, QueryReply, Reply, SessionId, Token};
+use quorate::lock_service::lease_holder::{Input, Reason, Status};
+use quorate::lock_service::{Notification, Reply, SessionId};
 use quorate::replicated::{Failure, Outcome};
+use quorate::{EntryMeta, Index, Instant};
 use quorate_kv::service::LockCommand as Command;
 use serde_json::json;
+use std::time::Duration;
+
+/// Longest time between a failure and the next call: the pause of a holder, and the steps of its client.
+const RETRY_TIME: Duration = Duration::from_millis(200);
 
 impl Clients {
     /// A request completed on a node.
@@ -19,49 +23,88 @@ impl Clients {
         outcome: Outcome<Table>,
         context: &mut WorkloadContext<super::Machine>,
     ) -> Check {
-        let now = at.now.as_micros();
         self.count_paths(&outcome);
-        let Some(request) = self.requests.get_mut(&id) else { return Ok(()) };
-        let (client, number) = (request.client, request.number);
-        if let Outcome::Applied { reply, entry: moment } = &outcome {
-            let reply_with_meta = (reply.clone(), *moment);
-            let first = request.reply.get_or_insert_with(|| reply_with_meta.clone());
-            ensure(*first == reply_with_meta, "a repeated command gets the same reply", || {
-                format!("{first:?}, then {reply_with_meta:?}")
+        self.verdict.clone()?;
+        self.check_table(at.now)?;
+        if let (Outcome::Applied { reply, entry }, Some(first)) = (&outcome, self.replies.get_mut(&id)) {
+            let (reply, is_repeated) = ((reply.clone(), *entry), first.is_some());
+            let first = first.get_or_insert_with(|| reply.clone());
+            ensure(*first == reply, "a repeated command gets the same reply", || {
+                format!("{first:?}, then {reply:?}")
             })?;
-            if self.clients[client].pending.as_ref().is_none_or(|pending| pending.id != id) {
+            if is_repeated {
                 self.hit(Path::ToldTwice);
             }
         }
-        let is_current = self.clients[client].number == number;
-        let doing = self.clients[client].pending.take_if(|doing| is_current && doing.id == id);
-        let Some(doing) = doing else { return Ok(()) };
+        let take = |(client, connection): (usize, &mut Connection)| {
+            Some((client, connection.pending.take_if(|pending| pending.id == id)?))
+        };
+        let Some((client, pending)) = self.connections.iter_mut().enumerate().find_map(take) else {
+            return Ok(());
+        };
         match outcome {
-            Outcome::Opened(session) => self.clients[client].session = Some(session),
-            Outcome::Applied { reply, entry: moment } => {
-                self.on_reply(client, now, &doing, &reply, moment, &mut context.rng)?;
+            Outcome::Opened(session) => self.connections[client].session = Some(session),
+            Outcome::Applied { reply, entry } => {
+                self.on_reply(client, at.now.as_micros(), &pending, reply, entry)?;
             }
-            Outcome::Queried(answer) => {
-                self.on_query_answer(client, now, &doing, &answer, &mut context.rng)?
-            }
-            Outcome::Closed | Outcome::MembersChanged => {}
+            Outcome::Queried(_) | Outcome::Closed | Outcome::MembersChanged => {}
             Outcome::Failed(Failure::TimedOut) => {
                 self.hit(Path::Unconfirmed);
-                self.clients[client].pending = Some(doing);
-                self.send(client, now, context);
+                self.connections[client].pending = Some(pending);
+                self.send(client, at.now.as_micros(), context);
             }
             Outcome::Failed(Failure::SessionExpired) => {
                 self.hit(Path::Evicted);
-                self.replace_client(client, &mut context.rng);
+                self.connections[client] = Connection::default();
+                self.clients[client].inputs.extend(pending.call.map(Input::InDoubt));
             }
             Outcome::Failed(Failure::OutOfOrder | Failure::TooLarge) => {
                 return Err(BrokenInvariant::new(
                     "a client's next command is in order",
-                    format!("{doing:?}"),
+                    format!("{pending:?}"),
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Compares the beliefs of all holders, suspended or not, with the latest state of the lock table.
+    fn check_table(&self, now: Instant) -> Check {
+        let table = &self.replicas.reference.model;
+        // The reference learns of an entry only when a node completes its step.
+        let Some(last) = table.last.filter(|last| last.index >= self.reported) else { return Ok(()) };
+        for client in self.clients.iter().filter(|client| !client.holder.status().remaining(now).is_zero()) {
+            let mut holders = table.model.holders(&self.names[client.lock]);
+            let is_held = holders.any(|held| Some(held.session).zip(held.token) == client.grant());
+            ensure(is_held, "a holder relies on no lock that the table has passed on", || {
+                format!("{client:?}")
+            })?;
+        }
+        // A `Close` in the entry of a grant leaves the removal of the session to the next entry.
+        let mut open = table.model.sessions.values().filter(|session| session.expires_at > last.time);
+        let left = open.find(|session| self.closed.contains(&session.client));
+        ensure(left.is_none(), "a holder that has closed leaves no session behind", || format!("{left:?}"))
+    }
+
+    /// A holder has taken a step, from the status `before`.
+    pub(super) fn check_step(&mut self, client: usize, now: Instant, before: Status) -> Check {
+        let owner = &mut self.clients[client];
+        let status = owner.holder.status();
+        owner.was_granted |= owner.grant().is_some();
+        let is_timeout = matches!(status, Status::Closing(Reason::Lapsed) | Status::Abandoned(_));
+        let was_idle = now.since(owner.delayed_at) > RETRY_TIME;
+        let rule = "a holder runs out of time only while it waits for the cluster";
+        ensure(!(is_timeout && status != before && was_idle), rule, || format!("{owner:?}"))?;
+        match status {
+            Status::Held { .. } => {
+                let rule = "a holder accepts no grant after the end of its lease";
+                ensure(!status.remaining(now).is_zero(), rule, || format!("{owner:?}"))?;
+            }
+            Status::Closed(_) => _ = self.closed.insert(owner.number),
+            Status::Abandoned(_) if status != before => self.hit(Path::Abandoned),
+            Status::Pending | Status::Closing(_) | Status::Abandoned(_) => {}
+        }
+        self.check_table(now)
     }
 
     /// Counts the rare outcomes that mostly the erratic client gets.
@@ -73,12 +116,12 @@ impl Clients {
             Outcome::Failed(Failure::OutOfOrder) => self.hit(Path::OutOfOrder),
             _ => {}
         }
-        let mut locks = self.replicas.reference.model.model.locks.values();
+        let locks = self.replicas.reference.model.model.locks.values();
         let is_shared =
             locks.clone().any(|requests| requests.get(1).is_some_and(|second| second.token.is_some()));
-        let is_delayed =
-            locks.any(|requests| requests.iter().any(|request| request.session == SessionId::NONE));
-        [(is_shared, Path::Shared), (is_delayed, Path::Delayed)]
+        let is_delayed = locks.clone().flatten().any(|request| request.session == SessionId::NONE);
+        let is_upgraded = locks.flatten().any(|request| request.is_upgrade && request.token.is_none());
+        [(is_shared, Path::Shared), (is_delayed, Path::Delayed), (is_upgraded, Path::Upgraded)]
             .into_iter()
             .filter(|(is_reached, _)| *is_reached)
             .for_each(|(_, path)| self.hit(path));
@@ -88,133 +131,44 @@ impl Clients {
         &mut self,
         client: usize,
         now: u64,
-        pending: &PendingAction,
-        reply: &Reply,
-        moment: EntryMeta,
-        rng: &mut SimRng,
+        pending: &Pending,
+        reply: Reply,
+        entry: EntryMeta,
     ) -> Check {
-        let ClientAction::Submit { command, .. } = &pending.action else { return Ok(()) };
-        self.record_history(client, now, pending, command, reply);
-        let ttl = self.clients[client].ttl_micros;
-        match (command, reply) {
-            (Command::Open { .. }, Reply::Opened { session }) => {
-                self.leases.on_renewed(*session, pending.first_sent_micros, ttl);
-                self.clients[client].lease = Some(*session);
-                self.clients[client].renewed_micros = pending.first_sent_micros;
+        let (Some(command), Some(call)) = (&pending.command, pending.call) else { return Ok(()) };
+        self.reported = self.reported.max(entry.index);
+        self.record_history(client, now, pending, &reply);
+        let owner = &mut self.clients[client];
+        owner.inputs.push_back(Input::Replied(call, reply.clone()));
+        match (command, command.acquires(), reply) {
+            (_, _, Reply::Opened { session }) | (&Command::Renew { session }, _, Reply::Renewed) => {
+                self.leases.on_renewed(session, pending.first_sent_micros, owner.ttl.into());
             }
-            (Command::Renew { session }, Reply::Renewed) => {
-                self.leases.on_renewed(*session, pending.first_sent_micros, ttl);
-                self.clients[client].renewed_micros = pending.first_sent_micros;
+            (_, Some((session, _)), Reply::Granted { token }) => {
+                self.grants.on_granted(owner.lock, session, token, owner.is_exclusive())?;
             }
-            (
-                Command::Acquire { session, name, .. } | Command::AcquireWith { session, name, .. },
-                Reply::Granted { token },
-            ) => {
-                let (lock, max_holders) = (self.lock_index(name), max_holders(command));
-                self.on_granted(*session, lock, *token, max_holders, now)?;
-                self.clients[client].on_granted(lock, *token, max_holders, now, rng);
+            (_, Some((session, _)), Reply::Queued { .. }) if owner.acquire_count == 1 => {
+                self.grants.on_queued(owner.lock, session, entry.index);
             }
-            (
-                Command::Acquire { session, name, .. } | Command::AcquireWith { session, name, .. },
-                Reply::Queued { ahead },
-            ) => {
-                let (lock, max_holders) = (self.lock_index(name), max_holders(command));
-                if let LockState::Holding { .. } = self.clients[client].lock_state {
-                    self.hit(Path::Upgraded);
-                    ensure(*ahead == 0, "a holder that excludes others is the first waiter", || {
-                        format!("{ahead} are ahead of {command:?}")
-                    })?;
-                } else {
-                    self.grants.on_queued(lock, *session, moment.index);
-                }
-                self.clients[client].lock_state = LockState::Waiting { lock, max_holders };
-            }
-            (Command::Acquire { .. } | Command::AcquireWith { .. }, Reply::Held) => self.hit(Path::Held),
-            (Command::Release { session, .. } | Command::Update { session, .. }, Reply::NotHeld) => {
-                let lasts = self.leases.is_valid(*session, now);
-                ensure(!lasts, "a session holds its locks until its lease expires", || {
-                    format!("{command:?}")
-                })?;
-                self.clients[client].lose_lease();
-            }
-            (_, Reply::SessionExpired) => self.clients[client].lose_lease(),
-            (_, Reply::Full(_)) => self.hit(Path::Full),
+            (_, _, Reply::Held) => self.hit(Path::Held),
+            (_, _, Reply::Full(_)) => self.hit(Path::Full),
             _ => {}
         }
         Ok(())
     }
 
-    fn on_query_answer(
-        &mut self,
-        client: usize,
-        now: u64,
-        pending: &PendingAction,
-        answer: &QueryReply,
-        rng: &mut SimRng,
-    ) -> Check {
-        match (&pending.action, answer) {
-            (ClientAction::CheckWait { lock }, QueryReply::Status(LockStatus::Held(token))) => {
-                let LockState::Waiting { max_holders, .. } = self.clients[client].lock_state else {
-                    return Ok(());
-                };
-                if let Some(session) = self.clients[client].lease {
-                    self.on_granted(session, *lock, *token, max_holders, now)?;
-                }
-                self.clients[client].on_granted(*lock, *token, max_holders, now, rng);
-                Ok(())
-            }
-            (ClientAction::CheckWait { .. }, QueryReply::Status(LockStatus::NotRequested)) => {
-                let lasts =
-                    self.clients[client].lease.is_some_and(|session| self.leases.is_valid(session, now));
-                self.clients[client].lock_state = LockState::Idle;
-                ensure(!lasts, "a session keeps its place in the wait queue until its lease expires", || {
-                    format!("{pending:?}")
-                })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// A session was granted a lock. While the lease of another holder is valid, both have to tolerate each
-    /// other.
-    fn on_granted(
-        &mut self,
-        session: SessionId,
-        lock: usize,
-        token: Token,
-        max_holders: u32,
-        now: u64,
-    ) -> Check {
-        self.grants.on_granted(lock, session, token, max_holders == 1)?;
-        for client in &self.clients {
-            let LockState::Holding { lock: held, token: earlier, max_holders: tolerated, .. } =
-                client.lock_state
-            else {
-                continue;
-            };
-            let excludes = held == lock && earlier < token && max_holders.min(tolerated) == 1;
-            let Some(holder) = client.lease.filter(|holder| excludes && *holder != session) else { continue };
-            ensure(
-                !self.leases.is_valid(holder, now),
-                "an exclusive lock has one holder at a time during its lease",
-                || {
-                    format!(
-                        "{holder:?} holds {:?} with {earlier:?}, {session:?} with {token:?}",
-                        self.names[lock]
-                    )
-                },
-            )?;
-        }
-        Ok(())
-    }
-
     pub(super) fn on_notice(&mut self, at: At, notice: &Notification) -> Check {
+        if let Some((session, input)) = Input::from_notification(notice)
+            && let Some(owner) = self.clients.iter_mut().find(|owner| owner.holder.session() == Some(session))
+        {
+            owner.inputs.push_back(input);
+        }
         match notice {
             Notification::Granted { session, name, token } => {
                 self.hit(Path::PassedOn);
-                let lock = self.lock_index(name);
+                self.reported = self.reported.max(Index::new(token.get()));
                 // A slow node reports old grants, so the options are not known.
-                self.on_granted(*session, lock, *token, u32::MAX, at.now.as_micros())
+                self.grants.on_granted(self.lock_index(name), *session, *token, false)
             }
             Notification::Expired { session } => {
                 self.hit(Path::Expired);
@@ -227,24 +181,19 @@ impl Clients {
         }
     }
 
-    /// Adds an operation to the history, for external checkers.
-    fn record_history(
-        &mut self,
-        client: usize,
-        now: u64,
-        pending: &PendingAction,
-        command: &Command,
-        reply: &Reply,
-    ) {
-        let (op, session, name) = match command {
-            // A history has exclusive locks only.
-            Command::Acquire { session, name, .. } => ("acquire", session, name),
-            Command::Release { session, name, .. } => ("release", session, name),
+    /// Adds an operation to the history, for external checkers. A history has exclusive locks only.
+    fn record_history(&mut self, client: usize, now: u64, pending: &Pending, reply: &Reply) {
+        let owner = &self.clients[client];
+        let (op, session) = match (pending.command.as_ref().and_then(Command::acquires), &pending.command) {
+            (Some((session, _)), _) if owner.is_exclusive() => ("acquire", session),
+            (_, &Some(Command::Close { session })) if owner.is_exclusive() && owner.was_granted => {
+                ("release", session)
+            }
             _ => return,
         };
         let mut line = json!({
-            "client": self.clients[client].number, "op": op, "key": self.key(name), "session": session.get(),
-            "call": pending.first_sent_micros, "return": now, "ok": matches!(reply, Reply::Granted { .. } | Reply::Released),
+            "client": owner.number, "op": op, "key": KEYS[owner.lock], "session": session.get(),
+            "call": pending.first_sent_micros, "return": now, "ok": matches!(reply, Reply::Granted { .. } | Reply::Closed),
         });
         if let (Reply::Granted { token }, Some(line)) = (reply, line.as_object_mut()) {
             line.insert("token".into(), token.get().into());

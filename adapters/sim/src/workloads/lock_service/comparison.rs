@@ -20,13 +20,15 @@ type Holders = Vec<(SessionId, Option<Token>, LockOptions)>;
 #[derive(Debug)]
 pub(crate) struct Comparison {
     pub(super) model: Model,
+    /// The last entry that the model has applied.
+    pub(super) last: Option<EntryMeta>,
     observed: Vec<(Name, Revision, Holders)>,
 }
 
 impl Comparison {
     pub(super) fn new() -> Self {
         let observed = lock_names().into_iter().map(|name| (name, Revision::default(), Vec::new()));
-        Self { model: Model::new(LIMITS, closes_cycle), observed: observed.collect() }
+        Self { model: Model::new(LIMITS, closes_cycle), last: None, observed: observed.collect() }
     }
 
     /// Compares the holders and waiters of each lock. Observers must learn of each change of the holders.
@@ -131,6 +133,7 @@ impl replicated::Model<Table> for Comparison {
         notifications: &[Notification],
         table: &Table,
     ) -> Check {
+        self.last = Some(now);
         let (command, reply) = executed.unzip();
         let (expected_reply, expected) = self.model.step(now, command);
         agree("the reply", now, (command, reply), (command, expected_reply.as_ref()))?;

@@ -1,6 +1,6 @@
 //! The clients of the lock service, and the calls from the simulator.
 
-use super::client::{ClientAction, LockClient, LockState, PendingAction};
+use super::client::{Connection, LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
@@ -9,12 +9,13 @@ use crate::checks::replicated::{Milestone, Node, NodeSpace, Reference, Replicas,
 use crate::trace::hash_snapshot;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext};
-use quorate::lock_service::{self, LockOptions, Name, Query, Reply, SessionId};
+use quorate::lock_service::lease_holder::{Input, Reason, Status};
+use quorate::lock_service::{self, LockOptions, Name, Query, Reply};
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Sequence};
-use quorate::{Application, EntryMeta, NodeId};
+use quorate::{Application, EntryMeta, Index, Instant, NodeId};
 use quorate_kv::service::LockCommand as Command;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Limits for the sessions, the holders and the waiters.
@@ -27,9 +28,11 @@ pub type Machine = Node<Table, 8>;
 pub(super) type LockReference = Reference<Table, Comparison, 10, 8>;
 
 /// Names of the locks.
-const KEYS: [&str; 6] = ["anvil", "bellows", "crucible", "die", "ember", "forge"];
+pub(super) const KEYS: [&str; 6] = ["anvil", "bellows", "crucible", "die", "ember", "forge"];
 /// Timeout after which a client sends a request to another node.
 const RETRY_AFTER_MICROS: u64 = 400_000;
+/// Longest time between two steps of a client that is not suspended.
+const LONGEST_STEP: Duration = Duration::from_millis(61);
 /// Maximum number of completed requests that the workload keeps, to compare repeated replies.
 const MAX_REMEMBERED: usize = 512;
 
@@ -58,6 +61,14 @@ crate::paths! {
         Full = "lock: table full",
         /// A client crashed.
         ClientCrashed = "lock: client crashed",
+        /// A client gave up before it knew the ID of its session.
+        GaveUpOpening = "lock: client gave up while it opened its session",
+        /// A client gave up while it waited for a lock.
+        GaveUpWaiting = "lock: client gave up while it waited",
+        /// A client was suspended until after the end of its lease.
+        Suspended = "lock: holder suspended beyond its lease",
+        /// A client could not close its session.
+        Abandoned = "lock: session left to expire",
         /// A node wrote a snapshot.
         Snapshot = "lock: snapshot written",
         /// A node loaded a snapshot.
@@ -86,16 +97,8 @@ pub(super) fn lock_names() -> Vec<Name> {
     KEYS.map(|key| Name::new(key).expect("it is short")).to_vec()
 }
 
-/// A request and its first reply.
-#[derive(Debug)]
-pub(super) struct IssuedRequest {
-    pub(super) client: usize,
-    pub(super) number: u64,
-    pub(super) reply: Option<(Reply, EntryMeta)>,
-}
-
-/// Clients that acquire, wait for, renew and release locks. They also crash, use expired locks, and switch
-/// nodes.
+/// Clients that acquire, wait for, renew and release locks. They also give up at any point, crash, are
+/// suspended, use expired locks, and switch nodes.
 #[derive(Debug)]
 pub struct Clients {
     pub(super) replicas: Replicas<Table, Comparison, 8>,
@@ -106,7 +109,15 @@ pub struct Clients {
     pub(super) grants: GrantChecker,
     pub(super) leases: LeaseChecker,
     pub(super) clients: Vec<LockClient>,
-    pub(super) requests: BTreeMap<u64, IssuedRequest>,
+    pub(super) connections: Vec<Connection>,
+    /// The first reply to each of the last commands.
+    pub(super) replies: BTreeMap<u64, Option<(Reply, EntryMeta)>>,
+    /// The numbers of the holders that have reported their sessions as closed.
+    pub(super) closed: BTreeSet<u64>,
+    /// The last entry whose reply or grant a node has reported.
+    pub(super) reported: Index,
+    /// The first violation that a step of a client has found.
+    pub(super) verdict: Check,
     last_number: u64,
     /// In the liveness phase, whether the last client has acquired a lock.
     final_client_is_done: bool,
@@ -120,15 +131,21 @@ impl Clients {
         let mut rng = SimRng::seeded(seed ^ 0x10CC);
         let erratic = (rng.below(4) > 0).then(ErraticClient::default);
         let count = if erratic.is_some() { 1 + rng.below(4) } else { 2 + rng.below(10) };
+        let name_count = rng.choose(&[1, 2, 3, 3, KEYS.len()]);
+        let client = |number| LockClient::new(Instant::default(), number, name_count, &mut rng);
         Self {
             replicas: Replicas::new(seed, Comparison::new(), Path::NAMES),
             names: lock_names(),
-            name_count: rng.choose(&[1, 2, 3, 3, KEYS.len()]),
+            name_count,
             erratic,
             grants: GrantChecker::of(KEYS.len()),
             leases: LeaseChecker::default(),
-            clients: (1..=count).map(|number| LockClient::new(number, &mut rng)).collect(),
-            requests: BTreeMap::new(),
+            clients: (1..=count).map(client).collect(),
+            connections: (1..=count).map(|_| Connection::default()).collect(),
+            replies: BTreeMap::new(),
+            closed: BTreeSet::new(),
+            reported: Index::default(),
+            verdict: Ok(()),
             last_number: count,
             final_client_is_done: false,
             history_lines: Vec::new(),
@@ -148,85 +165,110 @@ impl Clients {
         self.names.iter().position(|known| known == name).expect("the workload has these locks only")
     }
 
-    pub(super) fn key(&self, name: &Name) -> &'static str {
-        KEYS[self.lock_index(name)]
+    /// Begins the next request of a client. Its connection completes the last command, without a holder.
+    fn replace_client(&mut self, client: usize, now: Instant, rng: &mut SimRng) {
+        self.clients[client] = LockClient::new(now, self.next_number(), self.name_count, rng);
+        self.connections[client].pending.iter_mut().for_each(|pending| pending.call = None);
     }
 
-    pub(super) fn replace_client(&mut self, client: usize, rng: &mut SimRng) {
-        let number = self.next_number();
-        self.clients[client] = LockClient::new(number, rng);
-    }
-
-    /// Sends a client's request to a random node.
+    /// Sends the pending request of a connection to a random node.
     pub(super) fn send(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
-        let LockClient { pending: Some(doing), session, number, lease, .. } = &mut self.clients[client]
-        else {
+        let Connection { pending: Some(pending), session, sequence } = &mut self.connections[client] else {
             return;
         };
-        doing.last_sent_micros = now;
-        let request = match (&doing.action, *session) {
-            (ClientAction::Submit { sequence, command }, Some(session)) => Request::Submit {
-                session,
-                sequence: Sequence::new(*sequence),
-                acknowledged: Sequence::new(sequence - 1),
-                command: command.clone(),
-            },
-            (ClientAction::CheckWait { lock }, Some(_)) => {
-                let session = lease.unwrap_or(SessionId::new(0));
-                Request::Query(Query::Status { session, name: self.names[*lock].clone() })
+        pending.last_sent_micros = now;
+        let request = match (pending.command.clone(), *session) {
+            (Some(command), Some(session)) => {
+                let (sequence, acknowledged) = (Sequence::new(*sequence), Sequence::new(*sequence - 1));
+                Request::Submit { session, sequence, acknowledged, command }
             }
-            (ClientAction::Observe { lock }, Some(_)) => {
-                Request::Query(Query::Owner { name: self.names[*lock].clone() })
-            }
-            (ClientAction::OpenClientSession, _) | (_, None) => Request::OpenSession { client_id: *number },
+            _ => Request::OpenSession { client_id: pending.id },
         };
-        self.replicas.send(doing.id, request, context);
+        self.replicas.send(pending.id, request, context);
     }
 
-    /// Lets a client take its next step.
-    fn step_client(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
-        if let Some(pending) = &self.clients[client].pending {
+    /// Repeats the pending request of a connection, or sends the next call.
+    fn step_connection(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
+        let (connection, owner) = (&mut self.connections[client], &mut self.clients[client]);
+        if let Some(pending) = &mut connection.pending {
+            if !self.replicas.is_healed && context.rng.below(16) == 0 {
+                owner.inputs.extend(pending.call.take().map(Input::InDoubt));
+            }
             if now > pending.last_sent_micros + RETRY_AFTER_MICROS {
                 self.hit(Path::SentAgain);
                 self.send(client, now, context);
             }
             return;
         }
-        if !self.replicas.is_healed && context.rng.below(400) == 0 {
-            self.hit(Path::ClientCrashed);
-            return self.replace_client(client, &mut context.rng);
+        if owner.calls.is_empty() {
+            return;
         }
-        self.use_lock(client);
-        let reads = self.clients[client].session.is_some() && context.rng.below(10) == 0;
-        let act = if reads {
-            let lock = context.rng.below(self.name_count as u64) as usize;
-            Some(ClientAction::Observe { lock })
-        } else {
-            self.clients[client].next_action(now, &self.names[..self.name_count], &mut context.rng)
-        };
-        let Some(action) = act else { return };
-        if let ClientAction::Submit { command: Command::Close { session }, .. } = action {
+        let call = connection.session.and_then(|_| owner.calls.pop_front());
+        let command = call.map(|call| owner.command(call, &self.names));
+        owner.acquire_count += u32::from(command.as_ref().and_then(Command::acquires).is_some());
+        connection.sequence += u64::from(call.is_some());
+        if let Some(Command::Close { session }) = command {
             self.hit(Path::Closed);
             self.leases.on_close(session);
-            self.clients[client].lose_lease();
         }
         let id = self.next_number();
-        self.requests.insert(id, IssuedRequest { client, number: self.clients[client].number, reply: None });
-        if self.requests.len() > MAX_REMEMBERED {
-            self.requests.pop_first();
+        self.replies.insert(id, None);
+        if self.replies.len() > MAX_REMEMBERED {
+            self.replies.pop_first();
         }
-        self.clients[client].pending =
-            Some(PendingAction { id, action, first_sent_micros: now, last_sent_micros: now });
+        self.connections[client].pending =
+            Some(Pending { id, command, call, first_sent_micros: now, last_sent_micros: now });
         self.send(client, now, context);
     }
 
-    /// A client uses a lock that it believes to hold, without a look at the time.
-    fn use_lock(&mut self, client: usize) {
-        if let LockState::Holding { lock, token, max_holders, .. } = self.clients[client].lock_state
-            && !self.grants.use_token(lock, token, max_holders == 1)
-        {
-            self.hit(Path::Fenced);
-            self.clients[client].lose_lease();
+    /// The owner of a holder uses its lock, and may give up, crash or be suspended.
+    fn step_owner(&mut self, client: usize, now: Instant, context: &mut WorkloadContext<Machine>) {
+        let (owner, rng) = (&mut self.clients[client], &mut context.rng);
+        let (status, session) = (owner.holder.status(), owner.holder.session());
+        let mut hit = |path: Path| self.replicas.coverage.hit(path as usize);
+        if let Some((_, token)) = owner.grant() {
+            if status.remaining(now).is_zero() && now.since(owner.stepped_at) > LONGEST_STEP {
+                hit(Path::Suspended);
+            }
+            // It does not look at the time.
+            if !self.grants.use_token(owner.lock, token, owner.is_exclusive()) {
+                hit(Path::Fenced);
+            }
+        }
+        // One holder in eight keeps its lock for several leases.
+        let steps =
+            owner.grant().map_or(40, |(_, token)| if token.get().is_multiple_of(8) { 100 } else { 4 });
+        if rng.below(steps) == 0 {
+            owner.holder.release(now);
+            if (status, owner.holder.status()) == (Status::Pending, Status::Closing(Reason::Released)) {
+                hit(if session.is_some() { Path::GaveUpWaiting } else { Path::GaveUpOpening });
+            }
+        }
+        match rng.below(400) {
+            0 => {
+                hit(Path::ClientCrashed);
+                self.connections[client] = Connection::default();
+                self.replace_client(client, now, rng);
+            }
+            // Some client always sends commands, so that the checks of the timing can expect writes.
+            1..4 if client > 0 || self.erratic.is_some() => {
+                owner.suspended_until = now.after(Duration::from_micros(rng.below(5_000_000)));
+            }
+            4..44 => {
+                let name = self.names[owner.lock].clone();
+                let query = match session {
+                    Some(session) => Query::Status { session, name },
+                    None => Query::Owner { name },
+                };
+                let id = self.next_number();
+                self.replicas.send(id, Request::Query(query), context);
+            }
+            // A node has loaded a snapshot instead of the entries with these notifications.
+            44..64 => {
+                owner.inputs.retain(|input| !matches!(input, Input::Notified(_)));
+                owner.inputs.push_back(Input::NotificationsMissed);
+            }
+            _ => {}
         }
     }
 }
@@ -250,15 +292,37 @@ impl ReplicatedClients<8> for Clients {
         self.clients.len()
     }
 
-    /// In the liveness phase, clients only complete their requests. The last one continues until it holds a
-    /// lock.
-    fn step(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
+    /// In the liveness phase, clients give up. The last one continues until it holds a lock.
+    fn step(&mut self, client: usize, now_micros: u64, context: &mut WorkloadContext<Machine>) {
         let (is_healed, is_last) = (self.replicas.is_healed, client + 1 == self.clients.len());
-        self.final_client_is_done |=
-            is_healed && is_last && matches!(self.clients[client].lock_state, LockState::Holding { .. });
-        if !is_healed || self.clients[client].pending.is_some() || (is_last && !self.final_client_is_done) {
-            self.step_client(client, now, context);
+        let now = Instant::from_micros(now_micros);
+        if !is_healed && now >= self.clients[client].suspended_until {
+            self.step_owner(client, now, context);
         }
+        let owner = &mut self.clients[client];
+        if now < owner.suspended_until {
+            return;
+        }
+        self.final_client_is_done |= is_healed && is_last && owner.grant().is_some();
+        let goes_on = !is_healed || (is_last && !self.final_client_is_done);
+        if !goes_on {
+            owner.holder.release(now);
+        }
+        let is_busy = !owner.calls.is_empty() || !owner.inputs.is_empty();
+        if is_busy || self.connections[client].pending.is_some() || now.since(owner.stepped_at) > LONGEST_STEP
+        {
+            owner.delayed_at = now;
+        }
+        owner.stepped_at = now;
+        let was_finished = owner.holder.deadline().is_none();
+        let before = owner.holder.status();
+        owner.run_holder(now, !is_healed, &mut context.rng);
+        let verdict = self.check_step(client, now, before);
+        self.verdict = self.verdict.clone().and(verdict);
+        if was_finished && goes_on {
+            self.replace_client(client, now, &mut context.rng);
+        }
+        self.step_connection(client, now_micros, context);
     }
 
     fn has_erratic_client(&self) -> bool {
@@ -296,12 +360,14 @@ impl ReplicatedClients<8> for Clients {
     }
 
     fn on_faults_stopped(&mut self, context: &mut WorkloadContext<Machine>) {
-        self.replace_client(self.clients.len() - 1, &mut context.rng);
+        let last = self.clients.len() - 1;
+        self.replace_client(last, self.clients[last].stepped_at, &mut context.rng);
     }
 
     /// The liveness phase requires one leader, no pending requests, no expired sessions, equal replicas, and
     /// a lock for a new client.
     fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Result<Option<String>, BrokenInvariant> {
+        self.verdict.clone()?;
         let leaders = machines.iter().filter(|(_, machine)| machine.status().role == Role::Leader).count();
         let up = |node: NodeId| machines.iter().any(|&(id, _)| id == node);
         let owed = self.replicas.tags.keys().filter(|(node, _)| up(*node)).count();
@@ -327,10 +393,10 @@ impl ReplicatedClients<8> for Clients {
     }
 
     fn labels(&self) -> Vec<(String, String)> {
-        let label = |client: &LockClient| match client.lock_state {
-            LockState::Idle => String::new(),
-            LockState::Waiting { lock, .. } => format!("waits for lock {lock}"),
-            LockState::Holding { lock, token, .. } => format!("holds lock {lock}, token {}", token.get()),
+        let label = |client: &LockClient| match (client.grant(), client.holder.session()) {
+            (Some((_, token)), _) => format!("holds lock {}, token {}", client.lock, token.get()),
+            (None, Some(_)) => format!("waits for lock {}", client.lock),
+            (None, None) => String::new(),
         };
         (1..).zip(&self.clients).map(|(number, client)| (format!("client {number}"), label(client))).collect()
     }
