@@ -2,22 +2,21 @@
 
 use crate::turns::{Turn, Turns};
 use crate::{Handle, now, on_clock};
-use core::cell::Cell;
+use core::cell::RefCell;
 use core::future::poll_fn;
 use core::task::Poll;
 use core::time::Duration;
-use embassy_futures::select::{Either, select};
+use embassy_futures::select::select;
 use embassy_sync::blocking_mutex::{CriticalSectionMutex, raw::CriticalSectionRawMutex};
 use embassy_sync::{signal::Signal, waitqueue::AtomicWaker};
-use quorate::lock_service::{Command, LocalLease, LockTable, Name, Reply, SessionId, Token, Ttl, Wait};
+use quorate::lock_service::lease_holder::{Input, LeaseHolder, Reason, Status};
+use quorate::lock_service::{Command, LockTable, Name, Reply, Token, Ttl, Wait};
 use quorate::space::Fixed;
-use quorate::{Application, Index, Instant};
+use quorate::{Application, Instant};
 use quorate_radio::{Request, Response};
 
 /// The shortest pause before a request is repeated.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Attempts to end a session. After them, it is left to expire.
-const CLOSE_ATTEMPTS: usize = 3;
 
 /// The state of a cluster that serves locks: four locks with names of up to 16 bytes, and eight holders or
 /// waiters.
@@ -46,13 +45,17 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
     ttl: Ttl,
     /// A turn lasts from `acquire` until its guard is dropped.
     turns: Turns,
-    /// The turn that wants the lock, if there is one.
-    wanted: Signal<CriticalSectionRawMutex, Option<u32>>,
-    granted: Signal<CriticalSectionRawMutex, (u32, Token)>,
-    /// The end of the lease of the latest grant.
-    held_until: CriticalSectionMutex<Cell<Instant>>,
-    /// Woken if the cluster ends that lease early.
-    holder: AtomicWaker,
+    shared: Shared,
+}
+
+/// What the task that runs a lock shares with the one that has its turn.
+struct Shared {
+    /// The holder of the latest request.
+    holder: CriticalSectionMutex<RefCell<Option<LeaseHolder>>>,
+    /// Wakes the task that runs the lock.
+    requested: Signal<CriticalSectionRawMutex, ()>,
+    /// Wakes the task that has its turn.
+    owner: AtomicWaker,
 }
 
 impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usize> Lock<'h, A, NAME> {
@@ -65,158 +68,110 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
     pub const fn new(handle: &'h Handle<A>, name: &'h str, ttl: Duration) -> Self {
         assert!(name.len() <= NAME, "the name of the lock is too long for its table");
         let Some(ttl) = Ttl::new(ttl) else { panic!("a lease lasts between a millisecond and a day") };
-        let held_until = CriticalSectionMutex::new(Cell::new(Instant::from_micros(0)));
-        Self {
-            handle,
-            name,
-            ttl,
-            turns: Turns::new(),
-            holder: AtomicWaker::new(),
-            wanted: Signal::new(),
-            granted: Signal::new(),
-            held_until,
-        }
+        let holder = CriticalSectionMutex::new(RefCell::new(None));
+        let shared = Shared { holder, requested: Signal::new(), owner: AtomicWaker::new() };
+        Self { handle, name, ttl, turns: Turns::new(), shared }
     }
 
     /// Waits for the lock, however long that takes. Dropping the future gives up the place in the queue.
     pub async fn acquire(&self) -> Guard<'_> {
-        let (turn, token) = (self.turns.take().await, Token::new(0));
-        let mut guard =
-            Guard { turn, token, wanted: &self.wanted, held_until: &self.held_until, holder: &self.holder };
-        self.wanted.signal(Some(guard.turn.number));
+        let shared = &self.shared;
+        let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
-            let (turn, token) = self.granted.wait().await;
-            if turn == guard.turn.number {
+            shared.until(|status| matches!(status, Status::Closed(_) | Status::Abandoned(_))).await;
+            let Some(client) = self.handle.unique() else {
+                wait_until(now().after(PAUSE)).await;
+                continue;
+            };
+            let holder = LeaseHolder::new(now(), client, self.ttl, self.ttl.duration());
+            shared.holder.lock(|latest| latest.replace(Some(holder)));
+            shared.requested.signal(());
+            if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {
                 guard.token = token;
-                return guard;
+                if guard.is_held() {
+                    return guard;
+                }
             }
+            // Each attempt at a full table is a write.
+            wait_until(now().after(PAUSE.max(self.ttl.duration() / 16))).await;
         }
     }
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
     pub async fn run(&self) -> ! {
-        let (mut wanted, mut client) = (None, None);
+        let Some(name) = Name::new(self.name) else { unreachable!("`new` has checked its length") };
+        // When the session was opened, and the entry that has last found its request in the queue.
+        let (shared, mut opened_at, mut queued_by) = (&self.shared, now(), None);
         loop {
-            let Some(turn) = wanted.take() else {
-                wanted = self.wanted.wait().await;
+            if let Some(call) = shared.with(LeaseHolder::poll).flatten() {
+                let command = Request::Command(call.command(&name, Wait::Unlimited));
+                let Response::Applied(index, reply) = self.handle.call(command).await else {
+                    shared.with(|holder, now| holder.handle(now, Input::InDoubt(call)));
+                    continue;
+                };
+                if let Reply::Opened { .. } = reply {
+                    (opened_at, queued_by) = (now(), None);
+                } else if let Reply::Queued { .. } = reply {
+                    queued_by = Some(index);
+                }
+                shared.with(|holder, now| holder.handle(now, Input::Replied(call, reply)));
                 continue;
-            };
-            let mut session = None;
-            if let Either::First(next) =
-                select(self.wanted.wait(), self.hold(turn, &mut client, &mut session)).await
-            {
-                wanted = next;
             }
-            // Closing a session releases its lock, and ends its wait.
-            for session in session.into_iter().cycle().take(CLOSE_ATTEMPTS) {
-                if self.handle.command(Command::Close { session }).await.is_ok() {
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Gets the lock, and keeps it until the lease is lost.
-    async fn hold(&self, turn: u32, client: &mut Option<u64>, open: &mut Option<SessionId>) {
-        let (session, token, mut lease) = loop {
-            let (session, mut lease) = self.open(client).await;
-            *open = Some(session);
-            if let Some(token) = self.wait(session, &mut lease).await {
-                break (session, token, lease);
-            }
-        };
-        self.held_until.lock(|until| until.set(instant(lease.ends_at())));
-        self.granted.signal((turn, token));
-        loop {
-            wait_until(instant(lease.renew_at())).await;
-            let Some(renewed) = self.renew(session, lease).await else {
-                self.held_until.lock(|until| until.set(Instant::default()));
-                return self.holder.wake();
-            };
-            // A lease that has ended here stays lost, even if the cluster has renewed it.
-            let extend =
-                |until: &Cell<Instant>| (now() < until.get()).then(|| until.set(instant(renewed.ends_at())));
-            let Some(()) = self.held_until.lock(extend) else { return };
-            lease = renewed;
-        }
-    }
-
-    /// Opens a session. `client` outlives a cancelled attempt, so that the next one finds its session.
-    async fn open(&self, client: &mut Option<u64>) -> (SessionId, LocalLease) {
-        loop {
-            *client = client.or_else(|| self.handle.unique());
-            let lease = self.lease_from_now();
-            if let Some(number) = *client
-                && let Ok(Reply::Opened { session }) =
-                    self.handle.command(Command::Open { client: number, ttl: self.ttl }).await
-            {
-                *client = None;
-                return (session, lease);
-            }
-            // Each attempt at a full table is a write.
-            pause(if client.is_some() { self.ttl.duration() / 16 } else { PAUSE }).await;
-        }
-    }
-
-    /// Waits in the queue. Returns `None` if the session expires.
-    async fn wait(&self, session: SessionId, lease: &mut LocalLease) -> Option<Token> {
-        let (name, since) = (Name::new(self.name)?, now());
-        let mut queued_by: Option<Index> = None;
-        loop {
-            if now() >= instant(lease.renew_at()) {
-                *lease = self.renew(session, *lease).await?;
-            }
-            // A command is a write, so it is repeated only after something has happened.
-            let request = match queued_by {
-                Some(_) => Request::LastNotification,
-                None => {
-                    Request::Command(Command::Acquire { session, name: name.clone(), wait: Wait::Unlimited })
-                }
-            };
-            match self.handle.call(request).await {
-                Response::Applied(_, Reply::Granted { token }) if now() < instant(lease.ends_at()) => {
-                    return Some(token);
-                }
-                Response::Applied(_, Reply::SessionExpired) => return None,
-                Response::Applied(index, Reply::Queued { .. }) => queued_by = Some(index),
-                Response::LastNotification(index) if Some(index) > queued_by => {
-                    queued_by = None;
+            let mut deadline = shared.with(|holder, _| holder.deadline()).flatten();
+            if queued_by.is_some() && shared.status() == Status::Pending {
+                // A command is a write, so it is repeated only after something has happened.
+                if let Response::LastNotification(index) = self.handle.call(Request::LastNotification).await
+                    && queued_by.take_if(|queued_by| index > *queued_by).is_some()
+                {
+                    shared.with(|holder, now| holder.handle(now, Input::NotificationsMissed));
                     continue;
                 }
-                Response::Applied(..)
-                | Response::LastNotification(_)
-                | Response::Joining(_)
-                | Response::Failed(_) => {}
+                let pause = (now().since(opened_at) / 8).min(self.ttl.duration() / 16).max(PAUSE);
+                deadline = deadline.min(Some(now().after(pause)));
             }
-            pause((now().since(since) / 8).min(self.ttl.duration() / 16)).await;
+            select(embassy_time::Timer::at(on_clock(deadline)), shared.requested.wait()).await;
         }
     }
+}
 
-    /// Returns the new lease, the old one if there was no answer, and `None` if the session has expired.
-    async fn renew(&self, session: SessionId, lease: LocalLease) -> Option<LocalLease> {
-        let renewed = self.lease_from_now();
-        match self.handle.command(Command::Renew { session }).await {
-            Ok(reply) => (reply == Reply::Renewed).then_some(renewed),
-            Err(_) => {
-                pause(PAUSE).await;
-                Some(lease)
-            }
+impl Shared {
+    /// Calls the holder. The clock is read in the critical section, so no renewal revives a lease whose end a
+    /// guard has seen.
+    fn with<T>(&self, call: impl FnOnce(&mut LeaseHolder, Instant) -> T) -> Option<T> {
+        let (result, has_changed) = self.holder.lock(|holder| {
+            let holder = &mut *holder.borrow_mut();
+            let before = holder.as_ref().map(LeaseHolder::status);
+            (
+                holder.as_mut().map(|holder| call(holder, now())),
+                before != holder.as_ref().map(LeaseHolder::status),
+            )
+        });
+        if has_changed {
+            self.owner.wake();
         }
+        result
     }
 
-    fn lease_from_now(&self) -> LocalLease {
-        LocalLease::confirmed(self.ttl.duration(), now().since(Instant::default()))
+    fn status(&self) -> Status {
+        self.with(|holder, _| holder.status()).unwrap_or(Status::Closed(Reason::Released))
+    }
+
+    /// Waits for a status.
+    async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Status {
+        poll_fn(|context| {
+            self.owner.register(context.waker());
+            Some(self.status()).filter(|status| is_awaited(*status)).map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 }
 
 /// A lock that was granted. It is released when the guard is dropped.
 #[must_use]
 pub struct Guard<'l> {
-    turn: Turn<'l>,
+    _turn: Turn<'l>,
     token: Token,
-    wanted: &'l Signal<CriticalSectionRawMutex, Option<u32>>,
-    held_until: &'l CriticalSectionMutex<Cell<Instant>>,
-    holder: &'l AtomicWaker,
+    shared: &'l Shared,
 }
 
 impl Guard<'_> {
@@ -231,34 +186,24 @@ impl Guard<'_> {
     /// stays so.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.held_until.lock(|until| now() < until.get())
+        self.shared.with(|holder, now| !holder.status().remaining(now).is_zero()) == Some(true)
     }
 
     /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time, or the
     /// session has ended.
     pub async fn lost(&self) {
         while self.is_held() {
-            let ended = poll_fn(|context| {
-                self.holder.register(context.waker());
-                if self.is_held() { Poll::Pending } else { Poll::Ready(()) }
-            });
-            select(wait_until(self.held_until.lock(Cell::get)), ended).await;
+            let seen @ Status::Held { valid_until, .. } = self.shared.status() else { return };
+            select(wait_until(valid_until), self.shared.until(|status| status != seen)).await;
         }
     }
 }
 
 impl Drop for Guard<'_> {
     fn drop(&mut self) {
-        self.wanted.signal(None);
+        self.shared.with(LeaseHolder::release);
+        self.shared.requested.signal(());
     }
-}
-
-fn instant(since_boot: Duration) -> Instant {
-    Instant::default().after(since_boot)
-}
-
-async fn pause(span: Duration) {
-    wait_until(now().after(span.max(PAUSE))).await;
 }
 
 fn wait_until(time: Instant) -> embassy_time::Timer {
