@@ -37,15 +37,12 @@ pub use request::Request;
 
 use nodes::Nodes;
 use participants::{QUERY_TIMEOUT, parse_locks};
-use session::Session;
+use session::{Acquisition, Session};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Lease duration, unless [`Client::with_ttl`] sets another.
 const DEFAULT_TTL: Duration = Duration::from_secs(15);
-/// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the
-/// lock.
-const OPEN_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
 /// A client of the lock service.
 #[derive(Clone, Debug)]
@@ -96,18 +93,12 @@ impl Client {
     /// # Errors
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
     pub async fn lock(&self, request: impl Into<Request>) -> Result<Lock, Error> {
-        let (request, mut deadline) = (request.into(), None);
+        let acquisition = Acquisition::new(&self.nodes, request.into(), self.ttl)?;
+        // A session ends before the grant if the machine sleeps or no node answers: wait in another one.
         loop {
-            let open_timeout = request.wait.clamp(OPEN_TIMEOUT_RANGE.0, OPEN_TIMEOUT_RANGE.1);
-            let session = Session::open(&self.nodes, self.ttl, clock::now() + open_timeout).await?;
-            // A node that hangs when the session is opened does not shorten the wait.
-            let deadline = *deadline.get_or_insert_with(|| clock::now().saturating_add(request.wait));
-            match session.acquire(&request, deadline).await {
-                Ok(token) => return Ok(Lock { session, name: request.name, token }),
-                // It ended before the lock was granted, because the machine slept or no node answered: wait
-                // in another one.
-                Err(Error::Expired) => (),
-                Err(error) => return Err(error),
+            let session = Session::start(&acquisition);
+            if let Some(token) = session.granted().await? {
+                return Ok(Lock { session, token });
             }
         }
     }
@@ -145,7 +136,7 @@ impl Client {
     /// No node has answered for a minute.
     pub async fn locks(&self, prefix: &str) -> Result<Vec<HeldLock>, Error> {
         let list = || redis::cmd("LOCK.LIST").arg(prefix).take();
-        let locks = self.nodes.request(clock::now() + QUERY_TIMEOUT, QUERY_TIMEOUT / 6, list).await?.value;
+        let locks = self.nodes.request(clock::now() + QUERY_TIMEOUT, QUERY_TIMEOUT / 6, list).await?;
         parse_locks(&locks).ok_or_else(|| Error::unexpected(&locks))
     }
 
@@ -160,7 +151,6 @@ impl Client {
 #[derive(Debug)]
 pub struct Lock {
     session: Session,
-    name: String,
     token: u64,
 }
 
@@ -179,7 +169,7 @@ impl Lock {
     /// # Errors
     /// The lock is lost, or no node answers before the lease ends.
     pub async fn set_value(&self, value: &str) -> Result<(), Error> {
-        self.session.set_value(&self.name, self.token, value).await
+        self.session.set_value(value).await
     }
 
     /// True until the lease may have expired. Ask before each step, and stop if the lock is lost.

@@ -31,13 +31,6 @@ pub(crate) struct Nodes {
     pub(crate) sessions: watch::Sender<()>,
 }
 
-/// A reply, and the time at which its request was sent.
-#[derive(Debug)]
-pub(crate) struct Reply {
-    pub(crate) sent_at: Duration,
-    pub(crate) value: Value,
-}
-
 impl Nodes {
     /// Selects the first node that accepts a connection.
     pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, Error> {
@@ -58,7 +51,7 @@ impl Nodes {
         deadline: Duration,
         node_timeout: Duration,
         command: impl Fn() -> Cmd,
-    ) -> Result<Reply, Error> {
+    ) -> Result<Value, Error> {
         let mut last_error = Error::no_reply();
         loop {
             let result = tokio::select! {
@@ -78,11 +71,11 @@ impl Nodes {
         &self,
         node_timeout: Duration,
         command: impl Fn() -> Cmd,
-    ) -> Result<Reply, Error> {
+    ) -> Result<Value, Error> {
         let (mut current, mut errors) = (self.current.subscribe(), Vec::new());
         let mut at = *current.borrow();
         while errors.len() < self.clients.len() {
-            let (is_current, sent_at) = (*current.borrow() == at, clock::now());
+            let is_current = *current.borrow() == at;
             let value = tokio::select! {
                 value = timeout(node_timeout, self.send(at, command())) => value,
                 // Another request got no reply from this node.
@@ -93,7 +86,7 @@ impl Nodes {
                 error = self.failure(at), if !is_current => Ok(Err(error)),
             };
             let error = match value.unwrap_or_else(|_| Err(timed_out())) {
-                Ok(value) => return Ok(Reply { sent_at, value }),
+                Ok(value) => return Ok(value),
                 // The address has passed to another cluster. The other nodes may still have the session.
                 Err(error) if error.code() == Some("WRONGCLUSTER") => error,
                 Err(error) if matches!(error.retry_method(), RetryMethod::NoRetry) => {
@@ -216,7 +209,7 @@ mod tests {
         let nodes = Nodes::connect(nodes).await.expect("one answers");
         nodes.fail_over_from(0);
         let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.RENEW")).await;
-        assert_eq!((reply.expect("one answers").value, *nodes.current.borrow()), (Value::Int(7), 0));
+        assert_eq!((reply.expect("one answers"), *nodes.current.borrow()), (Value::Int(7), 0));
     }
 
     #[tokio::test]
@@ -225,7 +218,7 @@ mod tests {
         let nodes = Nodes::connect(nodes).await.expect("one answers");
         // The node that hangs gets a wait without limit.
         let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.ACQUIRE")).await;
-        assert_eq!(reply.expect("one answers").value, Value::Int(7));
+        assert_eq!(reply.expect("one answers"), Value::Int(7));
         assert_eq!(*nodes.current.borrow(), 0);
     }
 }

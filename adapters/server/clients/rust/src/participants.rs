@@ -67,7 +67,7 @@ impl Observer {
         loop {
             let observe = || cmd("LOCK.OBSERVE").arg(&self.name).arg(self.revision).arg(wait).take();
             let deadline = clock::now() + OBSERVE_WAIT + QUERY_TIMEOUT;
-            let change = self.nodes.request(deadline, OBSERVE_WAIT + REPLY_GRACE, observe).await?.value;
+            let change = self.nodes.request(deadline, OBSERVE_WAIT + REPLY_GRACE, observe).await?;
             if change != Value::Nil {
                 let (revision, holders) = parse_change(&change).ok_or_else(|| Error::unexpected(&change))?;
                 self.revision = revision;

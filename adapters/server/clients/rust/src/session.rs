@@ -1,166 +1,252 @@
-//! A lock session, which a task of its own renews.
+//! The session of one request for a lock: a [`LeaseHolder`], which a task of its own drives.
 
 use crate::clock;
 use crate::error::Error;
-use crate::nodes::{Nodes, Reply};
+use crate::nodes::Nodes;
 use crate::request::Request;
-use quorate::lock_service::LocalLease;
+use quorate::Instant;
+use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Reason, Status};
+use quorate::lock_service::{Reply, SessionId, Token, Ttl};
 use redis::{Value, cmd};
 use std::hash::{BuildHasher, Hasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
+/// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the
+/// lock.
+const OPEN_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// Shortest and longest time limit for one node before the next is used.
 const NODE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
-/// Time limit for closing a session.
+/// Time for which a program waits until a session is closed. Its task tries for longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for the reply to `LOCK.ACQUIRE` after the end of the wait.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
-/// Pause before a lock is requested again after the wait was cancelled too early, and between failed
-/// renewals.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// What this client knows about the lease of a session.
-#[derive(Clone, Debug)]
-struct Lease {
-    local: LocalLease,
-    /// Why it was lost, or why the last attempt to renew it failed.
+/// A request for a lock, which may outlast several sessions.
+#[derive(Debug)]
+pub(crate) struct Acquisition {
+    nodes: Arc<Nodes>,
+    request: Request,
+    ttl: Ttl,
+    /// The end of the wait. A node that hangs when the session is opened does not shorten it.
+    deadline: OnceLock<Duration>,
+}
+
+#[derive(Debug)]
+struct State {
+    holder: LeaseHolder,
+    /// Why the last call has failed.
     error: Option<Error>,
 }
 
-/// An open session. Its task closes it when this is dropped.
+/// A session. Its task closes it when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Session {
-    nodes: Arc<Nodes>,
-    id: u64,
-    lease: watch::Receiver<Lease>,
-    keeper: JoinHandle<Result<(), Error>>,
+    acquisition: Arc<Acquisition>,
+    state: watch::Sender<State>,
 }
 
-impl Session {
-    /// Opens a session.
-    pub(crate) async fn open(nodes: &Arc<Nodes>, ttl: Duration, deadline: Duration) -> Result<Self, Error> {
-        // Integers of the protocol are signed.
-        let client = RandomState::new().build_hasher().finish() >> 1;
-        let ttl_millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let open = || cmd("LOCK.OPEN").arg(client).arg(ttl_millis).take();
-        let reply = nodes.request(deadline, node_timeout(ttl, nodes.count()), open).await?;
-        let id = number(&reply.value)?;
-        let (sender, lease) = watch::channel(Lease { local: confirmed(&reply, ttl), error: None });
-        let keeper = tokio::spawn(keep(Arc::clone(nodes), id, ttl, sender));
-        Ok(Self { nodes: Arc::clone(nodes), id, lease, keeper })
+impl Acquisition {
+    pub(crate) fn new(nodes: &Arc<Nodes>, request: Request, ttl: Duration) -> Result<Arc<Self>, Error> {
+        // The protocol has whole milliseconds.
+        let ttl = Ttl::new(Duration::new(ttl.as_secs(), ttl.subsec_millis() * 1_000_000));
+        let ttl =
+            ttl.ok_or_else(|| Error::Refused("a lease lasts between a millisecond and a day".into()))?;
+        Ok(Arc::new(Self { nodes: Arc::clone(nodes), request, ttl, deadline: OnceLock::new() }))
     }
 
-    /// Waits for a lock until `deadline`. Returns its fencing token. Fails with [`Error::Expired`] if the
-    /// session may have ended.
-    pub(crate) async fn acquire(&self, request: &Request, deadline: Duration) -> Result<u64, Error> {
-        let left = || deadline.saturating_sub(clock::now());
+    /// Executes the calls of a holder until it has finished.
+    async fn drive(self: Arc<Self>, state: &watch::Sender<State>) {
+        let (mut calls, mut changes) = (JoinSet::new(), state.subscribe());
         loop {
-            // Each node has time to reply, also if one hangs until the end of the wait.
-            let acquire = self.nodes.request(
-                deadline.saturating_add(REPLY_GRACE * self.nodes.count()),
-                left().saturating_add(REPLY_GRACE),
-                || request.command(self.id, left()),
-            );
-            let reply = tokio::select! {
-                reply = acquire => reply?,
-                _ = self.jeopardy(Duration::ZERO) => return Err(Error::Expired),
-            };
-            match reply.value {
-                // Rule client.late: A grant is refused if this program was paused until after its lease
-                // before it read it.
-                _ if self.remaining().is_zero() => return Err(Error::Expired),
-                Value::Nil if left().is_zero() => return Err(Error::NotAcquired),
-                // Somebody has cancelled the wait, or its time was over earlier at the node than here.
-                Value::Nil => tokio::time::sleep(RETRY_DELAY).await,
-                token => return number(&token),
+            state.send_modify(|state| {
+                while let Some(call) = state.holder.poll(now()) {
+                    let this = Arc::clone(&self);
+                    calls.spawn(async move { (call, this.execute(call.action).await) });
+                }
+            });
+            let Some(deadline) = changes.borrow_and_update().holder.deadline() else { return };
+            tokio::select! {
+                Some(Ok((call, result))) = calls.join_next() => {
+                    state.send_modify(|state| state.on_result(call, result));
+                }
+                () = clock::sleep_until(deadline.since(Instant::default())) => (),
+                _ = changes.changed() => (),
             }
         }
     }
 
-    /// Replaces the value of a lock that the session holds.
-    pub(crate) async fn set_value(&self, name: &str, token: u64, value: &str) -> Result<(), Error> {
-        let update = || cmd("LOCK.UPDATE").arg(self.id).arg(name).arg(token).arg("VALUE").arg(value).take();
-        let lease_end = self.lease.borrow().local.ends_at();
-        let reply = self.nodes.request(lease_end, NODE_TIMEOUT_RANGE.1, update).await?;
-        if number(&reply.value)? == 1 { Ok(()) } else { Err(Error::Expired) }
+    async fn execute(&self, action: Action) -> Result<Reply, Error> {
+        let (nodes, ttl) = (&self.nodes, self.ttl.duration());
+        let node_timeout = node_timeout(ttl, nodes.count());
+        match action {
+            Action::Open(client, _) => {
+                let open = || cmd("LOCK.OPEN").arg(client).arg(u64::from(self.ttl) / 1_000).take();
+                let session = SessionId::new(number(&nodes.request_once(node_timeout, open).await?)?);
+                Ok(Reply::Opened { session })
+            }
+            Action::Acquire(session) => self.acquire(session).await,
+            Action::Renew(session) => {
+                let renew = || cmd("LOCK.RENEW").arg(session.get()).take();
+                nodes.request_once(node_timeout, renew).await.map(|_| Reply::Renewed)
+            }
+            Action::Close(session) => {
+                let close = || cmd("LOCK.CLOSE").arg(session.get()).take();
+                nodes.request_once(CLOSE_TIMEOUT / (nodes.count() + 1), close).await.map(|_| Reply::Closed)
+            }
+        }
     }
 
-    /// Time for which the session surely exists if it is not renewed.
+    /// Waits for the lock at the nodes. Returns [`Reply::Cancelled`] if the wait has ended too early.
+    async fn acquire(&self, session: SessionId) -> Result<Reply, Error> {
+        let deadline = *self.deadline.get_or_init(|| clock::now().saturating_add(self.request.wait));
+        let left = || deadline.saturating_sub(clock::now());
+        // Each node has time to reply, also if one hangs until the end of the wait.
+        let reply = self.nodes.request(
+            deadline.saturating_add(REPLY_GRACE * self.nodes.count()),
+            left().saturating_add(REPLY_GRACE),
+            || self.request.command(session.get(), left()),
+        );
+        Ok(match reply.await? {
+            Value::Nil if left().is_zero() => Reply::Held,
+            // Somebody has cancelled the wait, or its time was over earlier at the node than here.
+            Value::Nil => Reply::Cancelled,
+            token => Reply::Granted { token: Token::new(number(&token)?) },
+        })
+    }
+}
+
+impl State {
+    fn on_result(&mut self, call: Call, result: Result<Reply, Error>) {
+        let is_acquire = matches!(call.action, Action::Acquire(_));
+        let (input, is_final) = match &result {
+            Ok(Reply::Cancelled) => (Input::Refused(call), false),
+            Ok(reply) => (Input::Replied(call, reply.clone()), false),
+            Err(Error::Expired) => (Input::Replied(call, Reply::SessionExpired), false),
+            // An acquire has tried all nodes until the end of its wait.
+            Err(Error::Unavailable(_)) => (Input::InDoubt(call), is_acquire),
+            Err(_) => (Input::Refused(call), true),
+        };
+        // A closing holder keeps the error for which it has ended.
+        if self.holder.status().reason().is_none() {
+            self.error = result.err();
+        }
+        self.holder.handle(now(), input);
+        if is_final {
+            self.holder.release(now());
+        }
+    }
+
+    /// Why the lock is not held, or its lease not renewed.
+    fn error(&self) -> Error {
+        match self.holder.status().reason() {
+            Some(Reason::Denied) => Error::NotAcquired,
+            Some(Reason::SessionEnded) => Error::Expired,
+            _ => self.error.clone().unwrap_or_else(Error::no_reply),
+        }
+    }
+}
+
+impl Session {
+    /// Begins to open a session, and to acquire the lock in it.
+    pub(crate) fn start(acquisition: &Arc<Acquisition>) -> Self {
+        // Integers of the protocol are signed.
+        let client = RandomState::new().build_hasher().finish() >> 1;
+        let open_timeout = acquisition.request.wait.clamp(OPEN_TIMEOUT_RANGE.0, OPEN_TIMEOUT_RANGE.1);
+        let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);
+        let state = watch::Sender::new(State { holder, error: None });
+        let (driven, shared, open) =
+            (Arc::clone(acquisition), state.clone(), acquisition.nodes.sessions.subscribe());
+        tokio::spawn(async move {
+            tokio::join!(driven.drive(&shared), async {
+                closed(&shared).await;
+                drop(open);
+            })
+        });
+        Self { acquisition: Arc::clone(acquisition), state }
+    }
+
+    /// Waits for the lock. Returns its fencing token, or `None` if the session has ended first.
+    pub(crate) async fn granted(&self) -> Result<Option<u64>, Error> {
+        let _ = self.state.subscribe().wait_for(|state| state.holder.status() != Status::Pending).await;
+        let state = self.state.borrow();
+        match state.holder.status() {
+            // Rule client.late: A grant is refused if this program was paused until after its lease before
+            // it read it.
+            status @ Status::Held { .. } if status.remaining(now()).is_zero() => Ok(None),
+            Status::Held { token, .. } => Ok(Some(token.get())),
+            status if matches!(status.reason(), Some(Reason::Lapsed | Reason::SessionEnded)) => Ok(None),
+            _ => Err(state.error()),
+        }
+    }
+
+    /// Replaces the value of the lock that the session holds.
+    pub(crate) async fn set_value(&self, value: &str) -> Result<(), Error> {
+        let (holder, Acquisition { nodes, request, .. }) =
+            (self.state.borrow().holder.clone(), &*self.acquisition);
+        let (Some(id), Status::Held { token, valid_until }) = (holder.session(), holder.status()) else {
+            return Err(Error::Expired);
+        };
+        let update = || {
+            cmd("LOCK.UPDATE").arg(id.get()).arg(&request.name).arg(token.get()).arg(("VALUE", value)).take()
+        };
+        let reply =
+            nodes.request(valid_until.since(Instant::default()), NODE_TIMEOUT_RANGE.1, update).await?;
+        if number(&reply)? == 1 { Ok(()) } else { Err(Error::Expired) }
+    }
+
+    /// Time for which the lock is surely held if it is not renewed.
     pub(crate) fn remaining(&self) -> Duration {
-        self.lease.borrow().local.remaining(clock::now())
+        self.state.borrow().holder.status().remaining(now())
     }
 
     /// Waits until less than `margin` of the lease is left. Returns why it was not renewed.
     pub(crate) async fn jeopardy(&self, margin: Duration) -> Error {
-        let mut lease = self.lease.clone();
+        let mut changes = self.state.subscribe();
         loop {
-            let Lease { local, error } = lease.borrow_and_update().clone();
-            let at = local.ends_at().saturating_sub(margin);
-            if at <= clock::now() {
-                return error.unwrap_or_else(Error::no_reply);
+            let (start, left) = (clock::now(), self.remaining().saturating_sub(margin));
+            if left.is_zero() {
+                return self.state.borrow().error();
             }
             tokio::select! {
-                () = clock::sleep_until(at) => (),
-                Ok(()) = lease.changed() => (),
+                () = clock::sleep_until(start + left) => (),
+                _ = changes.changed() => (),
             }
         }
     }
 
-    /// Closes the session, which releases its locks. Fails if it has ended before, or if no node answers.
+    /// Closes the session, which releases its lock. Fails if it has ended before, or if no node answers.
     pub(crate) async fn close(self) -> Result<(), Error> {
-        let Self { lease, keeper, .. } = self;
-        drop(lease);
-        keeper.await.unwrap_or(Err(Error::Expired))
-    }
-}
-
-/// Renews a session until it ends or nobody needs it any more, and closes it.
-async fn keep(nodes: Arc<Nodes>, id: u64, ttl: Duration, lease: watch::Sender<Lease>) -> Result<(), Error> {
-    let _open = nodes.sessions.subscribe();
-    let lost = tokio::select! {
-        error = renew_until_lost(&nodes, id, ttl, &lease) => Err(error),
-        () = lease.closed() => Ok(()),
-    };
-    if let Err(error) = &lost {
-        lease.send_replace(Lease { local: LocalLease::LOST, error: Some(error.clone()) });
-    }
-    // If the session exists although the lease is over here, others get its locks at once.
-    let node_timeout = CLOSE_TIMEOUT / (nodes.count() + 1);
-    let close =
-        nodes.request(clock::now() + CLOSE_TIMEOUT, node_timeout, || cmd("LOCK.CLOSE").arg(id).take());
-    let closed = close.await;
-    lost.and(closed.map(|_| ()))
-}
-
-/// Renews a session after each quarter of its lease. Returns when it may have expired.
-async fn renew_until_lost(nodes: &Nodes, id: u64, ttl: Duration, lease: &watch::Sender<Lease>) -> Error {
-    let node_timeout = node_timeout(ttl, nodes.count());
-    loop {
-        let local = lease.borrow().local;
-        clock::sleep_until(local.renew_at()).await;
-        let renewal = tokio::select! {
-            renewal = nodes.request_once(node_timeout, || cmd("LOCK.RENEW").arg(id).take()) => renewal,
-            () = clock::sleep_until(local.ends_at()) => return lease.borrow().error.clone().unwrap_or_else(Error::no_reply),
-        };
-        match renewal {
-            Ok(reply) => _ = lease.send_replace(Lease { local: confirmed(&reply, ttl), error: None }),
-            Err(error @ Error::Unavailable(_)) => {
-                lease.send_modify(|lease| lease.error = Some(error));
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Err(error) => return error,
+        let (was_held, state) = (!self.remaining().is_zero(), self.state.clone());
+        drop(self);
+        closed(&state).await;
+        let state = state.borrow();
+        if was_held && state.holder.status() == Status::Closed(Reason::Released) {
+            Ok(())
+        } else {
+            Err(state.error())
         }
     }
 }
 
-/// The lease that a renewal has acknowledged.
-fn confirmed(renewal: &Reply, ttl: Duration) -> LocalLease {
-    // Rule client.lease: The lease runs from the time when its renewal was sent. The cluster's begins later.
-    let begins_at = renewal.sent_at;
-    LocalLease::confirmed(ttl, begins_at)
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.state.send_modify(|state| state.holder.release(now()));
+    }
+}
+
+/// Waits until a holder has finished, or has been closing for [`CLOSE_TIMEOUT`].
+async fn closed(state: &watch::Sender<State>) {
+    let mut state = state.subscribe();
+    let _ = state.wait_for(|state| state.holder.status().reason().is_some()).await;
+    let _ =
+        tokio::time::timeout(CLOSE_TIMEOUT, state.wait_for(|state| state.holder.deadline().is_none())).await;
+}
+
+fn now() -> Instant {
+    Instant::default().after(clock::now())
 }
 
 /// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its
@@ -207,9 +293,24 @@ mod tests {
         (listener, redis::Client::open(url).expect("a URL"))
     }
 
+    async fn start(nodes: Vec<redis::Client>, ttl: Duration) -> Session {
+        let nodes = Arc::new(Nodes::connect(nodes).await.expect("one answers"));
+        let request = Request::exclusive("x").wait(Duration::ZERO);
+        Session::start(&Acquisition::new(&nodes, request, ttl).expect("a valid lease"))
+    }
+
     async fn open(nodes: Vec<redis::Client>, ttl: Duration) -> Session {
-        let nodes = Nodes::connect(nodes).await.expect("one answers");
-        Session::open(&Arc::new(nodes), ttl, clock::now() + TTL).await.expect("one answers")
+        let session = start(nodes, ttl).await;
+        assert_eq!(session.granted().await, Ok(Some(7)));
+        session
+    }
+
+    /// Waits for the next change of the lease. Returns its new end.
+    async fn next_lease_end(session: &Session) -> Duration {
+        let (seen, mut state) = (session.state.borrow().holder.status(), session.state.subscribe());
+        let status =
+            state.wait_for(|state| state.holder.status() != seen).await.expect("open").holder.status();
+        status.remaining(Instant::default())
     }
 
     /// A session at a node that replies to one renewal. Returns the time at which the node received it.
@@ -224,9 +325,7 @@ mod tests {
     #[tokio::test]
     async fn lease_runs_from_sending_of_acknowledged_renewal() {
         let (session, _socket, received_at) = renewed(Duration::from_millis(200), "+OK\r\n").await;
-        let mut lease = session.lease.clone();
-        lease.changed().await.expect("it is renewed");
-        let ends_at = lease.borrow().local.ends_at();
+        let ends_at = next_lease_end(&session).await;
         assert!(ends_at > received_at && ends_at <= received_at + TTL, "{ends_at:?}, {received_at:?}");
         let error = session.jeopardy(Duration::ZERO).await;
         assert!(matches!(error, Error::Unavailable(_)) && clock::now() >= ends_at, "{error}");
@@ -239,20 +338,14 @@ mod tests {
         assert!(clock::now() < received_at + TTL && session.remaining().is_zero());
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test]
     async fn grant_that_is_read_after_the_lease_is_refused() {
-        let ttl = Duration::from_millis(100);
-        // Several attempts, because the reply and the end of the lease are noticed in a random order.
-        for _ in 0..10 {
-            let (listener, client) = listen().await;
-            tokio::spawn(serve(listener, "LOCK.RENEW", Duration::ZERO, ""));
-            let (session, request) = (open(vec![client], ttl).await, Request::exclusive("x"));
-            let acquire = async {
-                let acquired = session.acquire(&request, clock::now() + TTL).await;
-                assert!(acquired == Err(Error::Expired) || !session.remaining().is_zero(), "{acquired:?}");
-            };
-            tokio::join!(acquire, async { std::thread::sleep(ttl) });
-        }
+        let (listener, client) = listen().await;
+        tokio::spawn(serve(listener, "LOCK.RENEW", Duration::ZERO, ""));
+        let session = open(vec![client], TTL).await;
+        // The only thread is paused, so the task of the session does not notice the end of the lease.
+        std::thread::sleep(TTL);
+        assert_eq!(session.granted().await, Ok(None));
     }
 
     #[tokio::test]
@@ -261,11 +354,10 @@ mod tests {
         let _hanging = tokio::spawn(serve(hanging, "LOCK.RENEW", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
         let session = open(vec![first, second.clone(), second], 8 * TTL).await;
-        let mut lease = session.lease.clone();
         tokio::select! {
             biased;
             error = session.jeopardy(4 * TTL) => panic!("{error}"),
-            renewed = lease.changed() => renewed.expect("it is renewed"),
+            ends_at = next_lease_end(&session) => assert!(ends_at > clock::now()),
         }
     }
 
@@ -274,8 +366,7 @@ mod tests {
         let ((hanging, first), (listener, second)) = (listen().await, listen().await);
         let _hanging = tokio::spawn(serve(hanging, "LOCK.ACQUIRE", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
-        let session = open(vec![first, second], Duration::from_secs(60)).await;
-        assert_eq!(session.acquire(&Request::exclusive("x"), clock::now()).await, Ok(7));
+        open(vec![first, second], Duration::from_secs(60)).await;
     }
 
     #[tokio::test]
