@@ -67,13 +67,26 @@ impl<'a, T> Batch<'a, T> {
     where
         T: Clone,
     {
-        match self.0 {
-            BatchSource::Window(front, back) => front.first().or(back.first()).map(|slot| slot.item.clone()),
-            BatchSource::Slice(items) => items.first().cloned(),
-            BatchSource::Encoded { mut bytes, len, decode_next } => {
-                (len > 0).then(|| decode_next(&mut bytes)).flatten()
+        { *self }.pop_first()
+    }
+
+    /// Removes the first item, and returns a copy of it.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
+    fn pop_first(&mut self) -> Option<T>
+    where
+        T: Clone,
+    {
+        let item = match &mut self.0 {
+            BatchSource::Window(front, back) => {
+                &front.split_off_first().or_else(|| back.split_off_first())?.item
             }
-        }
+            BatchSource::Slice(items) => items.split_off_first()?,
+            BatchSource::Encoded { bytes, len, decode_next } => {
+                *len = len.checked_sub(1)?;
+                return decode_next(bytes);
+            }
+        };
+        Some(item.clone())
     }
 
     /// Calls `visit` with each item until it returns an error.
@@ -109,16 +122,12 @@ impl<'a, T> Batch<'a, T> {
     where
         T: Clone,
     {
-        match self.0 {
-            BatchSource::Window(front, back) => {
-                front.iter().try_for_each(|slot| visit(slot.item.clone()))?;
-                back.iter().try_for_each(|slot| visit(slot.item.clone()))
-            }
-            BatchSource::Slice(items) => items.iter().try_for_each(|item| visit(item.clone())),
-            BatchSource::Encoded { mut bytes, len, decode_next } => {
-                (0..len).map_while(|_| decode_next(&mut bytes)).try_for_each(visit)
-            }
+        // With a single call of `visit`, the compiler inlines it.
+        let mut rest = *self;
+        while let Some(item) = rest.pop_first() {
+            visit(item)?;
         }
+        Ok(())
     }
 }
 
