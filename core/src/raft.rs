@@ -493,6 +493,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn assert_invariants(&self) {
         let (base, last) = (self.log.base().index, self.log.last().index);
         assert!(
@@ -517,7 +518,6 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
     type Event<'a> = Event<'a, C>;
 
     fn request(&mut self, now: Instant, request: Request<C>) -> Result<Ticket, Refusal<C>> {
-        self.advance_clock(now);
         let ticket = match request {
             Request::Propose(command) => Ticket::Proposed(
                 self.propose(now, command)
@@ -525,6 +525,7 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
             ),
             Request::Read => Ticket::Read(self.request_read_index(now)),
             Request::Compact(snapshot) => {
+                self.advance_clock(now);
                 self.compact(snapshot).map_err(|reason| Refusal { request, reason })?;
                 Ticket::Compacted
             }

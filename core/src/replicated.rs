@@ -551,7 +551,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let raft = self.raft.deadline();
+        let raft = self.raft.next_deadline();
         let tick = self.next_tick().map(|time| self.clock.instant_at(time));
         let command_timeout = self
             .pending_commands
@@ -561,9 +561,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             self.pending_queries.get(0).map(|query| query.requested_at.after(self.limits.request_timeout));
         let change_timeout =
             self.pending_change.map(|change| change.requested_at.after(self.limits.request_timeout));
-        [raft, tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        let others = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
+        Some(others.iter().fold(raft, |first, other| other.map_or(first, |other| other.min(first))))
     }
 }

@@ -27,7 +27,7 @@ fn three_nodes_elect_one_leader_and_agree() {
 }
 
 #[test]
-fn entry_costs_six_messages_with_three_nodes() {
+fn entry_costs_six_messages_with_immediate_notices() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let before = cluster.sent_messages;

@@ -1221,3 +1221,26 @@ fn paced_node_applies_one_entry_for_each_call() {
         cluster.drain(follower);
     }
 }
+
+#[test]
+fn only_the_forwarding_follower_gets_the_commit_at_once() {
+    let mut cluster = Cluster::new();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.add(follower, 1);
+    let ticket = cluster.request(follower, Request::Command(SumCommand::Add(1)));
+    cluster.run();
+    assert!(cluster.hosts[follower as usize - 1].outcomes.contains_key(&ticket));
+    let applied = |id: u64| cluster.hosts[id as usize - 1].node.applied();
+    assert!(applied(6 - leader - follower) < applied(leader));
+}
+
+#[test]
+fn notification_reaches_all_followers_at_once() {
+    let mut cluster = Cluster::new();
+    let leader = cluster.leader();
+    cluster.add(leader, 1);
+    cluster.request(leader, Request::Command(SumCommand::Alarm(Duration::ZERO)));
+    cluster.request(leader, Request::Command(SumCommand::Add(1)));
+    cluster.run();
+    assert!(cluster.hosts.iter().all(|host| host.notifications.len() == 1));
+}

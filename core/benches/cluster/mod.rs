@@ -90,7 +90,11 @@ impl<C: Command + AsRef<[u8]> + for<'a> TryFrom<&'a [u8]>, S: Space> Cluster<C, 
                 self.compact();
             }
         }
-        assert_eq!(self.applied[0] - before, proposed);
+        // No append follows the last entries, so their commit notice goes out after its delay.
+        self.now = self.nodes[0].deadline().expect("a node always has a deadline");
+        self.nodes[0].handle(self.now, Input::Wake);
+        self.run();
+        assert!(self.applied.iter().all(|applied| applied - before == proposed));
     }
 
     fn run(&mut self) {
@@ -168,6 +172,7 @@ impl<C: Command + AsRef<[u8]> + for<'a> TryFrom<&'a [u8]>, S: Space> Cluster<C, 
             // A follower may have compacted its log further than this.
             let _ = self.nodes[at].request(self.now, Request::Compact(snapshot));
             self.drain(at);
+            self.run();
         }
     }
 }
@@ -190,7 +195,7 @@ fn into_owned<C: Command>(message: Message<'_, C>, pool: &mut Vec<Vec<Entry<C>>>
         Message::RequestVoteReply { term, granted, pre_vote } => {
             OwnedMessage::RequestVoteReply { term, granted, pre_vote }
         }
-        // No time passes, so a leader sends a single heartbeat. It becomes a message without effect.
+        // Little time passes, so a leader sends one heartbeat. It becomes a message without effect.
         Message::Heartbeat { term, .. } => {
             OwnedMessage::RequestVoteReply { term, granted: true, pre_vote: true }
         }

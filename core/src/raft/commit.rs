@@ -1,8 +1,19 @@
 //! Commitment: an entry is committed once it is durable on a majority (Raft 5.3, 5.4.2).
+//!
+//! Each append and heartbeat carries the commit index. A *commit notice* is an empty append that has no other
+//! purpose. With [`CommitPropagation::OnDemand`], the leader sends one only to a follower that waits for the entry,
+//! or that has had no append for a moment.
 
 use super::role::RoleState;
 use super::{CommitPropagation, Raft};
-use crate::{Command, Index, Space};
+use crate::quorum::NodeSet;
+use crate::{Command, Index, Instant, NodeId, Space};
+
+/// The longest time for which a commit index waits for an append. A client nearby sends its next command sooner.
+const NOTICE_DELAY_MICROS: u64 = 1_000;
+
+/// The time of a commit notice that is not scheduled.
+pub(super) const NEVER: Instant = Instant::from_micros(u64::MAX);
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Advances the commit index after a node has stored the log up to `matched`.
@@ -36,9 +47,59 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         };
         self.commit_index = self.committed_by(agreed);
-        if self.config.commit_propagation == CommitPropagation::Immediate {
-            self.peers_due = self.other_peers();
+        match self.config.commit_propagation {
+            CommitPropagation::Immediate => self.announce_commit_to_all(),
+            CommitPropagation::OnDemand => self.schedule_commit_notices(),
+            CommitPropagation::Piggybacked => {}
         }
         self.complete_change();
+    }
+
+    /// Makes a notice due for the followers that wait, and starts the delay for the others.
+    fn schedule_commit_notices(&mut self) {
+        let others = self.other_peers();
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        // Rule raft.notice.delay: Later commits do not postpone the notice of an earlier one.
+        leader.commit_notice_at = leader.commit_notice_at.min(self.now.after_micros(NOTICE_DELAY_MICROS));
+        for (at, progress) in leader.progress.iter().enumerate() {
+            if progress.awaits_commit() && others.contains(at) {
+                self.peers_due.insert(at);
+            }
+        }
+    }
+
+    /// Ends the delay of the commit notices, if it has passed.
+    pub(super) fn announce_commit_if_due(&mut self) {
+        if let RoleState::Leader(leader) = &mut self.state
+            && self.now >= leader.commit_notice_at
+        {
+            leader.commit_notice_at = NEVER;
+            self.announce_commit_to_all();
+        }
+    }
+
+    /// On a leader, sends the current commit index to the followers that lack it.
+    pub(crate) fn announce_commit_to_all(&mut self) {
+        self.announce_commit(self.other_peers(), self.commit_index);
+    }
+
+    /// On a leader, notes that a follower waits for the entries that are in the log now.
+    pub(crate) fn announce_commit_to(&mut self, follower: NodeId) {
+        let mut peers = NodeSet::EMPTY;
+        if let Some(at) = self.peer_index(follower) {
+            peers.insert(at);
+        }
+        self.announce_commit(peers.intersection(self.other_peers()), self.log.last().index);
+    }
+
+    /// On a leader, sends these followers each commit up to `index` without a delay.
+    pub(super) fn announce_commit(&mut self, peers: NodeSet, index: Index) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        for (at, progress) in leader.progress.iter_mut().enumerate() {
+            if peers.contains(at) {
+                progress.awaited = progress.awaited.max(index);
+            }
+        }
+        self.peers_due = self.peers_due.union(peers);
     }
 }

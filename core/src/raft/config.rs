@@ -14,7 +14,10 @@ pub(super) const RESERVE_DIVISOR: usize = 8;
 pub enum CommitPropagation {
     /// At once, with a message of its own. Followers apply entries as early as possible.
     Immediate,
-    /// With the next entries or heartbeat. Saves two messages per entry in a cluster of three.
+    /// At once to a follower that waits for the entry. Other followers get it with the next entries, or after a
+    /// millisecond. Saves two messages per entry in a busy cluster of three.
+    OnDemand,
+    /// Only with the next entries or heartbeat. Saves those messages in an idle cluster as well.
     Piggybacked,
 }
 
@@ -58,7 +61,7 @@ pub struct Config<S: Space> {
     /// little behind needs no snapshot. They take at most a quarter of `window_bytes` more, and yield their
     /// places to new entries. The default is 0.
     pub trailing_entries: u32,
-    /// The propagation of a new commit index to followers.
+    /// The propagation of a new commit index to followers. The default is `OnDemand`.
     pub commit_propagation: CommitPropagation,
     /// Pre-vote: a node asks if it could win an election before it raises its term (thesis 9.6).
     pub pre_vote: bool,
@@ -89,7 +92,7 @@ impl<S: Space> Config<S> {
             record_bytes: 1 << 20,
             window_bytes: 32 << 20,
             trailing_entries: 0,
-            commit_propagation: CommitPropagation::Immediate,
+            commit_propagation: CommitPropagation::OnDemand,
             pre_vote: true,
             check_quorum: true,
             saves_idle_commit: S::IS_ON_HEAP,

@@ -1,5 +1,6 @@
 //! Elections (Raft 5.2, 5.4.1), pre-vote (thesis 9.6), and the terms of messages (Raft 5.1).
 
+use super::commit::NEVER;
 use super::message::{Campaign, Message};
 use super::output::MessagePlan;
 use super::progress::Progress;
@@ -78,6 +79,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    #[cold]
     pub(super) fn on_request_vote(
         &mut self,
         from: usize,
@@ -138,6 +140,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    #[cold]
     pub(super) fn on_request_vote_reply(&mut self, from: usize, term: Term, granted: bool, pre_vote: bool) {
         if !granted {
             return self.on_transfer_refused(from);
@@ -248,6 +251,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             previously_active: NodeSet::EMPTY,
             silent: NodeSet::EMPTY,
             quorum_check_at: self.now.after_micros(self.timing.timeout_micros),
+            commit_notice_at: NEVER,
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
@@ -260,6 +264,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Becomes a follower of `leader`, or of a leader that is still unknown.
+    #[cold]
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<usize>) {
         assert!(term >= self.term, "the term never decreases");
         // Rule raft.vote.kept: A vote is forgotten only when the term advances.
@@ -330,6 +335,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                     self.on_heartbeat_due();
                     self.save_commit_if_idle();
                 }
+                self.announce_commit_if_due();
                 self.note_silent_peers();
                 self.expire_transfer();
                 self.step_down_if_stalled();
@@ -388,12 +394,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         started_at.max(postponed_at).after_micros(timeout_micros)
     }
 
-    pub(super) fn next_deadline(&self) -> Instant {
+    pub(crate) fn next_deadline(&self) -> Instant {
         match &self.state {
-            RoleState::Leader(leader) if self.config.check_quorum => {
-                self.heartbeat_at.min(leader.quorum_check_at)
+            RoleState::Leader(leader) => {
+                let send_at = self.heartbeat_at.min(leader.commit_notice_at);
+                if self.config.check_quorum { send_at.min(leader.quorum_check_at) } else { send_at }
             }
-            RoleState::Leader(_) => self.heartbeat_at,
             RoleState::Candidate(_) => self.heartbeat_at.min(self.election_deadline()),
             RoleState::Follower(follower) => {
                 let needs_retry = self.pending_load.is_some()
@@ -408,6 +414,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// The vote request for a peer, if it has not been sent.
+    #[cold]
     pub(super) fn plan_request_vote(&mut self, to: usize) -> Option<MessagePlan> {
         let RoleState::Candidate(candidate) = &mut self.state else { return None };
         // Rule raft.candidate.durable: A candidate requests votes only after its new term is durable.

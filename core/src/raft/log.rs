@@ -141,6 +141,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Removes all entries after `index`.
+    #[cold]
     pub(super) fn truncate(&mut self, index: Index) {
         assert!(index >= self.base.index, "entries in a snapshot are never truncated");
         self.window.truncate(self.offset(index.next()));
@@ -169,6 +170,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Removes the oldest trailing entries, until the others are within these limits.
+    #[cold]
     fn trim(&mut self, entries: usize, bytes: u64) {
         let is_kept = |log: &Self| {
             let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= bytes;

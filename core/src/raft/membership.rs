@@ -118,6 +118,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     ///
     /// # Errors
     /// The reason for the refusal. The members are unchanged.
+    #[cold]
     pub fn change_membership(&mut self, now: Instant, change: MembershipChange) -> Result<Position, Reason> {
         if !S::MEMBERSHIP_CHANGES {
             return Err(Reason::Membership(ChangeRefusal::Fixed));
@@ -295,6 +296,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Derives the peers and the quorum from the members at the end of the log. Called when the log gains or loses a
     /// change.
+    #[cold]
     pub(super) fn refresh_members(&mut self) -> Result<(), TooManyMembers> {
         let (base, last) = (self.log.base().index, self.log.last().index);
         let is_change =

@@ -43,6 +43,8 @@ pub(super) struct Progress {
     pub(super) backlog: Backlog,
     /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
+    /// The follower waits for the entries up to here, so their commit does not wait for the next append.
+    pub(super) awaited: Index,
     pub(super) heartbeat_due: bool,
     /// An append is due, even without entries. It requests a reply.
     pub(super) append_due: bool,
@@ -94,6 +96,8 @@ impl Progress {
             sync_micros: 0,
             backlog: Backlog::default(),
             sent_commit: Index::default(),
+            // The first entry of a leader commits those of its predecessors, which have waited for an election.
+            awaited: last.next(),
             heartbeat_due: true,
             append_due: true,
             has_lost_entries: false,
@@ -103,6 +107,7 @@ impl Progress {
 
     /// Processes an acknowledgement of all entries up to `matched`, which arrives in this round of the leader. Returns
     /// whether `matched` advanced.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn on_matched(&mut self, matched: Index, round: Round) -> bool {
         match self.state {
             // The follower's log matches, but it did not accept the entries: its window is full or its disk
@@ -137,6 +142,11 @@ impl Progress {
             self.state = ProgressState::Probe { sent: true };
             self.next = self.matched.next();
         }
+    }
+
+    /// Returns true if the follower waits for an entry whose commit it has not been sent.
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.sent_commit < self.awaited
     }
 
     /// Returns true if an append after `prev` may still be in flight. If not, its rejection is a delayed

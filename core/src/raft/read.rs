@@ -116,6 +116,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         progress.pending_read = Some(FollowerRead { id, index, round: None, confirmed: false });
         leader.round_due = true;
+        // Rule raft.notice.read: A follower that reads learns at once that its read index is committed.
+        progress.awaited = progress.awaited.max(index);
     }
 
     /// The leader confirms the batch in flight.

@@ -5,7 +5,7 @@ use super::message::{Content, Entry, Round};
 use super::output::MessagePlan;
 use super::progress::ProgressState;
 use super::role::{Follower, RoleState, Transfer};
-use super::{Raft, Reason, log};
+use super::{CommitPropagation, Raft, Reason, log};
 use crate::command::{checked_copy, checked_size_bytes};
 use crate::{Batch, Command, Index, Position, Space};
 
@@ -21,6 +21,7 @@ enum Stop {
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Appends a command to the leader's log. `poll` then returns the record and the messages for it.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn append_command(&mut self, mut command: C) -> Result<Position, (C, Reason)> {
         let (size_bytes, limit_bytes) = (checked_size_bytes(&command), self.config.append_bytes);
         // Rule raft.command.size: A command that does not fit into a message is refused.
@@ -41,18 +42,27 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Appends an entry to the leader's log, which has space for it.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn append_entry(&mut self, content: Content<C>) -> Position {
         let changes_members = S::MEMBERSHIP_CHANGES && content.changes_members();
         let at = self.log.push(Entry { term: self.term, content }, self.ledger.stage());
         assert!(at.is_some(), "the caller checked that the log has space");
         if changes_members {
-            let fits = self.refresh_members().is_ok();
-            assert!(fits, "the leader checked that the members fit");
-            // Rule raft.read.members: A read that waits for a former voter is confirmed when the others are a quorum.
-            self.confirm_reads();
+            self.on_change_appended();
         }
         self.peers_due = self.other_peers();
         at.unwrap_or_default()
+    }
+
+    /// The leader has appended a membership change.
+    #[cold]
+    fn on_change_appended(&mut self) {
+        let fits = self.refresh_members().is_ok();
+        assert!(fits, "the leader checked that the members fit");
+        // Rule raft.read.members: A read that waits for a former voter is confirmed when the others are a quorum.
+        self.confirm_reads();
+        // Rule raft.notice.members: All followers learn at once that a membership change is committed.
+        self.announce_commit(self.other_peers(), self.log.last().index);
     }
 
     /// Returns true if a follower has space for another entry. It leaves half as much free space as a leader
@@ -204,6 +214,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Rejects an append that does not match. The hint lets the leader skip a whole term per round trip, as
     /// described at the end of Raft 5.3, instead of a single entry.
+    #[cold]
     pub(super) fn reject_append(&mut self, from: usize, prev_log: Position, round: Round) {
         // Rule raft.snapshot.syncing: A follower does not ask for a chunk again while it writes that chunk.
         if self.incoming.as_ref().is_some_and(|incoming| !incoming.is_durable(&self.ledger)) {
@@ -239,6 +250,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    #[cold]
     pub(super) fn on_append_entries_conflict(
         &mut self,
         from: usize,
@@ -331,7 +343,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let last_sent =
             if may_send_entries { self.log.batch_end(after, self.config.append_bytes as u64) } else { after };
         let commit_notice_due = matches!(progress.state, ProgressState::Replicate)
-            && self.config.commit_propagation == super::CommitPropagation::Immediate
+            && self.config.commit_propagation != CommitPropagation::Piggybacked
+            && progress.awaits_commit()
             && progress.sent_commit < commit;
         let probe_due = matches!(progress.state, ProgressState::Probe { sent: false });
         if last_sent == after && !progress.append_due && !commit_notice_due && !probe_due {

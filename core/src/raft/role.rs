@@ -129,6 +129,8 @@ pub(super) struct Leader<S: Space> {
     /// Voters that did not reply in that period.
     pub(super) silent: NodeSet,
     pub(super) quorum_check_at: Instant,
+    /// The time at which the commit index goes to the followers that no append has brought it to.
+    pub(super) commit_notice_at: Instant,
     pub(super) transfer: Transfer,
     /// The time at which the leader gives up its transfer.
     pub(super) transfer_expires_at: Instant,

@@ -129,6 +129,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 }
             }
         }
+        // Rule raft.notice.compact: Followers need the commit index to free their logs as the leader has.
+        self.announce_commit_to_all();
         self.retry_chunk_reads();
         self.follow_placeholder();
         self.stage_checkpoint();
@@ -203,6 +205,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         followers.any(|at| leader.progress.get(at).is_some_and(|peer| peer.next <= index && can_store(peer)))
     }
 
+    #[cold]
     pub(super) fn on_install_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
         // Rule raft.diverged.snapshot: A node notices a snapshot that contradicts a committed entry.
         if self.contradicts_commit(snapshot.last_included) {
@@ -283,6 +286,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Replaces the state with a complete and durable snapshot (Raft, figure 13).
+    #[cold]
     pub(super) fn install_snapshot(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
         if snapshot.last_included.index <= self.commit_index {
@@ -342,6 +346,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// A follower reports how much of a snapshot is durable.
+    #[cold]
     pub(super) fn on_install_snapshot_reply(
         &mut self,
         from: usize,
@@ -492,6 +497,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    #[cold]
     pub(super) fn plan_load_snapshot(&mut self) -> Option<EventPlan> {
         let load = self.pending_load.as_mut().filter(|load| load.is_due)?;
         load.is_due = false;

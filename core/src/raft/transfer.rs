@@ -16,8 +16,9 @@
 //! entry.
 
 use super::election::PendingReply;
+use super::member::select;
 use super::message::{Campaign, Content};
-use super::progress::{Progress, ProgressState};
+use super::progress::ProgressState;
 use super::role::{RoleState, Transfer};
 use super::timing::is_much_slower;
 use super::{MemberRole, Raft};
@@ -56,6 +57,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             leader.transfer = Transfer::CatchingUp { to };
             self.restart_transfer_timer(to);
             self.peers_due.insert(to);
+            // Rule raft.notice.transfer: A leader that hands over does not leave its commits to the next one.
+            self.announce_commit(self.other_peers(), self.log.last().index);
         }
         self.assert_invariants();
         can_start
@@ -76,29 +79,28 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node is the leader, and another voter has not refused to take over within the last election
     /// timeout.
     pub fn has_successor(&self) -> bool {
-        self.successors().next().is_some()
+        !self.successors().is_empty()
     }
 
-    fn successors(&self) -> impl Iterator<Item = (usize, &Progress)> {
-        let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
-        let peers = leader.into_iter().flat_map(|leader| {
-            let progress = self.members.iter().zip(leader.progress.iter()).enumerate();
-            progress.filter(|(at, _)| *at != self.me && !leader.refusals.contains(*at))
-        });
-        peers
-            .filter(|(_, (peer, _))| peer.role == MemberRole::Voter)
-            .map(|(at, (_, progress))| (at, progress))
+    fn successors(&self) -> NodeSet {
+        let RoleState::Leader(leader) = &self.state else { return NodeSet::EMPTY };
+        let voters = select(&self.members, |role| role == MemberRole::Voter);
+        voters.intersection(self.other_voters()).difference(leader.refusals)
     }
 
     /// Transfers the leadership to the one of these voters that answers and has the most complete log.
     pub(super) fn transfer_to_any(&mut self, now: Instant, among: NodeSet) {
         let RoleState::Leader(leader) = &self.state else { return };
         let among = among.difference(leader.silent_voters());
-        let is_ready = |(at, peer): &(usize, &Progress)| {
-            among.contains(*at) && matches!(peer.state, ProgressState::Replicate)
-        };
-        let target = self.successors().filter(is_ready).max_by_key(|(_, peer)| peer.matched);
-        if let Some(target) = target.and_then(|(at, _)| self.peer_id(at)) {
+        let among = among.intersection(self.successors());
+        let (mut target, mut matched) = (None, Index::default());
+        for (at, peer) in leader.progress.iter().enumerate() {
+            if among.contains(at) && matches!(peer.state, ProgressState::Replicate) && peer.matched >= matched
+            {
+                (target, matched) = (Some(at), peer.matched);
+            }
+        }
+        if let Some(target) = target.and_then(|at| self.peer_id(at)) {
             self.transfer_leadership(now, target);
         }
     }

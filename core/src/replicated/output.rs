@@ -202,6 +202,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 return Some(ReplicatedPlan::SnapshotLoaded);
             }
             if let Some(notification) = self.application.next_notification() {
+                // Rule replicated.notice.notification: A client on any node may wait for a notification.
+                self.raft.announce_commit_to_all();
                 return Some(ReplicatedPlan::Notification(notification));
             }
             if let Some((ticket, outcome)) = self.pending_commands.take_completed() {
@@ -379,6 +381,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
             if self.is_applied(&operation) || self.propose(operation) { Ok(()) } else { Err(()) }
         });
+        // Rule replicated.notice.forward: A follower learns at once that its commands are committed.
+        self.raft.announce_commit_to(from);
     }
 
     /// On a follower, sends pending commands to the leader.

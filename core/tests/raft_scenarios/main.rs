@@ -6,6 +6,7 @@ mod demotion;
 mod divergence;
 mod etcd_vectors;
 mod membership;
+mod notices;
 mod peers;
 mod reads;
 mod snapshots;

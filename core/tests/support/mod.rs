@@ -4,7 +4,8 @@
 #![allow(dead_code, reason = "each test uses only some items")]
 
 use quorate::raft::{
-    Config, Event, Member, MembershipChange, Message, Reason, Record, Request, Role, Ticket,
+    CommitPropagation, Config, Event, Member, MembershipChange, Message, Reason, Record, Request, Role,
+    Ticket,
 };
 use quorate::space::Heap;
 use quorate::{
@@ -102,6 +103,8 @@ impl Cluster {
             .iter()
             .map(|&id| {
                 let mut config = Config::new(id, &ids);
+                // No time passes in `run`, so a script would have to wait for each delayed commit notice.
+                config.commit_propagation = CommitPropagation::Immediate;
                 adjust(&mut config);
                 config
             })
@@ -122,7 +125,8 @@ impl Cluster {
     /// Starts a new node, which no other node knows yet. Returns its ID.
     pub fn join(&mut self) -> u64 {
         let id = self.hosts.len() as u64 + 1;
-        let config = Config::joining(node(id));
+        let commit_propagation = self.settings[0].commit_propagation;
+        let config = Config { commit_propagation, ..Config::joining(node(id)) };
         self.hosts.push(Host::new(&config));
         self.settings.push(config);
         id

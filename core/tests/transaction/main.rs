@@ -237,7 +237,7 @@ fn heuristic_decision_applies_and_mixed_outcome_is_reported() {
     for commit in [false, true] {
         let mut cluster = Cluster::new(3, 3);
         cluster.transact(0, &[(1, pay(1, -30)), (2, pay(2, 30))]);
-        while cluster.machine(1).in_doubt().next().is_none() {
+        while cluster.machine(2).in_doubt().next().is_none() {
             assert!(cluster.deliver_first(), "it is prepared before the last message");
         }
         // The coordinator crashes before the commit group decides.

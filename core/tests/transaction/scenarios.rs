@@ -209,9 +209,9 @@ fn transaction_of_n_groups_writes_2n_minus_1_entries() {
         }
     };
     // The end record is not counted: it comes later, for up to 64 transactions at once.
-    assert_eq!(cost(3, single), ([6, 3, 3], 1));
-    assert_eq!(cost(3, many(2)), ([20, 9, 9], 3));
-    assert_eq!(cost(3, many(3)), ([34, 15, 15], 5));
+    assert_eq!(cost(3, single), ([4, 3, 3], 1));
+    assert_eq!(cost(3, many(2)), ([19, 9, 9], 3));
+    assert_eq!(cost(3, many(3)), ([32, 15, 15], 5));
 }
 
 #[test]

@@ -7,6 +7,9 @@ use serde::{Serialize, Serializer};
 /// The steps within which an awaited event has to happen.
 const PATIENCE_STEPS: u64 = 400;
 
+/// A timer that expires this soon belongs to the exchange before it, as the delay of a commit notice does.
+const SHORT_TIMER_MICROS: u64 = 1_000;
+
 /// A session, and what to say about it.
 #[derive(Debug, Serialize)]
 pub struct Story {
@@ -89,9 +92,9 @@ impl Story {
         self.fail(&text)
     }
 
-    /// Goes on until only timers are left.
+    /// Goes on until only long timers are left.
     pub(super) fn settle(&mut self) -> &mut Self {
-        self.advance(|_| false);
+        while self.advance(|_| false) {}
         self
     }
 
@@ -101,12 +104,18 @@ impl Story {
         self
     }
 
-    /// Goes on to the next event of a kind, and returns true, unless a timer comes first.
+    /// Goes on to the next event of a kind or short timer, and returns true, unless a long timer comes first.
     fn advance(&mut self, is_wanted: impl Fn(&TraceEvent) -> bool) -> bool {
         let mut events = self.future(|event| is_wanted(event) || event.what == Happening::Wake);
-        events.pop_if(|event| event.what == Happening::Wake);
+        let wake = events.pop_if(|event| event.what == Happening::Wake);
         self.step = events.last().map_or(self.step, |event| event.step);
-        events.last().is_some_and(is_wanted)
+        let Some(wake) = wake else { return events.last().is_some_and(is_wanted) };
+        let latest = events.pop().or_else(|| self.events().pop());
+        let is_short = latest.is_some_and(|event| wake.micros <= event.micros + SHORT_TIMER_MICROS);
+        if is_short {
+            self.step = wake.step;
+        }
+        is_short
     }
 
     /// Loses each message in flight whose line has this text.

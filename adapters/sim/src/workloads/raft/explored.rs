@@ -68,6 +68,7 @@ impl ExploredWorkload<Machine> for Proposals {
         "timing",
         "sync_micros",
         "sent_commit",
+        "awaited",
         "matched_round",
     ];
 

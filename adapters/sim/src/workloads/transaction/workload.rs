@@ -130,7 +130,7 @@ pub struct Clients {
     longest_grace: Duration,
     request_timeouts: Timeouts<Ticket>,
     request_timeout: Duration,
-    /// True if followers learn of each commit at once.
+    /// True if followers learn of each commit without waiting for a heartbeat.
     pub(super) commits_promptly: bool,
     /// Number of times that a node has recovered or repeated the decision of another one.
     pub(super) recoveries: u64,
@@ -381,7 +381,7 @@ impl Workload<Machine> for Clients {
         self.counters = vec![Counters::default(); nodes.len()];
         let (_, settings) = &self.settings(nodes[0], nodes).groups[0];
         self.request_timeout = settings.request_timeout;
-        self.commits_promptly = settings.raft.commit_propagation == CommitPropagation::Immediate;
+        self.commits_promptly = settings.raft.commit_propagation != CommitPropagation::Piggybacked;
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
