@@ -7,6 +7,8 @@
 //! excluded, by subtracting a run with half as many entries. The count includes all three nodes, the network
 //! and the allocator. Allocations have a bench of their own, since counting them costs instructions.
 //!
+//! With `-- check`, the bench fails if a count on `heap` is 2 % above `RECORDED_INSTRUCTIONS`.
+//!
 //! `heap+` is `heap` in a program that calls `poll` at a second place. The compiler then inlines less.
 
 mod cluster;
@@ -18,6 +20,9 @@ use std::sync::Arc;
 
 /// [`HeapCluster`], but a type of its own, so that only its `poll` has a second caller.
 type TwoCallerCluster = Cluster<Arc<[u8]>, Heap<3, 32_769>>;
+
+/// Instructions per entry on `heap` for each of [`BATCH_SIZES`], on x86-64 with glibc.
+const RECORDED_INSTRUCTIONS: [u64; 3] = [5_858, 1_152, 990];
 
 fn replicate(space: &str, batch_size: u64, count: u64) {
     match space {
@@ -44,6 +49,22 @@ fn count_instructions(space: &str, batch_size: u64, count: u64) -> Option<u64> {
     stderr.split("Collected :").nth(1)?.split_whitespace().next()?.parse().ok()
 }
 
+fn instructions_per_entry(space: &str, batch_size: u64) -> Option<u64> {
+    let count = 2048_u64.next_multiple_of(batch_size);
+    let base = count_instructions(space, batch_size, count)?;
+    Some((count_instructions(space, batch_size, 2 * count)? - base) / count)
+}
+
+fn check_instructions() {
+    let mut has_risen = false;
+    for (window, recorded) in BATCH_SIZES.into_iter().zip(RECORDED_INSTRUCTIONS) {
+        let counted = instructions_per_entry("heap", window).expect("valgrind is installed");
+        println!("window {window}: {counted} instructions per entry, {recorded} recorded");
+        has_risen |= counted * 100 >= recorded * 102;
+    }
+    assert!(!has_risen, "an entry takes at least 2 % more instructions than recorded");
+}
+
 fn measure<C, S>(new: impl Fn() -> Cluster<C, S>, name: &str, batch_size: u64)
 where
     S: Space,
@@ -55,13 +76,7 @@ where
     let (messages, start) = (cluster.messages, std::time::Instant::now());
     cluster.replicate(batch_size, count);
     let nanos = start.elapsed().as_nanos() as f64 / count as f64;
-    let base_count = 2048_u64.next_multiple_of(batch_size);
-    let counted = count_instructions(name, batch_size, base_count).zip(count_instructions(
-        name,
-        batch_size,
-        2 * base_count,
-    ));
-    let counted = counted.map_or("-".into(), |(few_cost, cost)| ((cost - few_cost) / base_count).to_string());
+    let counted = instructions_per_entry(name, batch_size).map_or("-".into(), |count| count.to_string());
     println!(
         "{name:6} {batch_size:7} {counted:>13} {:>9.3} {nanos:>12.0}",
         (cluster.messages - messages) as f64 / count as f64,
@@ -75,6 +90,9 @@ fn main() {
     {
         let number = |text: &str| text.parse().expect("a number");
         return replicate(space, number(window), number(count));
+    }
+    if arguments.iter().any(|argument| argument == "check") {
+        return check_instructions();
     }
     println!("{NODES} nodes, {PAYLOAD}-byte payloads; per entry that all nodes apply:");
     println!("space   window  instructions  messages  nanoseconds");
