@@ -129,6 +129,8 @@ pub enum Stall {
     NoLeader,
     /// This node follows a leader, and gets none of the entries that it lacks. A long snapshot has that effect too.
     NoEntries,
+    /// The application of this node does not keep up with the log. Only its host can know and report that.
+    Application,
 }
 
 impl fmt::Display for Stall {
@@ -141,6 +143,9 @@ impl fmt::Display for Stall {
             Self::NoLeader => "no leader is known: check that a majority of the voters runs and is connected",
             Self::NoEntries => {
                 "this node gets heartbeats but no entries: unless it copies a snapshot, check its link to the leader"
+            }
+            Self::Application => {
+                "the application of this node hangs or is far behind: check what it waits for, or restart the node"
             }
         })
     }
