@@ -26,8 +26,8 @@
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
 //! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `restore` for restarts,
-//! `divergence`, `heartbeat`, `timing` for timeouts, and `stall` for a leader that cannot commit. Every majority
-//! decision goes through [`Quorum`].
+//! `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, and `stall` for a leader that
+//! cannot commit. Every majority decision goes through [`Quorum`].
 //!
 //! **Not included**: leader leases.
 
@@ -48,6 +48,7 @@ mod progress;
 mod quiescence;
 mod read;
 mod record;
+mod refill;
 mod replication;
 mod restore;
 mod role;
@@ -475,6 +476,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             Message::ReadIndex { id, .. } => self.on_read_index(from, id),
             Message::ReadIndexReply { id, index, .. } => self.on_read_index_reply(from, id, index),
             Message::TimeoutNow { last, .. } => self.on_timeout_now(from, last),
+            Message::RequestSnapshot { applied, round, .. } if S::IS_ON_HEAP => {
+                self.on_request_snapshot(from, applied, round)
+            }
+            Message::RequestSnapshot { .. } => {}
         }
     }
 

@@ -174,6 +174,15 @@ fn transfer_message_bytes_are_stable() {
 }
 
 #[test]
+fn snapshot_request_bytes_are_stable() {
+    let (applied, round) = (SNAPSHOT.last_included, Default::default());
+    assert_message_bytes::<RaftNode>(
+        &Message::RequestSnapshot { term: TERM, applied, round },
+        &[13, 0xAC, 2, 2, 5, 0],
+    );
+}
+
+#[test]
 fn record_bytes_are_stable() {
     let entries = entries();
     let entries = Batch::from_slice(&entries);

@@ -4,6 +4,7 @@
 #[path = "support/sum.rs"]
 mod sum;
 
+use quorate::groups::Groups;
 use quorate::multi_raft::GroupMachine;
 use quorate::raft::Role;
 use quorate::replicated::{
@@ -1205,6 +1206,121 @@ fn transfer_of_a_durable_state_begins_again_after_its_follower_was_silent() {
     (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), false);
     cluster.advance(Duration::from_secs(2));
     assert_eq!(cluster.add(follower, 0), 24);
+}
+
+impl Cluster {
+    fn node(&mut self, id: u64) -> &mut Node {
+        &mut self.hosts[id as usize - 1].node
+    }
+
+    fn lacks_state(&mut self, id: u64) -> bool {
+        self.node(id).statuses()[0].lacks_state
+    }
+
+    /// Submits commands through a node, whether they commit or not.
+    fn flood(&mut self, id: u64, count: u64) {
+        for _ in 0..count {
+            let now = self.now;
+            _ = self.node(id).request(now, Request::Command(SumCommand::Add(0)));
+            self.drain(id);
+            self.run();
+        }
+    }
+
+    #[track_caller]
+    fn assert_refilled(&mut self, sum: u64) {
+        (self.partitioned, self.drop_chunks) = (Vec::new(), false);
+        self.advance(Duration::from_secs(10));
+        for id in 1..=3 {
+            let read = self.request_outcome(id, Request::Query(()));
+            assert!(matches!(read, Outcome::Queried(total) if total == sum), "node {id}: {read:?}");
+        }
+    }
+}
+
+#[test]
+fn two_lost_states_are_refilled_whoever_leads() {
+    // The leader has no snapshot in one of these, and the copy replaces one with the same index in others.
+    for (holder, count, restarts) in
+        (1..=3).flat_map(|id| (0..8).flat_map(move |count| [(id, count, false), (id, count, true)]))
+    {
+        let mut cluster = Cluster::with(with_durable_state);
+        (0..count).for_each(|_| _ = cluster.add(holder, 1));
+        for id in (1..=3).filter(|id| *id != holder) {
+            restarts.then(|| cluster.restart(id));
+            cluster.node(id).lose_state();
+        }
+        cluster.assert_refilled(count);
+        assert_eq!(cluster.leader(), holder);
+        assert!(
+            (1..=3).all(|id| id == holder || !cluster.hosts[id as usize - 1].loaded_snapshots.is_empty())
+        );
+    }
+}
+
+#[test]
+fn followers_without_the_state_acknowledge_and_apply_nothing() {
+    let mut cluster = Cluster::with(with_durable_state);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.add(leader, 1);
+    (1..=3).filter(|id| *id != leader).for_each(|id| cluster.node(id).lose_state());
+    let (applied, now) = (cluster.node(follower).applied(), cluster.now);
+    cluster.node(follower).free_storage(now);
+    cluster.drop_chunks = true;
+    let read = cluster.request(follower, Request::Query(()));
+    (2..=4).for_each(|sum| assert_eq!(cluster.add(leader, 1), sum));
+    assert!(!cluster.node(follower).pace());
+    cluster.drain(follower);
+    let host = &cluster.hosts[follower as usize - 1];
+    assert_eq!((host.node.applied(), host.snapshot_writes), (applied, 0));
+    assert!(!host.outcomes.contains_key(&read));
+}
+
+#[test]
+fn refill_keeps_the_later_entries_and_the_commit_index() {
+    let mut cluster = Cluster::with(with_durable_state);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.node(follower).lose_state();
+    cluster.drop_chunks = true;
+    cluster.advance(Duration::from_secs(1));
+    (0..3).for_each(|_| _ = cluster.add(leader, 1));
+    let before = cluster.node(follower).status();
+    (cluster.drop_chunks, cluster.lagging) = (false, None);
+    while cluster.lacks_state(follower) {
+        cluster.advance(Duration::from_millis(1));
+    }
+    assert!(cluster.hosts[follower as usize - 1].loaded_snapshots[0] < before.commit);
+    let after = cluster.node(follower).status();
+    assert_eq!((after.last, after.commit, after.applied), (before.last, before.commit, before.commit));
+}
+
+#[test]
+fn lost_states_are_refilled_after_their_logs_have_run_full() {
+    for holder in 1..=3 {
+        let mut cluster = Cluster::with(with_durable_state);
+        cluster.add(holder, 7);
+        (1..=3).filter(|id| *id != holder).for_each(|id| cluster.node(id).lose_state());
+        cluster.drop_chunks = true;
+        cluster.flood(holder, 40);
+        cluster.advance(Duration::from_secs(20));
+        cluster.assert_refilled(7);
+    }
+}
+
+#[test]
+fn leader_without_the_state_steps_down_if_its_log_is_full() {
+    let mut cluster = Cluster::with(with_durable_state);
+    let (leader, holder) = (cluster.leader(), cluster.follower());
+    cluster.add(holder, 7);
+    (1..=3).filter(|id| *id != holder).for_each(|id| cluster.node(id).lose_state());
+    // Each refusal to take over adds an entry.
+    for _ in 0..200 {
+        let now = cluster.now;
+        cluster.node(holder).hand_over(now, None);
+        cluster.advance(Duration::from_millis(100));
+    }
+    assert!(cluster.node(leader).last_entry().index.get() >= 31);
+    cluster.assert_refilled(7);
 }
 
 #[test]

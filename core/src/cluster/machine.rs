@@ -186,7 +186,7 @@ impl<M: DurableMachine> Cluster<M> {
     }
 
     fn on_fact(&mut self, now: Instant, fact: Fact) {
-        let Some((member, _)) = self.running(now) else { return };
+        let Some((member, machine)) = self.running(now) else { return };
         match fact {
             Fact::DiskSpace(space) => {
                 let (state, frees_storage) = space.assess(member.node.disk);
@@ -197,6 +197,10 @@ impl<M: DurableMachine> Cluster<M> {
             }
             Fact::Digest(digest) => member.node.on_digest(member.node.id(), digest),
             Fact::Damage => member.node.lose(Loss::Damaged),
+            Fact::LostState => {
+                machine.as_groups().into_iter().for_each(|groups| groups.lose_state());
+                self.tick();
+            }
         }
     }
 

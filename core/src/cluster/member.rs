@@ -227,6 +227,7 @@ impl Member {
         let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
+        problems.extend(node.groups.iter().any(|group| group.lacks_state).then_some(Problem::LostState));
         if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
             let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
             problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });

@@ -57,6 +57,13 @@ pub enum Fact {
     Digest(Digest),
     /// The store cannot read a snapshot or a part of its log.
     Damage,
+    /// The application has lost the state that it stores itself, and the snapshot of this node lacks it.
+    ///
+    /// The node keeps its log and its vote. It applies no entry, confirms no read and writes no snapshot until it
+    /// has asked the driver to load a snapshot from a leader. That one includes all entries that the node has
+    /// applied. Report the loss again after a restart. Only a single [`Replicated`](crate::Replicated) with
+    /// [`is_state_durable`](replicated::Settings::is_state_durable) acts on this fact.
+    LostState,
 }
 
 /// Identifies an accepted request.

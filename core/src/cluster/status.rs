@@ -148,6 +148,8 @@ pub enum Problem {
         /// The reason.
         stall: Stall,
     },
+    /// The application of this node has lost its state. The node votes, and waits for a copy.
+    LostState,
     /// This member has lost data, and does not vote.
     LostData(NodeId),
     /// This member has committed entries that its leader lacks: acknowledged commands were lost.
@@ -203,6 +205,10 @@ impl fmt::Display for Problem {
                 write!(f, "the node at {address} uses version {version}, which this node cannot run: upgrade this node")
             }
             Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),
+            Self::LostState => f.write_str(
+                "the state of this node is missing: it waits for a copy from a voter that has the state; if none has \
+                 it, restore a backup",
+            ),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(
                 f,

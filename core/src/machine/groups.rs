@@ -25,6 +25,10 @@ pub trait Groups {
     /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
     fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
 
+    /// Reports that the application has lost the state that it stores itself: see
+    /// [`Fact::LostState`](crate::cluster::Fact::LostState). The default ignores that.
+    fn lose_state(&mut self) {}
+
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
     /// take over for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
@@ -50,6 +54,8 @@ pub struct GroupStatus {
     pub has_successor: bool,
     /// A leader has contradicted an entry that this node knows to be committed.
     pub has_diverged: bool,
+    /// The application has lost its state, and this node waits for a copy.
+    pub lacks_state: bool,
     /// The reason why this node cannot commit in the group, as far as it knows.
     pub stall: Option<Stall>,
     /// The current election timeout.

@@ -158,11 +158,14 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
         Message::HeartbeatReply { round, sent_at, sync_micros, .. } => {
             encode_numbers(&[12, term, round.0, sent_at.into(), sync_micros.into()], sink)
         }
+        Message::RequestSnapshot { applied, round, .. } => {
+            encode_numbers(&[13, term, applied.term.get(), applied.index.get(), round.0], sink)
+        }
     }
 }
 
 /// The number of numeric fields at the front of each message, by tag.
-const NUMERIC_FIELDS: [usize; 13] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 4];
+const NUMERIC_FIELDS: [usize; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 4, 4];
 
 fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
@@ -218,6 +221,7 @@ fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C
             round_trip_micros: micros(f)?,
         },
         12 => Message::HeartbeatReply { term, round: Round(a), sent_at: micros(b)?, sync_micros: micros(c)? },
+        13 => Message::RequestSnapshot { term, applied: position(a, b), round: Round(c) },
         _ => return Err(Malformed::Content),
     };
     if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }

@@ -75,6 +75,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             | Message::HigherTerm { .. }
             | Message::InstallSnapshotReply { .. }
             | Message::ReadIndexReply { .. }
+            | Message::RequestSnapshot { .. }
             | Message::TimeoutNow { .. } => term < self.term,
         }
     }
@@ -319,7 +320,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn random_timeout_micros(&mut self) -> u64 {
-        self.timing.timeout_micros.saturating_add(self.rng.below(self.timing.timeout_micros))
+        let micros = self.timing.timeout_micros.saturating_add(self.rng.below(self.timing.timeout_micros));
+        // A node without the state lets those that have it stand first.
+        if self.lacks_state() { micros.saturating_add(self.timing.timeout_micros) } else { micros }
     }
 
     pub(super) fn on_wake(&mut self) {

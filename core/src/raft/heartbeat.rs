@@ -26,6 +26,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         self.peers_due = self.other_peers();
         self.count_waits();
+        if S::IS_ON_HEAP {
+            self.check_refills();
+        }
     }
 
     /// The heartbeat that is due for a follower.
@@ -68,7 +71,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         } else if matched.index >= self.log.base().index {
             self.reject_append(from, matched, round);
         }
+        let lacks_state = self.lacks_state();
         if let RoleState::Follower(follower) = &mut self.state {
+            follower.snapshot_request_due |= lacks_state;
             (follower.heartbeat_sent_at, follower.wake_due) = (Some(sent_at), false);
             let earlier = follower.lag.filter(|(commit, _)| *commit == self.commit_index);
             follower.lag =

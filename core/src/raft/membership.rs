@@ -28,6 +28,7 @@
 use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, role_in, select};
 use super::progress::{Progress, ProgressState};
 use super::role::{Follower, RoleState};
+use super::snapshot::PendingLoad;
 use super::{
     ChangeRefusal, Content, Member, MemberRole, MembershipChange, Raft, Reason, WantedMember, WantedRole,
 };
@@ -382,7 +383,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node stands for election when its timeout expires.
     pub(super) fn may_lead(&self) -> bool {
         // Rule raft.members.loaded: A node that has not loaded its snapshot does not know the voters.
-        self.pending_load.is_none()
+        self.pending_load.is_none_or(|load| S::IS_ON_HEAP && matches!(load, PendingLoad::Requested))
             // Rule raft.members.learner: A node that does not vote stands for election only if a candidate needs its vote
             // and lacks its entries. A removed voter may have to commit its own removal (thesis 4.2.2).
             && (!S::MEMBERSHIP_CHANGES || self.quorum.has_voter(self.me) || self.blocks_candidate)

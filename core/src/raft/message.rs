@@ -182,6 +182,16 @@ pub enum Message<'a, C> {
         /// The duration of the follower's latest sync, or the age of its pending write if that is more.
         sync_micros: u32,
     },
+    /// The follower has lost the state of its application, and needs a snapshot that has it. It repeats this
+    /// with each heartbeat.
+    RequestSnapshot {
+        /// The follower's term.
+        term: Term,
+        /// The last entry that it has applied. The snapshot has to include it.
+        applied: Position,
+        /// The round of the latest append that asked it for a reply. Earlier chunks have arrived, or are lost.
+        round: Round,
+    },
 }
 
 impl<C> Message<'_, C> {
@@ -200,6 +210,7 @@ impl<C> Message<'_, C> {
             | Self::ReadIndexReply { term, .. }
             | Self::Heartbeat { term, .. }
             | Self::HeartbeatReply { term, .. }
+            | Self::RequestSnapshot { term, .. }
             | Self::TimeoutNow { term, .. } => term,
         }
     }

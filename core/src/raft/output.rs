@@ -95,6 +95,7 @@ pub enum MessagePlan {
     TimeoutNow { last: Index },
     Heartbeat { matched: Position, round: Round, round_trip_micros: u32 },
     HeartbeatReply { round: Round, sent_at: u32, sync_micros: u32 },
+    RequestSnapshot,
 }
 
 pub enum EventPlan {
@@ -263,7 +264,6 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::AppendEntriesConflict { prev_index, hint, round } => {
                 Message::AppendEntriesConflict { term, prev_index, hint, round }
             }
-            MessagePlan::HigherTerm => Message::HigherTerm { term },
             MessagePlan::InstallSnapshot { round } => self.build_install_snapshot(round),
             MessagePlan::InstallSnapshotReply { round } => self.build_install_snapshot_reply(round),
             MessagePlan::ReadIndex { id } => Message::ReadIndex { term, id },
@@ -276,6 +276,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => {
                 Message::HeartbeatReply { term, round, sent_at, sync_micros }
             }
+            MessagePlan::RequestSnapshot if S::IS_ON_HEAP => Message::RequestSnapshot {
+                term,
+                applied: self.applied(),
+                round: self.snapshot_request_round(),
+            },
+            MessagePlan::HigherTerm | MessagePlan::RequestSnapshot => Message::HigherTerm { term },
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::Raft;
 use super::message::Round;
+use super::refill::Refill;
 use super::role::RoleState;
 use super::stall::Backlog;
 use crate::{Command, Index, NodeId, SnapshotId, Space};
@@ -52,6 +53,8 @@ pub(super) struct Progress {
     pub(super) has_lost_entries: bool,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
+    /// The follower has lost the state of its application.
+    pub(super) refill: Option<Refill>,
 }
 
 /// The way in which the leader sends entries to a follower.
@@ -102,6 +105,7 @@ impl Progress {
             append_due: true,
             has_lost_entries: false,
             pending_read: None,
+            refill: None,
         }
     }
 
@@ -168,10 +172,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         others.map(|(member, progress)| FollowerStatus {
             id: member.id,
             matched: progress.matched,
-            snapshot: match progress.state {
-                ProgressState::Snapshot { snapshot, received_bytes } => Some((snapshot, received_bytes)),
-                ProgressState::Probe { .. } | ProgressState::Replicate => None,
-            },
+            snapshot: progress.transfer::<S>(),
             round: progress.acknowledged_round,
             round_trip: (progress.round_trip_micros > 0)
                 .then(|| Duration::from_micros(progress.round_trip_micros.into())),

@@ -156,6 +156,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             follower.matched = follower.matched.max(verified);
             follower.reply_due |= reply_now || (nothing_new && !entries.is_empty());
             if follower.reply_due {
+                if S::IS_ON_HEAP {
+                    follower.append_round = round;
+                }
                 self.peers_due.insert(from);
             }
         }
@@ -216,8 +219,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// described at the end of Raft 5.3, instead of a single entry.
     #[cold]
     pub(super) fn reject_append(&mut self, from: usize, prev_log: Position, round: Round) {
+        // A node that lacks the state gets entries beside the chunks, and has to report their loss.
+        let incoming =
+            self.incoming.as_ref().filter(|it| !self.lacks_state() || it.id.last_included == prev_log);
         // Rule raft.snapshot.syncing: A follower does not ask for a chunk again while it writes that chunk.
-        if self.incoming.as_ref().is_some_and(|incoming| !incoming.is_durable(&self.ledger)) {
+        if incoming.is_some_and(|incoming| !incoming.is_durable(&self.ledger)) {
             return;
         }
         let up_to =
@@ -377,6 +383,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let round = follower.round;
         if let Some(sent_at) = follower.heartbeat_sent_at {
+            if S::IS_ON_HEAP && core::mem::take(&mut follower.snapshot_request_due) {
+                return Some(MessagePlan::RequestSnapshot);
+            }
             follower.heartbeat_sent_at = None;
             let sync_micros = self.timing.sync_micros(self.now);
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });

@@ -73,6 +73,10 @@ pub(super) struct Follower {
     pub(super) wake_due: bool,
     /// A report of the durable bytes of a snapshot is due.
     pub(super) snapshot_reply_due: bool,
+    /// This node lacks the state, and a request for a snapshot precedes its next reply to a heartbeat.
+    pub(super) snapshot_request_due: bool,
+    /// The round of the latest append that asked for a reply. Unlike a heartbeat, it overtakes no chunk.
+    pub(super) append_round: Round,
     /// A rejected append: the index of the missing entry, the hint for the leader, and the round of the append.
     pub(super) conflict: Option<(Index, Position, Round)>,
     /// The time in a heartbeat that is not answered yet.
@@ -91,6 +95,8 @@ impl Follower {
             reply_due: false,
             wake_due: false,
             snapshot_reply_due: false,
+            snapshot_request_due: false,
+            append_round: Round::default(),
             conflict: None,
             heartbeat_sent_at: None,
             lag: None,

@@ -97,9 +97,11 @@ pub(super) struct OutgoingChunk<S: Space> {
 
 /// A snapshot that the application must load before it receives more entries.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PendingLoad {
-    pub(super) snapshot: SnapshotId,
-    is_due: bool,
+pub(super) enum PendingLoad {
+    /// The store of this node has it. If it `lacks_state`, the node needs one from a leader afterwards.
+    Stored { snapshot: SnapshotId, is_due: bool, lacks_state: bool },
+    /// The application has lost its state, and a leader has to send the snapshot.
+    Requested,
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
@@ -126,6 +128,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             for progress in leader.progress.iter_mut() {
                 if matches!(progress.state, ProgressState::Snapshot { .. }) {
                     progress.state = ProgressState::Snapshot { snapshot, received_bytes: 0 };
+                }
+                if let Some(refill) = progress.refill.as_mut().filter(|_| S::IS_ON_HEAP) {
+                    refill.transfer = None;
                 }
             }
         }
@@ -162,10 +167,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return false };
         let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
         let is_behind = |at: usize| {
-            leader
-                .progress
-                .get(at)
-                .is_some_and(|peer| !peer.has_lost_entries && self.needs_snapshot(at, peer))
+            leader.progress.get(at).is_some_and(|peer| {
+                !peer.has_lost_entries && (self.needs_snapshot(at, peer) || peer.lacks_state::<S>())
+            })
         };
         self.other_peers()
             .iter()
@@ -202,7 +206,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
         let can_store = |peer: &Progress| !peer.has_lost_entries && peer.sync_micros < HANGING_SYNC_MICROS;
-        followers.any(|at| leader.progress.get(at).is_some_and(|peer| peer.next <= index && can_store(peer)))
+        let is_behind = |peer: &Progress| peer.next <= index || peer.lacks_state::<S>();
+        followers.any(|at| leader.progress.get(at).is_some_and(|peer| is_behind(peer) && can_store(peer)))
     }
 
     #[cold]
@@ -211,9 +216,17 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.contradicts_commit(snapshot.last_included) {
             return self.diverge();
         }
+        let is_refill = self.is_refilled_by(snapshot);
+        // The store has these bytes already, and must not overwrite them.
+        if is_refill && self.snapshot == Some(snapshot) {
+            return self.install_snapshot(snapshot);
+        }
         let RoleState::Follower(follower) = &mut self.state else { return };
         // Rule raft.snapshot.stale: A snapshot that ends at or before the commit index is ignored.
-        if snapshot.last_included.index <= self.commit_index || self.log.contains(snapshot.last_included) {
+        if !is_refill
+            && (snapshot.last_included.index <= self.commit_index
+                || self.log.contains(snapshot.last_included))
+        {
             // The follower has these entries already. A snapshot covers only committed ones.
             self.commit_index = self.commit_index.max(snapshot.last_included.index);
             follower.matched = follower.matched.max(self.commit_index);
@@ -271,8 +284,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// After a receipt: reports the durable bytes, and installs a complete snapshot.
     pub(super) fn on_chunk_durable(&mut self) {
-        // The log has caught up with this snapshot.
-        self.incoming.take_if(|incoming| incoming.id.last_included.index <= self.commit_index);
+        if self.incoming.as_ref().is_some_and(|incoming| self.is_obsolete(incoming.id)) {
+            self.incoming = None;
+        }
         let Some(incoming) = self.incoming.as_ref().filter(|incoming| incoming.is_durable(&self.ledger))
         else {
             return;
@@ -285,11 +299,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Returns true if the log has caught up with a snapshot, and the state does not need it.
+    fn is_obsolete(&self, snapshot: SnapshotId) -> bool {
+        snapshot.last_included.index <= self.commit_index && !self.is_refilled_by(snapshot)
+    }
+
     /// Replaces the state with a complete and durable snapshot (Raft, figure 13).
     #[cold]
     pub(super) fn install_snapshot(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
-        if snapshot.last_included.index <= self.commit_index {
+        if self.is_obsolete(snapshot) {
             return;
         }
         if self.log.contains(snapshot.last_included) {
@@ -298,7 +317,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.log.reset(snapshot.last_included);
         }
         (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
-        self.commit_index = snapshot.last_included.index;
+        // Rule raft.refill.kept: The commit index does not go back to the end of a copy of the state.
+        if !self.lacks_state() || snapshot.last_included.index > self.commit_index {
+            self.commit_index = snapshot.last_included.index;
+        }
         self.last_applied = snapshot.last_included.index;
         self.request_snapshot_load(snapshot);
         self.stage_checkpoint();
@@ -313,7 +335,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
-        self.pending_load = Some(PendingLoad { snapshot, is_due: true });
+        self.pending_load = Some(PendingLoad::Stored { snapshot, is_due: true, lacks_state: false });
         // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot contains.
         self.base_members.clear();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
@@ -321,7 +343,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if the application must load this snapshot.
     pub(crate) fn awaits_snapshot_load(&self, snapshot: SnapshotId) -> bool {
-        self.pending_load.is_some_and(|load| load.snapshot == snapshot)
+        matches!(self.pending_load, Some(PendingLoad::Stored { snapshot: stored, .. }) if stored == snapshot)
     }
 
     /// Reports that the application has restored its state from a snapshot. `members` are those that
@@ -341,7 +363,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Ok(false);
         }
         self.on_members_loaded(members)?;
-        (self.pending_load, self.status_due) = (None, true);
+        (self.pending_load, self.status_due) = (self.lacks_state().then_some(PendingLoad::Requested), true);
         Ok(true)
     }
 
@@ -357,7 +379,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        if let ProgressState::Snapshot { snapshot: current, received_bytes } = &mut progress.state
+        if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
             && *current == snapshot
             && offset < snapshot.size_bytes
             // The answer to a duplicate does not request the next chunk a second time.
@@ -388,7 +410,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(to) = self.peer_index(to) else { return };
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get(to) else { return };
-        let is_wanted = matches!(progress.state, ProgressState::Snapshot { snapshot: current, received_bytes } if current == snapshot && received_bytes == offset);
+        let is_wanted = progress.transfer::<S>() == Some((snapshot, offset));
         let is_slot_free = self.outgoing.as_ref().is_none_or(|outgoing| {
             outgoing.is_sent
                 || outgoing.to == to
@@ -427,10 +449,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn plan_install_snapshot(&mut self, to: usize) -> Option<MessagePlan> {
         let outgoing = self.outgoing.as_mut().filter(|outgoing| outgoing.to == to && !outgoing.is_sent)?;
         let RoleState::Leader(leader) = &mut self.state else { return None };
-        leader.start_probe_round(to);
+        leader.start_chunk_round(to);
         let progress = leader.progress.get(to)?;
         outgoing.is_sent = true;
-        let is_current = matches!(progress.state, ProgressState::Snapshot { snapshot, .. } if snapshot == outgoing.snapshot);
+        let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
         is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })
     }
 
@@ -469,8 +491,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return None };
         while let Some(to) = leader.chunk_reads_due.next_wrapping(self.next_peer) {
             leader.chunk_reads_due.remove(to);
-            if let Some(ProgressState::Snapshot { snapshot, received_bytes }) =
-                leader.progress.get(to).map(|progress| progress.state)
+            if let Some((snapshot, received_bytes)) =
+                leader.progress.get(to).and_then(Progress::transfer::<S>)
                 && let Some(node) = self.members.get(to).map(|peer| peer.id)
             {
                 let len = (snapshot.size_bytes - received_bytes).min(S::CHUNK as u64) as usize;
@@ -492,15 +514,20 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     pub(super) fn retry_snapshot_load(&mut self) {
-        if let Some(load) = &mut self.pending_load {
-            load.is_due = true;
+        if let Some(PendingLoad::Stored { is_due, .. }) = &mut self.pending_load {
+            *is_due = true;
         }
     }
 
     #[cold]
     pub(super) fn plan_load_snapshot(&mut self) -> Option<EventPlan> {
-        let load = self.pending_load.as_mut().filter(|load| load.is_due)?;
-        load.is_due = false;
-        Some(EventPlan::LoadSnapshot { snapshot: load.snapshot })
+        match self.pending_load.as_mut()? {
+            PendingLoad::Stored { snapshot, is_due, .. } => {
+                core::mem::take(is_due).then_some(EventPlan::LoadSnapshot { snapshot: *snapshot })
+            }
+            // After a restart, the node reads back the part of the copy that it has.
+            PendingLoad::Requested if S::IS_ON_HEAP => self.plan_read_snapshot(),
+            PendingLoad::Requested => None,
+        }
     }
 }

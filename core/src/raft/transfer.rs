@@ -82,9 +82,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.successors().is_empty()
     }
 
-    fn successors(&self) -> NodeSet {
+    pub(super) fn successors(&self) -> NodeSet {
         let RoleState::Leader(leader) = &self.state else { return NodeSet::EMPTY };
-        let voters = select(&self.members, |role| role == MemberRole::Voter);
+        let mut voters = select(&self.members, |role| role == MemberRole::Voter);
+        let stateless =
+            leader.progress.iter().enumerate().filter(|(_, progress)| progress.lacks_state::<S>());
+        stateless.for_each(|(at, _)| voters.remove(at));
         voters.intersection(self.other_voters()).difference(leader.refusals)
     }
 
@@ -139,7 +142,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
         // Rule raft.transfer.resigned: A node that resigns does not take over from another one.
-        if self.now < self.resigned_until {
+        if self.now < self.resigned_until || self.lacks_state() {
             let refusal = PendingReply::RequestVoteReply { term: self.term, granted: false, pre_vote: false };
             return self.queue_reply(from, refusal);
         }

@@ -21,6 +21,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
+            lacks_state: self.raft.lacks_state(),
             stall: self.stall().or(is_untried.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }
@@ -36,6 +37,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
 
     fn steer(&mut self, now: Instant, _: GroupId, wanted: &[WantedMember]) {
         self.change_towards(now, wanted);
+    }
+
+    fn lose_state(&mut self) {
+        if self.is_state_durable() {
+            self.commit_index = self.applied.index;
+            self.raft.lose_state(self.applied.index);
+        }
     }
 
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {

@@ -484,7 +484,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // later entry may commit without the follower that needs it.
         let is_repeated = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
         // A node with a nearly full log rejects entries, and the leader may need it for a quorum.
-        (self.applied.index > base || is_repeated && self.applied.index == base)
+        (self.applied.index > base || is_repeated && self.applied.index == base && base > Index::default())
+            // Rule replicated.state.lost: A node without the state writes no snapshot.
+            && !self.raft.lacks_state()
             && (is_awaited || !(keeps_log || frees_too_little) || self.is_log_nearly_full())
     }
 

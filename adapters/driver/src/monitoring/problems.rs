@@ -5,7 +5,7 @@ use tracing::{error, info, warn};
 
 pub(crate) fn log_problem(problem: &Problem) {
     match problem {
-        Problem::AwaitsId(_) | Problem::LostData(_) => warn!(code = "Q401", "{problem}"),
+        Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostState => warn!(code = "Q401", "{problem}"),
         Problem::Diverged(_) | Problem::Differs { .. } => error!(code = "Q402", "{problem}"),
         Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
         Problem::TooOld { .. } => error!(code = "Q409", "{problem}"),

@@ -153,6 +153,8 @@ fn format_status(
             Problem::OtherHistory { address } => histories.push(Value::text(address)),
             // The groups say without a delay that writes fail.
             Problem::Stalled { .. } | Problem::TooOld { .. } => {}
+            // The state of a server is in its snapshots.
+            Problem::LostState => {}
             Problem::AwaitsId(_) => lost.extend(cluster.member.iter().map(|(_, id)| number(id))),
             // A node with these has no ID, and reports them when it is asked for the members.
             Problem::AwaitsNodes(_)

@@ -168,6 +168,7 @@ impl History {
             Message::RequestVote { .. }
             | Message::AppendEntriesConflict { .. }
             | Message::HeartbeatReply { .. }
+            | Message::RequestSnapshot { .. }
             | Message::HigherTerm { .. }
             | Message::ReadIndex { .. } => Ok(()),
             Message::RequestVoteReply { term, granted: true, pre_vote: false } => {

@@ -39,6 +39,7 @@ pub(crate) fn is_obsolete<C>(status: &Status, message: &Message<'_, C>) -> bool 
         Message::AppendEntriesReply { .. }
         | Message::AppendEntriesConflict { .. }
         | Message::HeartbeatReply { .. }
+        | Message::RequestSnapshot { .. }
         | Message::InstallSnapshotReply { .. } => is_over,
         Message::HigherTerm { .. } => message.term() <= term,
         Message::ReadIndexReply { .. } | Message::TimeoutNow { .. } => message.term() < term,
