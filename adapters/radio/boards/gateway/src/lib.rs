@@ -64,7 +64,12 @@ impl FileFlash {
             _ => {}
         }
         file.sync_all()?;
-        File::open(path.canonicalize()?.with_file_name(""))?.sync_all()?;
+        match File::open(path.canonicalize()?.with_file_name("")) {
+            // The directory may belong to another user. On journaling file systems, the sync of a new file
+            // includes its name.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            directory => directory?.sync_all()?,
+        }
         Ok(Blocking(Self(file)))
     }
 

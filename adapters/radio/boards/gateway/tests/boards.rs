@@ -122,3 +122,21 @@ fn board_waits_while_the_gateway_holds_the_lock() {
     let third = token(start().ask());
     assert!(first < second && second < third, "it has restarted from its file, and tokens rise");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn directory_of_the_store_need_not_be_readable() {
+    use std::os::unix::fs::PermissionsExt;
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let set_mode =
+        |mode| std::fs::set_permissions(&folder, PermissionsExt::from_mode(mode)).expect("it is ours");
+    set_mode(0o333);
+    let open = || {
+        // Root reads any directory. The call fails for other users, and affects only this thread.
+        let _ = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534));
+        FileFlash::open(&folder.path().join("store")).map(drop)
+    };
+    let opened = std::thread::scope(|scope| scope.spawn(open).join().expect("no panic"));
+    set_mode(0o700);
+    opened.expect("the directory can be entered");
+}
