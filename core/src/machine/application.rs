@@ -67,6 +67,13 @@ pub trait Application: Debug + Default + 'static {
     /// tests its encoding itself.
     const CHECKS_SNAPSHOTS: bool = true;
 
+    /// Whether clients on any node wait for notifications. Followers then learn at once that an entry with one
+    /// is committed, and otherwise within a millisecond.
+    const NOTIFIES_CLIENTS: bool = true;
+
+    /// The version of this release, as [`State::VERSION`](crate::State::VERSION).
+    const VERSION: u8 = 1;
+
     /// A command that changes the state. It is replicated through the log, so it is refused if it is too large,
     /// or does not [decode again](crate::codec::round_trip).
     type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
@@ -82,6 +89,11 @@ pub trait Application: Debug + Default + 'static {
 
     /// Executes a command.
     fn apply(&mut self, now: EntryMeta, command: &Self::Command) -> Self::Reply;
+
+    /// The first version that knows a command.
+    fn version_of(_command: &Self::Command) -> u8 {
+        1
+    }
 
     /// Advances cluster time to `now.time` and executes everything that is due. Called before each command,
     /// and when [`deadline`](Self::deadline) has passed.
@@ -107,6 +119,14 @@ pub trait Application: Debug + Default + 'static {
     /// # Errors
     /// The sink is full.
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
+
+    /// Encodes the state so that the release of `version` can read it.
+    ///
+    /// # Errors
+    /// The sink is full.
+    fn write_snapshot_for(&self, _version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.write_snapshot(sink)
+    }
 
     /// A copy of the state that another thread encodes as [`write_snapshot`](Self::write_snapshot) does. Implement it
     /// if the state is large and can be copied in constant time, because its parts are shared.

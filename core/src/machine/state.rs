@@ -86,6 +86,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 
 /// A query only waits until the node has applied all earlier commands. Read the state after it.
 impl<S: State> Application for S {
+    const VERSION: u8 = <S as State>::VERSION;
+
     type Command = S::Command;
     type Reply = S::Reply;
     type Query = ();
@@ -94,6 +96,10 @@ impl<S: State> Application for S {
 
     fn apply(&mut self, entry: EntryMeta, command: &S::Command) -> S::Reply {
         State::apply(self, entry, command)
+    }
+
+    fn version_of(command: &S::Command) -> u8 {
+        <S as State>::version_of(command)
     }
 
     fn tick(&mut self, entry: EntryMeta) {
@@ -107,13 +113,17 @@ impl<S: State> Application for S {
     fn query(&self, _: Timestamp, (): &()) {}
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        sink.put(&[S::VERSION])?;
-        self.encode(S::VERSION, sink)
+        self.write_snapshot_for(<S as State>::VERSION, sink)
+    }
+
+    fn write_snapshot_for(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        sink.put(&[version])?;
+        self.encode(version, sink)
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         *self = match bytes.split_first().ok_or(Malformed::Content)? {
-            (&version, _) if version > S::VERSION => return Err(Malformed::Version(version)),
+            (&version, _) if version > <S as State>::VERSION => return Err(Malformed::Version(version)),
             (&version, bytes) => S::decode(version, bytes)?,
         };
         Ok(())

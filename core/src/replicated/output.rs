@@ -203,7 +203,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             }
             if let Some(notification) = self.application.next_notification() {
                 // Rule replicated.notice.notification: A client on any node may wait for a notification.
-                self.raft.announce_commit_to_all();
+                if A::NOTIFIES_CLIENTS {
+                    self.raft.announce_commit_to_all();
+                }
                 return Some(ReplicatedPlan::Notification(notification));
             }
             if let Some((ticket, outcome)) = self.pending_commands.take_completed() {
@@ -491,7 +493,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if the log has no space for the largest command.
-    pub(super) fn is_log_nearly_full(&self) -> bool {
+    pub fn is_log_nearly_full(&self) -> bool {
         !self.raft.accepts_command(self.raft.config().append_bytes)
     }
 
