@@ -59,5 +59,5 @@ pub use options::{Identity, Options, SnapshotId};
 pub use reader::LogReader;
 pub use records::Records;
 pub use recovery::Recovered;
-pub use snapshot::SnapshotWriter;
+pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use space::DiskSpace;

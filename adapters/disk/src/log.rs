@@ -18,7 +18,7 @@ use crate::records::{Records, StoredRecords};
 use crate::recovery::{self, Recovered};
 use crate::retention::Retention;
 use crate::segment::{Segment, create_segment};
-use crate::snapshot::{self, SnapshotWriter};
+use crate::snapshot::{SnapshotReader, SnapshotWriter};
 use crate::snapshot_index::SnapshotIndex;
 
 /// A crash-safe log for the records of many groups, with their snapshots, in one directory.
@@ -180,9 +180,13 @@ impl Log {
     /// Reads up to `bytes` bytes of a snapshot at `offset`, and verifies their checksums. Stops at the end of
     /// its durable part.
     pub fn read_snapshot(&self, id: SnapshotId, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
-        let durable = self.durable_snapshot_bytes(id);
+        self.snapshot_reader(id)?.read(offset, bytes)
+    }
+
+    /// Opens a snapshot for several reads.
+    pub fn snapshot_reader(&self, id: SnapshotId) -> Result<SnapshotReader, Error> {
         let name = self.incoming.file_name(id);
-        snapshot::read(&*self.directory, &name, self.identity, id, offset..durable, bytes)
+        SnapshotReader::open(&*self.directory, &name, self.identity, id, self.durable_snapshot_bytes(id))
     }
 
     /// Number of durable bytes of a snapshot. Returns 0 if it does not exist.

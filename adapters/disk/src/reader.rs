@@ -9,7 +9,7 @@ use crate::names;
 use crate::options::{Identity, SnapshotId};
 use crate::records::{Records, StoredRecords};
 use crate::recovery::{self, DurableSnapshots, LogExtent};
-use crate::snapshot;
+use crate::snapshot::SnapshotReader;
 
 /// The durable content of a data directory that no process has open. Reads files and changes none.
 ///
@@ -53,12 +53,16 @@ impl LogReader {
 
     /// Reads up to `bytes` bytes of a complete snapshot at `offset`.
     pub fn read_snapshot(&self, id: SnapshotId, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
-        let read =
-            |name: String| snapshot::read(&self.directory, &name, self.identity, id, offset..id.size, bytes);
-        match read(names::snapshot(id)) {
+        self.snapshot_reader(id)?.read(offset, bytes)
+    }
+
+    /// Opens a complete snapshot for several reads.
+    pub fn snapshot_reader(&self, id: SnapshotId) -> Result<SnapshotReader, Error> {
+        let open = |name: String| SnapshotReader::open(&self.directory, &name, self.identity, id, id.size);
+        match open(names::snapshot(id)) {
             // A crash may have come before the rename.
-            Err(Error::SnapshotNotFound(_)) => read(names::partial_snapshot(id)),
-            read => read,
+            Err(Error::SnapshotNotFound(_)) => open(names::partial_snapshot(id)),
+            opened => opened,
         }
     }
 }

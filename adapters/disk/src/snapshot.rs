@@ -2,8 +2,7 @@
 
 use std::fmt;
 use std::io::{self, Write};
-use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::{Error, is_full};
@@ -35,27 +34,56 @@ pub(crate) fn check_header(
     }
 }
 
-/// Reads up to `bytes` bytes from the start of `range`, but not after its end.
-pub(crate) fn read(
-    directory: &dyn Directory,
-    name: &str,
+/// Reads a snapshot. It can run on another thread, and goes on after the log has deleted the snapshot.
+pub struct SnapshotReader {
+    path: PathBuf,
+    file: Arc<dyn DataFile>,
     identity: Identity,
     id: SnapshotId,
-    range: Range<u64>,
-    bytes: usize,
-) -> Result<Vec<u8>, Error> {
-    let path = directory.path().join(name);
-    let file = directory.open(name).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => Error::SnapshotNotFound(id),
-        _ => Error::io(&path, source),
-    })?;
-    let corrupt = |offset, evidence| Error::Corrupt { file: path.clone(), offset, evidence };
-    check_header(&path, &*file, identity, id)?
-        .ok_or_else(|| corrupt(0, "the header of the snapshot is damaged"))?;
-    let bytes = range.end.saturating_sub(range.start).min(bytes as u64) as usize;
-    let found =
-        sectors::read(&*file, identity, id, range.start, bytes).map_err(|source| Error::io(&path, source))?;
-    found.map_err(|offset| corrupt(offset, "a sector of the snapshot is damaged"))
+    durable_bytes: u64,
+}
+
+impl SnapshotReader {
+    pub(crate) fn open(
+        directory: &dyn Directory,
+        name: &str,
+        identity: Identity,
+        id: SnapshotId,
+        durable_bytes: u64,
+    ) -> Result<Self, Error> {
+        let path = directory.path().join(name);
+        let file = directory.open(name).map_err(|source| match source.kind() {
+            io::ErrorKind::NotFound => Error::SnapshotNotFound(id),
+            _ => Error::io(&path, source),
+        })?;
+        match check_header(&path, &*file, identity, id)? {
+            Some(()) => Ok(Self { path, file, identity, id, durable_bytes }),
+            None => Err(Error::Corrupt {
+                file: path,
+                offset: 0,
+                evidence: "the header of the snapshot is damaged",
+            }),
+        }
+    }
+
+    /// Reads up to `bytes` bytes at `offset`, and verifies their checksums. Stops at the end of the part that
+    /// was durable when the snapshot was opened.
+    pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
+        let bytes = self.durable_bytes.saturating_sub(offset).min(bytes as u64) as usize;
+        let found = sectors::read(&*self.file, self.identity, self.id, offset, bytes);
+        let evidence = "a sector of the snapshot is damaged";
+        found.map_err(|source| Error::io(&self.path, source))?.map_err(|offset| Error::Corrupt {
+            file: self.path.clone(),
+            offset,
+            evidence,
+        })
+    }
+}
+
+impl fmt::Debug for SnapshotReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SnapshotReader({})", self.path.display())
+    }
 }
 
 /// Runs `write`. If the disk is full, releases the reserve and runs it again.
