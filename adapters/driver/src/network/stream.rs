@@ -1,0 +1,128 @@
+//! The bytes of one connection in both directions, encrypted or not.
+
+use std::borrow::Cow;
+use std::{fmt, io};
+
+/// Capacity that an emptied buffer keeps.
+const MAX_RETAINED_BYTES: usize = 1 << 20;
+
+/// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` does.
+pub trait Security: fmt::Debug + Send + Sync {
+    /// Begins a session with the node at `address`, as `host:port`.
+    ///
+    /// # Errors
+    /// No node can prove that it has this address.
+    fn connect(&self, address: &str) -> io::Result<Box<dyn Session>>;
+
+    /// Begins a session on an accepted connection.
+    ///
+    /// # Errors
+    /// The settings are not usable.
+    fn accept(&self) -> io::Result<Box<dyn Session>>;
+}
+
+/// The encryption of one connection. It passes no plain byte in either direction before the other end has
+/// proved that it is a node of this cluster.
+pub trait Session: Send {
+    /// Takes received bytes, and appends their content to `plain`.
+    ///
+    /// # Errors
+    /// The bytes are not valid, or the other end is refused.
+    fn decrypt(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()>;
+
+    /// Takes some bytes from the start of `plain`, and returns their number. Appends all that has to be sent
+    /// to `encrypted`.
+    fn encrypt(&mut self, plain: &[u8], encrypted: &mut Vec<u8>) -> usize;
+
+    /// Returns true if the other end may call this address, `host:port`, its own.
+    fn covers(&self, address: &str) -> bool;
+}
+
+#[derive(Default)]
+pub(super) struct Stream {
+    session: Option<Box<dyn Session>>,
+    /// The start of a hello, a reply or a frame. Bounded by the size of a frame and one read.
+    incomplete: Vec<u8>,
+    plain: Unsent,
+    encrypted: Unsent,
+}
+
+#[derive(Default)]
+struct Unsent {
+    bytes: Vec<u8>,
+    start: usize,
+}
+
+impl Stream {
+    pub(super) fn new(session: Option<Box<dyn Session>>) -> Self {
+        Self { session, ..Self::default() }
+    }
+
+    pub(super) fn session(&self) -> Option<&dyn Session> {
+        self.session.as_deref()
+    }
+
+    /// Returns all plain bytes that are not used yet. In the usual case they are not copied.
+    pub(super) fn begin_reading<'b>(&mut self, received: &'b [u8]) -> io::Result<Cow<'b, [u8]>> {
+        match &mut self.session {
+            Some(session) => session.decrypt(received, &mut self.incomplete)?,
+            None if self.incomplete.is_empty() => return Ok(Cow::Borrowed(received)),
+            None => self.incomplete.extend_from_slice(received),
+        }
+        Ok(Cow::Owned(std::mem::take(&mut self.incomplete)))
+    }
+
+    /// Keeps what follows the `used` bytes.
+    pub(super) fn end_reading(&mut self, plain: Cow<'_, [u8]>, used: usize) {
+        match plain {
+            Cow::Borrowed(plain) => self.incomplete.extend_from_slice(&plain[used..]),
+            Cow::Owned(plain) => {
+                self.incomplete = plain;
+                self.incomplete.drain(..used);
+            }
+        }
+        if self.incomplete.is_empty() {
+            self.incomplete.shrink_to(MAX_RETAINED_BYTES);
+        }
+    }
+
+    /// What is appended to this is sent.
+    pub(super) const fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.plain.bytes
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.plain.get().len()
+    }
+
+    /// The next bytes for the socket.
+    pub(super) fn unsent(&mut self) -> &[u8] {
+        let Some(session) = &mut self.session else { return self.plain.get() };
+        if self.encrypted.get().is_empty() {
+            let taken = session.encrypt(self.plain.get(), &mut self.encrypted.bytes);
+            self.plain.advance(taken);
+        }
+        self.encrypted.get()
+    }
+
+    pub(super) fn on_sent(&mut self, bytes: usize) {
+        if self.session.is_some() { &mut self.encrypted } else { &mut self.plain }.advance(bytes);
+    }
+}
+
+impl Unsent {
+    fn get(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.start += bytes;
+        // No byte is moved more often than once on average.
+        if self.start >= self.get().len() {
+            self.bytes.drain(..std::mem::take(&mut self.start));
+        }
+        if self.bytes.is_empty() {
+            self.bytes.shrink_to(MAX_RETAINED_BYTES);
+        }
+    }
+}
