@@ -1,0 +1,94 @@
+//! Work that blocks, as values.
+//!
+//! A job owns all that it needs, such as the storage or the state of the application, and its result brings
+//! that back. So no job waits for another one, and the node alone decides their order.
+
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use quorate::NodeId;
+
+use super::reason::StopReason;
+use super::service::{Service, Work};
+use super::snapshots::{SnapshotDone, SnapshotJob};
+use super::store::{LogDone, LogJob};
+
+/// Finds the IP addresses for `host:port`. It may block.
+pub type Resolver = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+
+/// Work that may block for any time. Run it on a thread, and pass its result to
+/// [`Node::on_done`](crate::Node::on_done).
+#[must_use = "the node waits for the result"]
+pub struct Job<S: Service>(pub(super) JobKind<S>);
+
+pub(super) enum JobKind<S: Service> {
+    Log(LogJob),
+    Snapshot(SnapshotJob),
+    LookUp(NodeId, String, Resolver),
+    Application(S::Job),
+}
+
+/// The result of a [`Job`].
+#[must_use = "the node waits for the result"]
+pub struct Done<S: Service>(pub(super) DoneKind<S>);
+
+pub(super) enum DoneKind<S: Service> {
+    Log(LogDone),
+    Snapshot(SnapshotDone),
+    LookUp(NodeId, io::Result<Vec<SocketAddr>>),
+    Application(<S::Job as Work>::Done),
+    Panicked(Queue, StopReason),
+}
+
+/// A class of jobs. No job may have to wait for one of another class, or for a look-up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Queue {
+    /// Writes and reads the storage. A node has one such job at a time.
+    Log,
+    /// Calls the application. A node has one such job at a time.
+    Application,
+    /// Encodes or writes a snapshot. A node has one such job at a time.
+    Snapshot,
+    /// Looks up the name of a peer.
+    LookUp,
+}
+
+impl<S: Service> Job<S> {
+    /// Its class.
+    #[must_use]
+    pub const fn queue(&self) -> Queue {
+        match self.0 {
+            JobKind::Log(_) => Queue::Log,
+            JobKind::Snapshot(_) => Queue::Snapshot,
+            JobKind::LookUp(..) => Queue::LookUp,
+            JobKind::Application(_) => Queue::Application,
+        }
+    }
+
+    /// Does the work. A panic becomes a result that stops the node.
+    pub fn run(self) -> Done<S> {
+        let queue = self.queue();
+        let run = || match self.0 {
+            JobKind::Log(job) => DoneKind::Log(job.run()),
+            JobKind::Snapshot(job) => DoneKind::Snapshot(job.run()),
+            JobKind::LookUp(peer, name, resolve) => DoneKind::LookUp(peer, resolve(&name)),
+            JobKind::Application(job) => DoneKind::Application(job.run()),
+        };
+        let panicked = |panic: Box<_>| DoneKind::Panicked(queue, StopReason::of_panic(&*panic));
+        Done(catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked))
+    }
+}
+
+impl<S: Service> fmt::Debug for Job<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Job({:?})", self.queue())
+    }
+}
+
+impl<S: Service> fmt::Debug for Done<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Done")
+    }
+}
