@@ -1,0 +1,150 @@
+//! Carries out the outputs of a machine and its cluster.
+
+use std::sync::Arc;
+
+use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, Ticket};
+use quorate::{DurableMachine, Machine, Output, OutputOf, SnapshotRequest};
+use tracing::error;
+
+use super::reason::StopReason;
+use super::reply::Reply;
+use super::service::{self, Service};
+use super::snapshots::ChunkRead;
+use super::store::{Store, Task};
+use crate::Metrics;
+use crate::monitoring::problems::{log_changes, log_problem};
+use crate::network::Network;
+use crate::network::lane::Lane;
+
+type TicketOf<S> = Ticket<<<S as Service>::Machine as Machine>::Ticket>;
+type Completion = Option<Reply<Result<(), Reason>>>;
+
+/// The destinations of the outputs.
+pub(super) struct Outputs<S: Service> {
+    pub(super) service: S,
+    pub(super) network: Network,
+    pub(super) store: Store,
+    pub(super) metrics: Arc<Metrics>,
+    /// The view of the node has to be shown again.
+    pub(super) has_changed: bool,
+    /// The requests to the cluster. The machine bounds the operations, and a hand-over is short.
+    pending: Vec<(TicketOf<S>, Completion)>,
+    /// The status whose changes are in the log.
+    logged: Status,
+}
+
+impl<S: Service> Outputs<S> {
+    pub(super) fn new(service: S, network: Network, store: Store, metrics: Arc<Metrics>) -> Self {
+        Self {
+            service,
+            network,
+            store,
+            metrics,
+            has_changed: false,
+            pending: Vec::new(),
+            logged: Status::default(),
+        }
+    }
+
+    pub(super) fn await_completion(&mut self, ticket: TicketOf<S>, reply: Completion) {
+        self.pending.push((ticket, reply));
+    }
+
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.pending.iter().any(|(ticket, _)| *ticket == Ticket::HandOver)
+    }
+
+    pub(super) fn has_operation(&self) -> bool {
+        self.pending.iter().any(|(ticket, _)| *ticket != Ticket::HandOver)
+    }
+
+    pub(super) fn carry_out(&mut self, output: OutputOf<'_, Cluster<S::Machine>>) -> Result<(), StopReason> {
+        match output {
+            Output::Save(write) => self.store.writes.add::<Cluster<S::Machine>>(write)?,
+            Output::Send { to, message } => {
+                let lane = if Cluster::<S::Machine>::is_urgent(&message) { Lane::Urgent } else { Lane::Data };
+                let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(&message, buffer);
+                self.network.send(to, lane, matches!(message, Message::Greeting(_)), encode);
+            }
+            Output::Event(event) => {
+                let handled = self.on_event(&event);
+                self.service.on_event(event);
+                handled?.into_iter().for_each(|reason| self.on_stop(&reason, false));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the reason if the machine has ended, and another one follows.
+    fn on_event(&mut self, event: &service::Event<'_, S::Machine>) -> Result<Option<StopReason>, StopReason> {
+        if let Some(request) = Cluster::<S::Machine>::snapshot_request(event) {
+            self.on_snapshot_request(request, matches!(event, Event::Machine(_)))?;
+        }
+        match event {
+            Event::Machine(event) => {
+                if let Some(problem) = S::Machine::problem(event) {
+                    error!(code = "Q207", node = self.network.local.name(), "{problem}");
+                }
+            }
+            Event::Table(_) => {}
+            Event::Dial(addresses) => self.network.dial(addresses),
+            Event::Identity(identity) => self.store.add(Task::StoreIdentity((*identity).clone())),
+            Event::Status(status) => {
+                log_changes(&std::mem::replace(&mut self.logged, (*status).clone()), status);
+                self.has_changed = true;
+            }
+            Event::Problem(problem) => log_problem(problem),
+            Event::Completed(ticket, result) => {
+                for (_, reply) in self.pending.extract_if(.., |(of, _)| of == ticket) {
+                    reply.map(|reply| reply.answer(result.clone().map_err(Reason::Rejected)));
+                }
+            }
+            Event::Stopped(stop) => return self.prepare_next_machine(stop.clone()).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn on_snapshot_request(
+        &mut self,
+        request: SnapshotRequest<'_>,
+        is_of_service: bool,
+    ) -> Result<(), StopReason> {
+        let snapshots = &mut self.store.snapshots;
+        let task = match request {
+            SnapshotRequest::Write { group, last_included, snapshot } => {
+                snapshots.begin_write((group, last_included), snapshot, is_of_service && S::HAS_STATE)?
+            }
+            SnapshotRequest::Read { to, snapshot: of, offset, len } => {
+                let read = ChunkRead { to, of, offset, len };
+                snapshots.begin_read(read).then_some(Task::Read(read))
+            }
+            // Rule node.load.room: Snapshots do not pile up behind a slow application.
+            SnapshotRequest::Load { .. } if is_of_service && !self.service.has_room() => None,
+            SnapshotRequest::Load { snapshot } => {
+                snapshots.begin_read(ChunkRead::load(snapshot)).then_some(Task::Load(snapshot))
+            }
+        };
+        task.into_iter().for_each(|task| self.store.add(task));
+        Ok(())
+    }
+
+    /// Returns why the machine has ended. Fails if the node ends with it.
+    fn prepare_next_machine(&mut self, stop: Stop) -> Result<StopReason, StopReason> {
+        let (reason, file) = match stop {
+            Stop::Rejected(rejection) => return Err(StopReason::Rejected(rejection)),
+            Stop::Lost(loss) if self.network.local.has_fixed_peers() => {
+                return Err(StopReason::DataLost(loss));
+            }
+            Stop::Lost(loss) => (StopReason::DataLost(loss), None),
+            Stop::Restart(file) => (StopReason::NotMember, Some(file)),
+        };
+        self.store.finish_with(Task::Reload(file), false);
+        Ok(reason)
+    }
+
+    /// Ends all requests to a machine that has ended.
+    pub(super) fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
+        self.service.on_stop(reason, is_final);
+        (self.pending, self.logged, self.has_changed) = (Vec::new(), Status::default(), true);
+    }
+}

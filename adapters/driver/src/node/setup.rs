@@ -1,0 +1,69 @@
+//! The settings of a node.
+
+use std::fmt;
+use std::net::ToSocketAddrs;
+use std::sync::Arc;
+
+use quorate::cluster::{self, Cluster};
+use quorate::{DurableMachine, Instant, RestoreError, StoredState};
+use tracing::warn;
+
+use super::job::Resolver;
+use super::service::Driven;
+use crate::{Contents, Limits, Metrics, Security};
+
+/// The settings of a [`Node`](crate::Node).
+pub struct Setup<M: Driven> {
+    /// Those of the machine and of its cluster. The identity comes from storage.
+    pub settings: cluster::Settings<M>,
+    /// The sizes of queues and buffers, and the timeouts.
+    pub limits: Limits,
+    /// Encrypts the connections. Without it, anyone who can connect can take part.
+    pub security: Option<Arc<dyn Security>>,
+    /// Looks up the names of peers. The default asks the system.
+    pub resolver: Resolver,
+    /// The node counts here.
+    pub metrics: Arc<Metrics>,
+    /// Nodes with managed members connect only to those with the same number.
+    pub application: u64,
+}
+
+impl<M: Driven> Setup<M> {
+    /// The defaults.
+    #[must_use]
+    pub fn new(settings: cluster::Settings<M>) -> Self {
+        Self {
+            settings,
+            limits: Limits::default(),
+            security: None,
+            resolver: Arc::new(|name| Ok(name.to_socket_addrs()?.collect())),
+            metrics: Arc::default(),
+            application: 0,
+        }
+    }
+}
+
+/// Begins an incarnation of a node.
+pub(super) fn restore<M: Driven>(
+    settings: &cluster::Settings<M>,
+    contents: Contents,
+    seed: u64,
+    now: Instant,
+) -> Result<Cluster<M>, RestoreError> {
+    let Contents { identity, damage, records, snapshots } = contents;
+    if let Some(damage) = &damage {
+        warn!(code = "Q401", "this node has lost data: {damage}");
+    }
+    let settings = cluster::Settings { identity, is_log_damaged: damage.is_some(), ..settings.clone() };
+    let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
+    let mut machine = Cluster::restore(&settings, seed, now, stored)?;
+    // From the first call on, the node decides when an entry is applied.
+    machine.pace();
+    Ok(machine)
+}
+
+impl<M: Driven> fmt::Debug for Setup<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Setup({:?})", self.settings.members)
+    }
+}
