@@ -1,0 +1,204 @@
+//! Any machine as it is: its requests go in, and its outcomes come back.
+
+pub(crate) mod error;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_channel::oneshot;
+use futures_util::FutureExt;
+use quorate::cluster::{self, Cluster, Config, Configure, Reason, Refusal, Request, Settings, Ticket};
+use quorate::{ClusterId, Instant, Machine, NodeId};
+
+use crate::driver::handle::reply;
+use crate::{
+    Builder, Driven, Event, Handle, Limits, Metrics, Reply, Running, Runtime, Service, Setup, StopReason,
+};
+use error::{RequestError, RequestResult};
+
+/// Gets the events of a machine that are neither requests for snapshots nor outcomes.
+type Observer<M> = Box<dyn FnMut(<M as Machine>::Event<'_>) + Send>;
+
+/// The service that passes requests to the machine `M` unchanged.
+pub struct Bare<M: Driven> {
+    /// Bounded by `Limits::in_flight_requests`.
+    pending: HashMap<M::Ticket, Reply<RequestResult<M>>>,
+    observer: Observer<M>,
+    metrics: Arc<Metrics>,
+}
+
+impl<M: Driven> Service for Bare<M> {
+    type Machine = M;
+    type Request = (M::Request, Reply<RequestResult<M>>);
+    type Job = Infallible;
+
+    fn capacity(&self, limits: &Limits) -> usize {
+        limits.in_flight_requests.saturating_sub(self.pending.len())
+    }
+
+    fn on_request(&mut self, now: Instant, (request, reply): Self::Request, machine: &mut Cluster<M>) {
+        if !reply.is_waiting() {
+            return self.metrics.abandoned.add(1);
+        }
+        self.metrics.requests.add(1);
+        let result = match machine.request(now, Request::Machine(request)) {
+            Ok(Ticket::Machine(ticket)) => match M::immediate_outcome(&ticket) {
+                Some(outcome) => Ok(outcome),
+                None => {
+                    let earlier = self.pending.insert(ticket, reply);
+                    return assert!(
+                        earlier.is_none(),
+                        "the machine gave {ticket:?} to two requests in flight"
+                    );
+                }
+            },
+            Err(Refusal::Machine(refusal)) => Err(RequestError::Refused(refusal)),
+            Err(Refusal::Cluster(quorate::Refusal { request: Request::Machine(request), reason })) => {
+                Err(match reason {
+                    Reason::Version(version) => RequestError::Version { request, version },
+                    _ => RequestError::NotTaken { request, reason: StopReason::NotMember },
+                })
+            }
+            Ok(_) | Err(Refusal::Cluster(_)) => unreachable!("the request was for the machine"),
+        };
+        if result.is_ok() { &self.metrics.outcomes } else { &self.metrics.refused }.add(1);
+        reply.answer(result);
+    }
+
+    fn refuse((request, reply): Self::Request, reason: &StopReason) {
+        reply.answer(Err(RequestError::NotTaken { request, reason: reason.clone() }));
+    }
+
+    fn on_event(&mut self, event: Event<'_, M>) {
+        let cluster::Event::Machine(event) = event else { return };
+        match M::outcome(event) {
+            Ok((ticket, outcome)) => {
+                self.metrics.outcomes.add(1);
+                if !self.pending.remove(&ticket).is_some_and(|reply| reply.answer(Ok(outcome))) {
+                    self.metrics.unclaimed.add(1);
+                }
+            }
+            Err(event) if M::snapshot_request(&event).is_none() => (self.observer)(event),
+            Err(_) => {}
+        }
+    }
+
+    fn on_stop(&mut self, reason: &StopReason, _: bool) {
+        self.pending
+            .drain()
+            .for_each(|(_, reply)| _ = reply.answer(Err(RequestError::Stopped(reason.clone()))));
+    }
+
+    fn is_idle(&self) -> bool {
+        self.pending.values().all(|reply| !reply.is_waiting())
+    }
+}
+
+impl<M: Driven, R: Runtime> Running<Bare<M>, R> {
+    /// Configures a node of a cluster whose members are fixed. `settings` are those of the machine.
+    pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<Bare<M>, R> {
+        Builder::new(Settings::fixed(cluster, id, [].into(), settings))
+    }
+
+    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and
+    /// gets a new ID and the data of the others if it loses its own. The ID and the voters in `settings` do
+    /// not matter. The node starts at once, and refuses requests until it has [joined](Handle::joined).
+    pub fn managed(config: Config, settings: M::Settings) -> Builder<Bare<M>, R>
+    where
+        M::Settings: Configure,
+    {
+        Builder::new(Settings::managed(config, settings))
+    }
+}
+
+impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
+    /// Configures a node with all settings of its cluster. [`Running::builder`] and [`Running::managed`] cover
+    /// the usual ones.
+    pub fn new(settings: Settings<M>) -> Self {
+        let setup = Setup::new(settings);
+        let (observer, metrics) = (Box::new(|_: M::Event<'_>| {}), Arc::clone(&setup.metrics));
+        Self::with_service(setup, Bare { pending: HashMap::new(), observer, metrics })
+    }
+
+    /// Sets a callback for events other than outcomes. The node waits for it, so it must return quickly.
+    pub fn observe(mut self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
+        self.service.observer = Box::new(observer);
+        self
+    }
+}
+
+impl<M: Driven> Handle<Bare<M>> {
+    /// Sends a request and waits for its outcome. Also waits while the inbox of the node is full.
+    ///
+    /// The future may be dropped at any time. The request has no effect if the machine has not seen it by
+    /// then. Otherwise the request continues, and its outcome is discarded.
+    ///
+    /// # Errors
+    /// The machine refused the request, or the node stopped.
+    pub async fn request(&self, request: M::Request) -> RequestResult<M> {
+        self.submit(request).await?.await
+    }
+
+    /// Sends a request without waiting for its outcome, so that many can be in flight. Waits while the inbox
+    /// is full. The machine handles the requests of a task in the order of these calls.
+    ///
+    /// # Errors
+    /// The node stopped. Returns the request.
+    pub async fn submit(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
+        let (reply, outcome) = reply();
+        match self.0.inbox.request((request, reply)).await {
+            Ok(()) => Ok(PendingOutcome(outcome)),
+            Err((request, _)) => Err(RequestError::NotTaken { request, reason: self.stopped().await }),
+        }
+    }
+
+    /// Sends a request without waiting at all.
+    ///
+    /// # Errors
+    /// The inbox is full, or the node stopped. Returns the request.
+    pub fn try_request(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
+        let (reply, outcome) = reply();
+        match self.0.inbox.try_request((request, reply)) {
+            Ok(()) => Ok(PendingOutcome(outcome)),
+            Err((request, _)) if !self.0.inbox.is_closed() => Err(RequestError::Full(request)),
+            Err((request, _)) => Err(RequestError::NotTaken {
+                request,
+                reason: self.stop_reason().unwrap_or(StopReason::Killed),
+            }),
+        }
+    }
+}
+
+/// The future of the outcome of a request in flight.
+///
+/// If it is dropped before the machine has seen the request, the request has no effect. Otherwise the request
+/// continues.
+#[must_use = "dropping it discards the outcome, and may cancel the request"]
+pub struct PendingOutcome<M: Driven>(oneshot::Receiver<RequestResult<M>>);
+
+impl<M: Driven> Future for PendingOutcome<M> {
+    type Output = RequestResult<M>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let panicked = || StopReason::Panicked("the machine has panicked in this request".into());
+        self.0
+            .poll_unpin(context)
+            .map(|result| result.unwrap_or_else(|_| Err(RequestError::Stopped(panicked()))))
+    }
+}
+
+impl<M: Driven> fmt::Debug for PendingOutcome<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PendingOutcome")
+    }
+}
+
+impl<M: Driven> fmt::Debug for Bare<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Bare({} pending)", self.pending.len())
+    }
+}
