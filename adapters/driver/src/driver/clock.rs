@@ -1,0 +1,71 @@
+//! Time and random seeds for nodes.
+
+use std::fmt;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::Instant;
+
+/// A smaller difference between two clocks of the system comes from reading them one after the other.
+const SHORTEST_SLEEP: Duration = Duration::from_millis(20);
+
+/// The clock of a node. Any thread can read it.
+#[derive(Clone)]
+pub struct Clock(Arc<dyn Fn() -> Instant + Send + Sync>);
+
+impl Clock {
+    /// A clock that calls this function.
+    pub fn new(now: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
+        Self(Arc::new(now))
+    }
+
+    /// Counts the time of a runtime from now on, and the time for which the machine is suspended. A lease
+    /// ends meanwhile, although `std::time::Instant` may stand still.
+    pub fn with_suspensions(elapsed: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
+        // In this order, a pause between two readings only makes the difference smaller.
+        let (awake, booted) = (std::time::Instant::now(), since_boot());
+        Self::new(move || {
+            let (elapsed, all) = (elapsed(), since_boot().saturating_sub(booted));
+            let slept = Some(all.saturating_sub(awake.elapsed())).filter(|slept| *slept >= SHORTEST_SLEEP);
+            Instant::default().after(elapsed + slept.unwrap_or_default())
+        })
+    }
+
+    /// The present time.
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        (self.0)()
+    }
+}
+
+/// Reads a clock that goes on while the machine is suspended.
+#[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
+fn since_boot() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    #[cfg(not(target_vendor = "apple"))]
+    let clock = ClockId::Boottime;
+    #[cfg(target_vendor = "apple")]
+    let clock = ClockId::Monotonic;
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+/// On Windows, `std::time::Instant` counts a suspension itself.
+#[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
+const fn since_boot() -> Duration {
+    Duration::ZERO
+}
+
+impl fmt::Debug for Clock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Clock({:?})", self.now())
+    }
+}
+
+/// Random seed, different for each node and each run.
+///
+/// The standard library takes the keys of its hashers from the random source of the operating system.
+#[must_use]
+pub fn random_seed() -> u64 {
+    RandomState::new().build_hasher().finish()
+}

@@ -1,0 +1,121 @@
+//! What all runtimes take from the operating system: threads for jobs, and sockets with their options.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{Sender, channel};
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, SockRef, Socket, Type};
+
+use super::Task;
+use crate::network::admission::BACKLOG;
+use crate::{Limits, Queue, StartError};
+
+/// The time for which a port may be in use after its node has stopped. A child process has a copy of each
+/// socket until it has loaded its program.
+const BIND_PATIENCE: Duration = Duration::from_millis(500);
+
+/// The threads that run the jobs of one node. Each ends after its last job once this is dropped.
+///
+/// The log and the application each keep one thread. Other jobs are rare, and get a new one.
+#[derive(Debug, Default)]
+pub struct Workers(BTreeMap<Queue, Sender<Task>>);
+
+impl Workers {
+    /// Passes a task to a thread.
+    ///
+    /// # Errors
+    /// No thread can be started at the moment.
+    pub fn run(&mut self, task: Task) -> Result<(), Task> {
+        let queue = task.queue;
+        let Some(thread) = self.0.remove(&queue).or_else(|| start(queue)) else { return Err(task) };
+        let sent = thread.send(task).map_err(|returned| returned.0);
+        if sent.is_ok() && matches!(queue, Queue::Log | Queue::Application) {
+            self.0.insert(queue, thread);
+        }
+        sent
+    }
+}
+
+fn start(queue: Queue) -> Option<Sender<Task>> {
+    let name = match queue {
+        Queue::Log => "quorate-log",
+        Queue::Application => "quorate-apply",
+        Queue::Snapshot => "quorate-snapshot",
+        Queue::LookUp => "quorate-look-up",
+    };
+    let (sender, tasks) = channel();
+    let thread = std::thread::Builder::new().name(name.into());
+    thread.spawn(move || tasks.into_iter().for_each(Task::run)).ok().map(|_| sender)
+}
+
+/// Begins to connect, without blocking. The socket becomes writable when that has succeeded or failed.
+///
+/// # Errors
+/// It has failed at once.
+pub fn connect(address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    set_options(SockRef::from(&socket), limits);
+    // The first write fails if the attempt has, whatever this call says about it.
+    if let Err(error) = socket.connect(&address.into())
+        && matches!(
+            error.kind(),
+            ErrorKind::ConnectionRefused
+                | ErrorKind::NetworkUnreachable
+                | ErrorKind::HostUnreachable
+                | ErrorKind::AddrNotAvailable
+        )
+    {
+        return Err(error);
+    }
+    Ok(socket.into())
+}
+
+/// Sets the options of a connection. It also works without them, so errors are ignored.
+pub fn set_options<'s>(socket: impl Into<SockRef<'s>>, limits: &Limits) {
+    let socket = socket.into();
+    let _ = socket.set_tcp_nodelay(true);
+    // Without this timeout, TCP retries with growing delays, and reconnects minutes after a partition has
+    // ended.
+    #[cfg(target_os = "linux")]
+    let _ = socket.set_tcp_user_timeout(Some(limits.tcp_user_timeout));
+    #[cfg(not(target_os = "linux"))]
+    let _ = limits;
+}
+
+/// Where a node listens for its peers.
+#[derive(Debug)]
+pub(crate) enum Listen {
+    Address(String),
+    Socket(TcpListener),
+}
+
+impl Listen {
+    /// Returns a listener that does not block.
+    pub(crate) fn open(self) -> Result<TcpListener, StartError> {
+        let (listener, address) = match self {
+            Self::Socket(listener) => (Ok(listener), "a socket".into()),
+            Self::Address(address) => (bind(&address), address),
+        };
+        let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+        let listener = listener.map_err(|source| StartError::Listen { address, source })?;
+        // A longer queue than the usual one. The listener also works without it.
+        let _ = SockRef::from(&listener).listen(BACKLOG);
+        Ok(listener)
+    }
+}
+
+/// Binds an address. Blocks for a moment if it is in use.
+pub(crate) fn bind(address: &str) -> io::Result<TcpListener> {
+    let began = Instant::now();
+    loop {
+        match TcpListener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < BIND_PATIENCE => {
+                std::thread::sleep(BIND_PATIENCE / 100);
+            }
+            bound => return bound,
+        }
+    }
+}
