@@ -1,0 +1,216 @@
+//! Starts a node on a runtime.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::TcpListener;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use quorate::cluster::{Members, Settings};
+use quorate::{Machine, NodeId};
+
+use super::clock::random_seed;
+use super::system::Listen;
+use crate::replica::{self, StateMachine};
+use crate::{
+    Clock, Control, DiskStorage, Driver, Handle, Io, Limits, Node, Security, Service, Setup, StartError,
+    StopReason, Storage, StorageError,
+};
+
+/// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
+pub trait Runtime: Sized + 'static {
+    /// The result of a call that waits: a future of `T`, or `T` itself if the call blocks.
+    type Output<T: Send + 'static>;
+    /// The handle that its users get for a node.
+    type Handle<S: Service>: From<Handle<S>> + Borrow<Handle<S>> + Send + Sync;
+    /// The handle that they get for a replica.
+    type ReplicaHandle<S: StateMachine>: From<replica::Handle<S>>
+        + Borrow<replica::Handle<S>>
+        + Clone
+        + Send
+        + Sync;
+
+    /// A clock that begins at zero.
+    fn clock() -> Clock;
+
+    /// Returns the output of a future.
+    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T>;
+
+    /// Calls a function that blocks.
+    fn unblock<T: Send + 'static>(
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send;
+
+    /// Runs the driver of a node until it ends.
+    ///
+    /// # Errors
+    /// The system lacks a thread or a descriptor for it.
+    fn spawn<S: Service>(launch: Launch<S>) -> std::io::Result<()>;
+}
+
+/// A node that is restored, and waits for its driver.
+#[derive(Debug)]
+pub struct Launch<S: Service> {
+    /// Does not block. `None` if the node receives no messages.
+    pub listener: Option<TcpListener>,
+    /// Has the options of its sockets.
+    pub limits: Limits,
+    node: Box<Node<S>>,
+    handle: Handle<S>,
+}
+
+impl<S: Service> Launch<S> {
+    /// The driver, to be polled until it ends.
+    pub fn driver<I: Io>(self, io: I) -> Driver<S, I> {
+        Driver::new(*self.node, &self.handle, io)
+    }
+}
+
+/// The settings of a node.
+#[must_use = "a builder does nothing until it is started"]
+pub struct Builder<S: Service, R> {
+    pub(crate) setup: Setup<S::Machine>,
+    pub(crate) service: S,
+    pub(crate) listen: Option<Listen>,
+    runtime: PhantomData<fn() -> R>,
+}
+
+impl<S: Service, R: Runtime> Builder<S, R> {
+    /// A node with this service.
+    pub fn with_service(setup: Setup<S::Machine>, service: S) -> Self {
+        let Settings { members, .. } = &setup.settings;
+        let listen = match members {
+            Members::Fixed { .. } => None,
+            Members::Managed(config) => Some(Listen::Address(config.node.address.clone())),
+        };
+        Self { setup, service, listen, runtime: PhantomData }
+    }
+
+    /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself. A managed
+    /// cluster knows the IDs better, and only tries the addresses.
+    pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
+        match &mut self.setup.settings.members {
+            Members::Fixed { peers, .. } => peers.extend(addresses),
+            Members::Managed(config) => {
+                config.seeds.extend(addresses.into_iter().map(|(_, address)| address))
+            }
+        }
+        self
+    }
+
+    /// Sets the function that returns the first version of the application that knows a request. The node
+    /// refuses the request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
+    pub fn version_of(mut self, version_of: fn(&<S::Machine as Machine>::Request) -> u8) -> Self {
+        self.setup.settings.version_of = version_of;
+        self
+    }
+
+    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node
+    /// listens on the address in its `Config`, and any other receives no messages.
+    pub fn listen(self, address: impl Into<String>) -> Self {
+        Self { listen: Some(Listen::Address(address.into())), ..self }
+    }
+
+    /// Listens for the peers on a bound socket, for example one on a free port.
+    pub fn listener(self, listener: TcpListener) -> Self {
+        Self { listen: Some(Listen::Socket(listener)), ..self }
+    }
+
+    /// Encrypts and authenticates the connections to and from peers. **Without this, anyone who can connect
+    /// can take part.**
+    pub fn security(mut self, security: Arc<dyn Security>) -> Self {
+        self.setup.security = Some(security);
+        self
+    }
+
+    /// Replaces the default limits.
+    pub const fn limits(mut self, limits: Limits) -> Self {
+        self.setup.limits = limits;
+        self
+    }
+
+    /// Restores the node from a storage, and runs it. Fails if the node cannot listen on its address, or
+    /// cannot be restored.
+    pub fn start(self, storage: impl Storage) -> R::Output<Result<Running<S, R>, StartError>> {
+        R::wait(self.launch(|| Ok(Box::new(storage))))
+    }
+
+    /// As [`start`](Self::start), with the storage in a data directory, which is created if it does not
+    /// exist. Also fails if that is in use, or belongs to another node.
+    pub fn start_in(
+        self,
+        directory: impl Into<PathBuf>,
+        options: quorate_disk::Options,
+    ) -> R::Output<Result<Running<S, R>, StartError>> {
+        let (directory, members) = (directory.into(), self.setup.settings.members.clone());
+        R::wait(self.launch(move || {
+            Ok(Box::new(match members {
+                Members::Fixed { cluster, id, .. } => DiskStorage::open(&directory, cluster, id, options)?,
+                Members::Managed(_) => DiskStorage::open_managed(&directory, options)?,
+            }))
+        }))
+    }
+
+    pub(crate) async fn launch(
+        self,
+        open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
+    ) -> Result<Running<S, R>, StartError> {
+        let (Self { setup, service, listen, .. }, clock) = (self, R::clock());
+        let restore = move || {
+            let (listener, limits) = (listen.map(Listen::open).transpose()?, setup.limits);
+            let mut storage = open().map_err(StartError::Storage)?;
+            let contents = storage.load().map_err(StartError::Storage)?;
+            let node = Box::new(Node::new(setup, service, (storage, contents), random_seed(), clock.now())?);
+            let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+            Ok(Launch { handle: Handle::new(&node, &limits, clock, address), listener, limits, node })
+        };
+        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
+        let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
+        let running = Running(launch.handle.clone().into());
+        R::spawn(launch).map(|()| running).map_err(StartError::Thread)
+    }
+}
+
+/// A node that runs. Dropping it stops the node as a crash would.
+#[must_use = "dropping a node stops it as a crash would"]
+pub struct Running<S: Service, R: Runtime>(R::Handle<S>);
+
+impl<S: Service, R: Runtime> Running<S, R> {
+    /// The handle of the node, which can be cloned.
+    pub const fn handle(&self) -> &R::Handle<S> {
+        &self.0
+    }
+
+    /// [Shuts the node down](Handle::shutdown).
+    pub fn shutdown(self) -> R::Output<StopReason> {
+        R::wait(async move { self.0.borrow().shutdown().await })
+    }
+
+    /// Stops the node as a crash would, and waits until its storage is closed. Records are lost if their sync
+    /// has not begun.
+    pub fn kill(self) -> R::Output<StopReason> {
+        let handle = self.0.borrow().clone();
+        drop(self);
+        R::wait(async move { handle.stopped().await })
+    }
+}
+
+impl<S: Service, R: Runtime> Drop for Running<S, R> {
+    fn drop(&mut self) {
+        self.0.borrow().control(Control::Kill);
+    }
+}
+
+impl<S: Service, R: Runtime> fmt::Debug for Running<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({})", self.0.borrow().id())
+    }
+}
+
+impl<S: Service, R> fmt::Debug for Builder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Builder({:?})", self.setup)
+    }
+}

@@ -1,0 +1,242 @@
+//! Requests to a running node, from any thread and any runtime.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+use futures_util::future::{Either, select};
+use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
+use quorate::{ClusterId, Instant, NodeId};
+
+use super::Input;
+use super::inbox::Inbox;
+use super::monitor::Monitor;
+use crate::{Caller, Clock, Control, Counters, Limits, Metrics, Node, Reply, Service, StopReason, View};
+
+/// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
+pub struct Handle<S: Service>(pub(crate) Arc<Shared<S>>);
+
+pub(crate) struct Shared<S: Service> {
+    pub(crate) inbox: Inbox<Input<S>, S::Request>,
+    pub(super) state: Monitor<State>,
+    pub(super) clock: Clock,
+    metrics: Arc<Metrics>,
+    address: Option<SocketAddr>,
+}
+
+pub(super) struct State {
+    pub(super) view: View,
+    /// Set when the node has closed its sockets and its files.
+    pub(super) stopped: Option<StopReason>,
+}
+
+impl<T: Send> Caller<T> for oneshot::Sender<T> {
+    fn is_waiting(&self) -> bool {
+        !self.is_canceled()
+    }
+
+    fn answer(self: Box<Self>, result: T) -> bool {
+        self.send(result).is_ok()
+    }
+}
+
+/// A reply, and the future of its result.
+pub(crate) fn reply<T: Send + 'static>() -> (Reply<T>, oneshot::Receiver<T>) {
+    let (sender, result) = oneshot::channel();
+    (Box::new(sender), result)
+}
+
+impl<S: Service> Handle<S> {
+    /// The first handle to a node that listens at `address`. It works once a [`Driver`](crate::Driver) runs
+    /// the node.
+    #[must_use]
+    pub fn new(node: &Node<S>, limits: &Limits, clock: Clock, address: Option<SocketAddr>) -> Self {
+        let (inbox, metrics) = (Inbox::new(limits.queued_requests), Arc::clone(node.metrics()));
+        let state = Monitor::new(State { view: node.view(), stopped: None });
+        Self(Arc::new(Shared { inbox, state, clock, metrics, address }))
+    }
+
+    /// Calls a function with the machine. The node does nothing else meanwhile, so the function must be
+    /// short.
+    ///
+    /// # Errors
+    /// The node has stopped, or has no ID.
+    pub async fn inspect<T: Send + 'static>(
+        &self,
+        inspect: impl FnOnce(&S::Machine) -> T + Send + 'static,
+    ) -> Result<T, StopReason> {
+        let (reply, result) = reply();
+        self.control(Control::Inspect(Box::new(|machine| _ = reply.answer(machine.map(inspect)))));
+        match result.await {
+            Ok(result) => result.ok_or(StopReason::NotMember),
+            Err(_) => Err(self.stopped().await),
+        }
+    }
+
+    /// Makes the machine replace its log by snapshots, so that old records and snapshots can be deleted. The
+    /// node does that by itself when its disk is almost full.
+    pub fn free_storage(&self) {
+        self.control(Control::FreeStorage);
+    }
+
+    /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the
+    /// change. The groups follow after that, and [`status`](Self::status) shows how far they are.
+    ///
+    /// # Errors
+    /// The change is not allowed, or no majority has confirmed it. Only after [`Rejection::Unconfirmed`] may
+    /// it still take effect.
+    pub async fn operate(&self, operation: Operation) -> Result<(), Reason> {
+        let (reply, result) = reply();
+        if !self.control(Control::Operate(operation, reply)) {
+            return Err(Reason::NotMember);
+        }
+        result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
+    }
+
+    /// Tells the cluster about the state of this node.
+    pub fn report(&self, fact: Fact) {
+        self.control(Control::Report(fact));
+    }
+
+    /// Begins to transfer the leaderships of this node to a voter, as far as that one is ready.
+    pub fn transfer_leaderships(&self, to: NodeId) {
+        self.control(Control::Transfer(to));
+    }
+
+    /// Transfers the leaderships of this node to others, and waits for that, for six election timeouts at
+    /// most. The node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
+    pub async fn hand_over(&self) {
+        let (reply, result) = reply();
+        self.control(Control::HandOver(reply));
+        // A node that stops or has no ID leads nothing.
+        let _ = result.await;
+    }
+
+    /// Shuts the node down, and waits until it has stopped.
+    ///
+    /// The node refuses further requests, [hands over](Self::hand_over), and answers the requests that it has
+    /// taken, for [`Limits::shutdown_timeout`] at most. Then it makes queued records durable, and closes its
+    /// connections and files. Returns another reason than [`StopReason::Shutdown`] if the node had already
+    /// stopped, or if its disk or its application hangs.
+    pub async fn shutdown(&self) -> StopReason {
+        self.control(Control::Shutdown);
+        self.stopped().await
+    }
+
+    /// Waits until the node has stopped and closed its files. Returns the reason.
+    pub async fn stopped(&self) -> StopReason {
+        self.0.state.until(|state| state.stopped.clone()).await
+    }
+
+    /// Waits until the node has an ID, and returns it with that of the cluster. A node with fixed members
+    /// always has one. Until then, [`Status::problems`] says what the node waits for.
+    ///
+    /// # Errors
+    /// The node has stopped, for example because its cluster does not take it.
+    pub async fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
+        self.0.state.until(|state| state.stopped.clone().map(Err).or(state.view.status.member.map(Ok))).await
+    }
+
+    /// The cluster as this node sees it: its members, its version and its problems.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.0.state.read(|state| state.view.status.clone())
+    }
+
+    /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.0.state.read(|state| state.view.status.member.map(|(_, id)| id).unwrap_or_default())
+    }
+
+    /// Address on which the node listens for its peers.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address
+    }
+
+    /// The latest measurement of the disk.
+    #[must_use]
+    pub fn disk(&self) -> Option<DiskSpace> {
+        self.0.state.read(|state| state.view.disk)
+    }
+
+    /// Counters of the node.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.0.metrics.read()
+    }
+
+    /// The live counters and timers of the node.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
+    /// Returns true while this node has a connection to a peer.
+    #[must_use]
+    pub fn is_connected(&self, peer: NodeId) -> bool {
+        self.0.state.read(|state| state.view.connected.contains(&peer))
+    }
+
+    /// Begins or stops to drop all messages to and from a peer, like a network partition. Connections stay
+    /// open. For tests and drills.
+    pub fn set_cut(&self, peer: NodeId, is_cut: bool) {
+        self.control(Control::Cut(peer, is_cut));
+    }
+
+    /// The time on the clock of the node.
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        self.0.clock.now()
+    }
+
+    /// Makes the node take a step soon.
+    pub fn wake(&self) {
+        self.0.inbox.wake();
+    }
+
+    /// Returns false if the node has stopped.
+    pub(crate) fn control(&self, control: Control<S::Machine>) -> bool {
+        self.0.inbox.send(Input::Control(control)).is_ok()
+    }
+
+    /// The reason, if the node has stopped.
+    pub(crate) fn stop_reason(&self) -> Option<StopReason> {
+        self.0.state.read(|state| state.stopped.clone())
+    }
+
+    /// Runs a future on the task of the node. It is dropped when the node stops.
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        drop(self.0.inbox.send(Input::Future(Box::pin(future))));
+    }
+
+    /// Waits for a time on the clock of the node, or until that has stopped.
+    pub(crate) async fn sleep_until(&self, at: Instant) {
+        let (timer, fired) = oneshot::channel();
+        drop(self.0.inbox.send(Input::Timer(at, timer)));
+        let _ = fired.await;
+    }
+
+    /// Returns `None` if that comes before the output of the future.
+    pub(crate) async fn until<T>(&self, at: Instant, future: impl Future<Output = T>) -> Option<T> {
+        match select(pin!(future), pin!(self.sleep_until(at))).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
+}
+
+impl<S: Service> Clone for Handle<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<S: Service> fmt::Debug for Handle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Handle({})", self.id())
+    }
+}
