@@ -1,0 +1,511 @@
+//! The part of a node that keeps a [`StateMachine`]: it submits requests, turns the events of the log into
+//! jobs, and notices an application that hangs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate::cluster::{self, Cluster, DiskState, Fact, Problem};
+use quorate::groups::Stall;
+use quorate::replicated::{self, Failure, Ticket};
+use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, raft};
+use tracing::{info, warn};
+
+use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Reader, Task, Value};
+use super::backlog::{Backlog, Waiter};
+use super::log::{Delivery, Encoded, Feed, Log};
+use super::state_directory::state_directory;
+use super::{Error, ErrorKind, StateMachine, Status};
+use crate::{Conditions, Event, Order, Reply, Service, StopReason, StoredBody};
+
+/// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
+pub(super) const MAX_WAITERS: usize = 1 << 16;
+const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
+/// node as often.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// The log takes as many commands of a node as its application applies in this part of the timeout.
+const PERIODS_PER_TIMEOUT: u32 = 5;
+
+/// The [`Service`] of a replica.
+pub struct StateService<S: StateMachine> {
+    /// The data directory.
+    directory: PathBuf,
+    timeout: Duration,
+    observer: Box<dyn Observer<S>>,
+    now: Instant,
+    watch_at: Instant,
+    /// Requests that the machine has not taken. They surely have no effect if they end here.
+    queued: VecDeque<Submission<S>>,
+    queued_bytes: usize,
+    /// The machine may take them now.
+    is_queue_due: bool,
+    /// Those that it has taken, and the number of commands among them. It bounds them.
+    pending: BTreeMap<Ticket, Submission<S>>,
+    pending_commands: usize,
+    backlog: Backlog<S>,
+    orders: VecDeque<Order<Job<S>>>,
+    /// What the machine has to learn.
+    facts: Vec<Fact>,
+    /// The identity whose state is open.
+    member: Option<(ClusterId, NodeId)>,
+    /// The body of the snapshot that the machine loads.
+    body: Option<StoredBody>,
+    /// The last entry for the application, and the latest version of any command up to it.
+    delivered: (Index, u8),
+    deadline: Option<Timestamp>,
+    /// The time since which the log is full, and waits for a snapshot.
+    full_since: Option<Instant>,
+    is_stalled: bool,
+    /// The node waits for a copy of the state.
+    is_lost: bool,
+    has_ended: bool,
+    report: Report,
+    is_report_due: bool,
+    leader: Option<NodeId>,
+}
+
+/// A request to a replica.
+pub struct Request<S: StateMachine>(pub(super) RequestKind<S>);
+
+pub(super) enum RequestKind<S: StateMachine> {
+    Command(Encoded, Reply<Result<S::Reply, Error>>),
+    /// Follows all commands that any node has answered.
+    Read(Reader<S>, Reply<Result<Value, Error>>),
+    /// Reads the state as this node has it.
+    LocalRead(Reader<S>, Reply<Result<Value, Error>>),
+    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups need it"))]
+    Freeze(Reply<Result<Frozen, Error>>),
+}
+
+/// A request that needs a majority.
+enum Submission<S: StateMachine> {
+    Command(Encoded, Waiter<S::Reply>),
+    Read(Reader<S>, Waiter<Value>),
+}
+
+/// Passes on what the handles show without a request. No method blocks.
+pub(super) trait Observer<S: StateMachine>: Send {
+    /// The state has the entries up to `index` now, among them these commands.
+    fn on_applied(&mut self, commands: &[Applied<S>], index: Index);
+    /// The state was replaced.
+    fn on_skipped(&mut self);
+    fn on_report(&mut self, report: &Report);
+    /// The log has taken this long for a command.
+    fn on_committed(&mut self, took: Duration);
+    /// The state of the log, and the last entry that it has passed on.
+    fn on_progress(&mut self, raft: Option<raft::Status>, delivered: Index);
+}
+
+/// How the node is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Report {
+    pub(super) status: Status,
+    /// What is wrong with this node or its cluster, if anything is known.
+    pub(super) problem: Option<String>,
+    connection_errors: Vec<(String, String)>,
+}
+
+impl<S: StateMachine> StateService<S> {
+    pub(super) fn new(directory: PathBuf, timeout: Duration, observer: Box<dyn Observer<S>>) -> Self {
+        Self {
+            directory,
+            timeout,
+            observer,
+            now: Instant::default(),
+            watch_at: Instant::default(),
+            queued: VecDeque::new(),
+            queued_bytes: 0,
+            is_queue_due: false,
+            pending: BTreeMap::new(),
+            pending_commands: 0,
+            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT),
+            orders: VecDeque::new(),
+            facts: Vec::new(),
+            member: None,
+            body: None,
+            delivered: (Index::default(), 1),
+            deadline: None,
+            full_since: None,
+            is_stalled: false,
+            is_lost: false,
+            has_ended: false,
+            report: Report::default(),
+            is_report_due: true,
+            leader: None,
+        }
+    }
+
+    fn open_state(&mut self, machine: &Cluster<Log>) {
+        // The status of a machine that has stopped may still name its identity.
+        if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
+        {
+            self.member = Some(member);
+            self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
+        }
+    }
+
+    /// Submits the queued requests in their order, as far as the machine and the application keep up.
+    fn submit(&mut self, machine: &mut Cluster<Log>) {
+        // A request that waits here for a leader surely has no effect if none comes.
+        let is_open =
+            self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room();
+        while let Some(submission) = self.queued.pop_front() {
+            let is_paced = self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
+            let submitted = match &submission {
+                _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
+                _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
+                _ if !is_open => Err(None),
+                // Rule replica.overload: The log gets no more commands than the application applies in time.
+                Submission::Command(..) if is_paced => Err(None),
+                Submission::Command(command, _) => {
+                    request(machine, self.now, replicated::Request::Command(command.clone()))
+                }
+                Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
+            };
+            let submitted = match submitted {
+                Ok(ticket) => Ok(ticket),
+                Err(Some(error)) => Err(error),
+                Err(None) => return self.queued.push_front(submission),
+            };
+            self.queued_bytes -= submission.size_bytes();
+            match submitted {
+                Ok(ticket) => {
+                    self.pending_commands += usize::from(matches!(submission, Submission::Command(..)));
+                    self.pending.insert(ticket, submission);
+                }
+                Err(error) => submission.fail(error),
+            }
+        }
+    }
+
+    fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
+        let Some(submission) = self.pending.remove(&ticket) else { return };
+        self.pending_commands -= usize::from(matches!(submission, Submission::Command(..)));
+        self.is_queue_due = true;
+        match (submission, outcome) {
+            (Submission::Command(_, waiter), replicated::Outcome::Applied { entry, .. }) => {
+                self.observer.on_committed(self.now.since(waiter.arrived_at));
+                self.backlog.add_command(entry.index, waiter);
+            }
+            (Submission::Read(read, waiter), replicated::Outcome::Queried(())) => {
+                self.backlog.add_read(read, waiter)
+            }
+            (submission @ Submission::Read(..), _)
+            | (submission, replicated::Outcome::Failed(Failure::TooLarge)) => {
+                submission.fail(self.unavailable());
+            }
+            (submission, _) => submission.fail(self.unavailable().in_doubt()),
+        }
+    }
+
+    fn copy_state(&mut self, needs_state: bool, purpose: Purpose) {
+        let (last, version) = self.delivered;
+        self.backlog
+            .add_task(self.now, Task::Copy { last, version: needs_state.then_some(version), purpose });
+    }
+
+    /// The time for which the application has kept the node waiting.
+    fn lag(&self) -> Duration {
+        let since = self.backlog.due_since().into_iter().chain(self.full_since).min();
+        since.map_or(Duration::ZERO, |since| self.now.since(since))
+    }
+
+    /// Ends the requests that are late, and leaves the leadership to nodes whose applications keep up.
+    fn watch(&mut self, machine: &mut Cluster<Log>) {
+        (self.watch_at, self.is_report_due) = (self.now.after(WATCH_INTERVAL), true);
+        let is_stalled = self.lag() >= self.timeout;
+        match (std::mem::replace(&mut self.is_stalled, is_stalled), is_stalled) {
+            (false, true) => warn!(code = "Q101", "{}", Stall::Application),
+            (true, false) => info!("the application keeps up again"),
+            (false, false) | (true, true) => {}
+        }
+        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
+        // application that is slow on all nodes causes no election.
+        let refuses = !self.report.status.is_leader && self.lag() >= self.timeout / 2;
+        // Rule replica.stall.leader: A leader whose application hangs hands over.
+        if is_stalled || refuses {
+            // It is refused while an earlier one goes on.
+            let _ = machine.request(self.now, cluster::Request::HandOver);
+        }
+        let limit = self.timeout.saturating_mul(2);
+        if let Some(micros) =
+            self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
+        {
+            let report = &self.report;
+            self.backlog.fail_waiters(Instant::from_micros(micros), &|| report.unavailable(limit));
+        }
+    }
+
+    fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
+        let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
+        let problems =
+            Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(cluster.problems.clone()));
+        let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
+        let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
+        let problem = problem.or_else(|| problems.first().map(ToString::to_string));
+        let connection_errors = conditions.connection_errors();
+        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
+        let status = Status::new(cluster, self.leader, problems, shown_errors);
+        let report = Report { status, problem, connection_errors };
+        if report != self.report {
+            self.observer.on_report(&report);
+            (self.report, self.is_queue_due) = (report, true);
+        }
+    }
+
+    fn unavailable(&self) -> Error {
+        let is_overloaded =
+            self.report.problem.is_none() && self.lag() > self.timeout / (4 * PERIODS_PER_TIMEOUT);
+        if is_overloaded { Error::overloaded() } else { self.report.unavailable(self.timeout) }
+    }
+
+    fn fail_queued(&mut self, error: &Error) {
+        self.queued.drain(..).for_each(|submission| submission.fail(error.clone()));
+        self.queued_bytes = 0;
+    }
+
+    fn start_job(&mut self, time: Timestamp) {
+        self.orders.extend(self.backlog.poll(self.now, time).map(Order::Run));
+    }
+}
+
+/// The error is `None` if the machine may take the request later.
+fn request(
+    machine: &mut Cluster<Log>,
+    now: Instant,
+    request: replicated::Request<Feed>,
+) -> Result<Ticket, Option<Error>> {
+    match machine.request(now, cluster::Request::Machine(request)) {
+        Ok(cluster::Ticket::Machine(ticket)) => Ok(ticket),
+        Ok(_) => unreachable!("the request was for the machine"),
+        Err(cluster::Refusal::Machine(refusal)) => Err((refusal.reason != replicated::Reason::Busy)
+            .then(|| Error::new(ErrorKind::Refused, refusal.reason))),
+        Err(cluster::Refusal::Cluster(refusal)) => {
+            Err((refusal.reason != cluster::Reason::NotMember).then(|| refusal.reason.into()))
+        }
+    }
+}
+
+impl<S: StateMachine> Service for StateService<S> {
+    type Machine = Log;
+    type Request = Request<S>;
+    type Job = Job<S>;
+
+    const HAS_STATE: bool = true;
+
+    fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<Log>) {
+        self.now = now;
+        self.open_state(machine);
+        let waiters = self.queued.len() + self.pending.len() + self.backlog.waiters();
+        if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
+            return request.fail(Error::overloaded());
+        }
+        let submission = match (request.0, machine.machine()) {
+            (RequestKind::Command(command, reply), _) => {
+                Submission::Command(command, Waiter { arrived_at: now, reply })
+            }
+            (RequestKind::Read(read, reply), _) => Submission::Read(read, Waiter { arrived_at: now, reply }),
+            (RequestKind::LocalRead(read, reply), _) => {
+                return self.backlog.add_read(read, Waiter { arrived_at: now, reply });
+            }
+            // Between two steps, the backlog has all entries that the machine has applied.
+            (RequestKind::Freeze(reply), Some(log)) if self.backlog.has_room() => {
+                let (mut head, last) =
+                    (Vec::new(), Position { term: log.status().term, index: log.applied() });
+                log.snapshot().write(&mut head).expect("a vector has space");
+                return self.copy_state(true, Purpose::Backup(last, head, reply));
+            }
+            (request @ RequestKind::Freeze(_), None) => {
+                return Self::refuse(Request(request), &StopReason::NotMember);
+            }
+            (request @ RequestKind::Freeze(_), Some(_)) => return Request(request).fail(Error::overloaded()),
+        };
+        self.queued_bytes += submission.size_bytes();
+        self.queued.push_back(submission);
+    }
+
+    fn refuse(request: Request<S>, reason: &StopReason) {
+        request.fail(reason.clone().into());
+    }
+
+    fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Log>) {
+        (self.now, self.is_queue_due) = (now, false);
+        self.open_state(machine);
+        self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
+        machine.machine().into_iter().for_each(|log| log.application().deadline.set(self.deadline));
+        if now >= self.watch_at {
+            self.watch(machine);
+        }
+        self.submit(machine);
+    }
+
+    fn on_event(&mut self, event: Event<'_, Log>) {
+        self.is_report_due |= matches!(event, cluster::Event::Status(_));
+        let cluster::Event::Machine(event) = event else { return };
+        match event {
+            replicated::Event::Notification(Delivery::Entry(entry, command)) => {
+                let version = command.as_ref().map_or(0, |command| command.version);
+                self.delivered = (entry.index, self.delivered.1.max(version));
+                self.backlog.add_entry(self.now, entry, command);
+            }
+            replicated::Event::Notification(Delivery::Snapshot { last, version }) => {
+                self.delivered = (last, version);
+                self.body
+                    .take()
+                    .into_iter()
+                    .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last, body)));
+            }
+            replicated::Event::WriteSnapshot { snapshot, .. } => {
+                self.copy_state(snapshot.needs_state(), Purpose::Snapshot)
+            }
+            replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
+            replicated::Event::SnapshotLoaded { .. }
+            | replicated::Event::SnapshotRefused(_)
+            | replicated::Event::Status(_)
+            | replicated::Event::LoadSnapshot { .. }
+            | replicated::Event::ReadSnapshot { .. } => {}
+        }
+    }
+
+    fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
+        let raft = machine.machine().map(Log::status);
+        let leader = raft.and_then(|raft| raft.leader);
+        self.observer.on_progress(raft, self.delivered.0);
+        if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
+            self.update_report(machine.status(), conditions);
+        }
+        let is_full =
+            conditions.is_writing_snapshot() && machine.machine().is_some_and(Log::is_log_nearly_full);
+        (self.body, self.full_since) = (None, self.full_since.or(Some(self.now)).filter(|_| is_full));
+        self.start_job(machine.machine().map(Log::time).unwrap_or_default());
+    }
+
+    fn poll(&mut self) -> Option<Order<Job<S>>> {
+        if self.has_ended {
+            self.start_job(Timestamp::default());
+        }
+        self.orders.pop_front()
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        let wait = if self.is_queue_due { Duration::ZERO } else { self.timeout };
+        let queued = self.queued.front().map(|first| first.arrived_at().after(wait));
+        let watch = (self.backlog.due_since().is_some() || self.is_stalled).then_some(self.watch_at);
+        [queued, watch, self.backlog.deadline()].into_iter().flatten().min()
+    }
+
+    fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
+        let Self { backlog, observer, deadline, .. } = self;
+        let outcome = backlog.on_done(now, done, |commands, applier| {
+            observer.on_applied(commands, applier.applied());
+            *deadline = applier.deadline;
+        });
+        match outcome.map_err(StopReason::Application)? {
+            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
+            Outcome::Replaced => {
+                self.is_lost = false;
+                self.observer.on_skipped();
+            }
+            Outcome::Lost => {
+                self.is_lost = true;
+                self.facts.push(Fact::LostState);
+            }
+            Outcome::Unreadable(error) if error.is_damaged() => {
+                warn!(code = "Q401", "this node has lost data: {error}");
+                self.facts.push(Fact::Damage);
+            }
+            Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
+            Outcome::Copied(Purpose::Snapshot, body) => self.orders.push_back(Order::Body(body)),
+            Outcome::Copied(Purpose::Backup(last, head, reply), body) => {
+                let failed = |error| Error::setup(format!("the state cannot be copied, because {error}"));
+                reply.answer(body.map(|body| (last, head, body)).map_err(failed));
+            }
+        }
+        Ok(())
+    }
+
+    fn has_room(&self) -> bool {
+        self.backlog.has_room()
+    }
+
+    fn on_body(&mut self, body: StoredBody) {
+        self.body = Some(body);
+    }
+
+    fn on_shutdown(&mut self) {
+        self.fail_queued(&StopReason::Shutdown.into());
+    }
+
+    fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
+        let error = Error::from(reason.clone());
+        for submission in std::mem::take(&mut self.pending).into_values() {
+            let is_command = matches!(submission, Submission::Command(..));
+            submission.fail(if is_command { error.clone().in_doubt() } else { error.clone() });
+        }
+        self.backlog.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
+        self.backlog.close(self.now);
+        self.orders.retain(|order| matches!(order, Order::Run(_)));
+        (self.member, self.body, self.deadline, self.leader) = (None, None, None, None);
+        (self.delivered, self.pending_commands, self.facts) = ((Index::default(), 1), 0, Vec::new());
+        (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);
+        if is_final {
+            self.fail_queued(&error);
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        let is_closing = self.has_ended && self.backlog.due_since().is_some();
+        self.pending.is_empty() && self.backlog.waiters() == 0 && !is_closing
+    }
+}
+
+impl Report {
+    /// The error for a request that has timed out, with its likely causes.
+    pub(super) fn unavailable(&self, after: Duration) -> Error {
+        let problem =
+            self.problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
+        let connections = self.connection_errors.iter().map(|(peer, error)| format!("; {peer}: {error}"));
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("timed out after {after:?}; {problem}{}", String::from_iter(connections)),
+        )
+    }
+}
+
+impl<S: StateMachine> Request<S> {
+    pub(super) fn fail(self, error: Error) {
+        match self.0 {
+            RequestKind::Command(_, reply) => reply.answer(Err(error)),
+            RequestKind::Read(_, reply) | RequestKind::LocalRead(_, reply) => reply.answer(Err(error)),
+            RequestKind::Freeze(reply) => reply.answer(Err(error)),
+        };
+    }
+}
+
+impl<S: StateMachine> Submission<S> {
+    const fn arrived_at(&self) -> Instant {
+        match self {
+            Self::Command(_, waiter) => waiter.arrived_at,
+            Self::Read(_, waiter) => waiter.arrived_at,
+        }
+    }
+
+    fn is_wanted(&self) -> bool {
+        match self {
+            Self::Command(_, waiter) => waiter.reply.is_waiting(),
+            Self::Read(_, waiter) => waiter.reply.is_waiting(),
+        }
+    }
+
+    fn size_bytes(&self) -> usize {
+        if let Self::Command(command, _) = self { command.bytes.len() } else { 0 }
+    }
+
+    fn fail(self, error: Error) {
+        match self {
+            Self::Command(_, waiter) => waiter.fail(error),
+            Self::Read(_, waiter) => waiter.fail(error),
+        }
+    }
+}
