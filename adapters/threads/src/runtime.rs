@@ -1,0 +1,185 @@
+//! A thread for each node, which waits for all its sockets at once.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use mio::net::{TcpListener, TcpStream};
+use mio::{Events, Interest, Token};
+use quorate_driver::replica::StateMachine;
+use quorate_driver::system::{self, Workers};
+use quorate_driver::{Clock, Driver, Io, Launch, Limits, Runtime, Service, Task};
+
+use crate::{NodeHandle, ReplicaHandle};
+
+const WAKER: Token = Token(0);
+const LISTENER: Token = Token(1);
+
+/// Runs a node on a thread of its own. Calls block.
+#[derive(Debug)]
+pub enum Threads {}
+
+impl Runtime for Threads {
+    type Output<T: Send + 'static> = T;
+    type Handle<S: Service> = NodeHandle<S>;
+    type ReplicaHandle<S: StateMachine> = ReplicaHandle<S>;
+
+    fn clock() -> Clock {
+        let began = Instant::now();
+        Clock::with_suspensions(move || began.elapsed())
+    }
+
+    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
+        pollster::block_on(future)
+    }
+
+    async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+        call()
+    }
+
+    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+        let (poller, mut listener) = (mio::Poll::new()?, launch.listener.take().map(TcpListener::from_std));
+        let waker = Waker::from(Arc::new(Alarm(mio::Waker::new(poller.registry(), WAKER)?)));
+        if let Some(listener) = &mut listener {
+            poller.registry().register(listener, LISTENER, Interest::READABLE)?;
+        }
+        let (workers, limits, ready) = (Workers::default(), launch.limits, HashMap::new());
+        let io = MioIo { poller, listener, ready, last_token: LISTENER, timer: None, workers, limits };
+        let mut driver = Box::new(launch.driver(io));
+        std::thread::Builder::new()
+            .name("quorate-node".into())
+            .spawn(move || run(&mut driver, &waker))
+            .map(drop)
+    }
+}
+
+fn run<S: Service>(driver: &mut Driver<S, MioIo>, waker: &Waker) {
+    let mut events = Events::with_capacity(1024);
+    while driver.poll(&mut Context::from_waker(waker)).is_pending() {
+        let MioIo { poller, ready, timer, .. } = driver.io_mut();
+        // A signal ends the wait without events.
+        let _ = poller.poll(&mut events, timer.map(|at| at.saturating_duration_since(Instant::now())));
+        for event in &events {
+            let news = ready.entry(event.token()).or_default();
+            news.can_read |= event.is_readable() || event.is_read_closed() || event.is_error();
+            news.can_write |= event.is_writable() || event.is_write_closed() || event.is_error();
+        }
+    }
+}
+
+struct Alarm(mio::Waker);
+
+impl Wake for Alarm {
+    fn wake(self: Arc<Self>) {
+        // Fails only if the poller is gone.
+        let _ = self.0.wake();
+    }
+}
+
+/// No context is ever stored: each event makes the driver take a turn.
+struct MioIo {
+    poller: mio::Poll,
+    listener: Option<TcpListener>,
+    /// The events of the last wait, until their sockets take them.
+    ready: HashMap<Token, Readiness>,
+    last_token: Token,
+    timer: Option<Instant>,
+    workers: Workers,
+    limits: Limits,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Readiness {
+    can_read: bool,
+    can_write: bool,
+}
+
+struct Socket {
+    stream: TcpStream,
+    token: Token,
+    readiness: Readiness,
+}
+
+impl MioIo {
+    fn register(&mut self, mut stream: TcpStream) -> io::Result<Socket> {
+        self.last_token.0 = self.last_token.0.checked_add(1).unwrap_or(LISTENER.0 + 1);
+        self.poller.registry().register(
+            &mut stream,
+            self.last_token,
+            Interest::READABLE | Interest::WRITABLE,
+        )?;
+        Ok(Socket { stream, token: self.last_token, readiness: Readiness::default() })
+    }
+
+    fn update(&mut self, socket: &mut Socket) {
+        let news = self.ready.remove(&socket.token).unwrap_or_default();
+        socket.readiness.can_read |= news.can_read;
+        socket.readiness.can_write |= news.can_write;
+    }
+}
+
+/// Makes a call unless it is known to block.
+fn attempt<T>(is_ready: &mut bool, mut call: impl FnMut() -> io::Result<T>) -> Poll<io::Result<T>> {
+    while *is_ready {
+        match call() {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => *is_ready = false,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => return Poll::Ready(result),
+        }
+    }
+    Poll::Pending
+}
+
+impl Io for MioIo {
+    type Socket = Socket;
+
+    fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
+        let (Some(listener), Some(news)) = (&self.listener, self.ready.get_mut(&LISTENER)) else {
+            return Poll::Pending;
+        };
+        attempt(&mut news.can_read, || listener.accept()).map(|accepted| {
+            let (stream, from) = accepted?;
+            system::set_options(&stream, &self.limits);
+            Ok((self.register(stream)?, from))
+        })
+    }
+
+    fn connect(&mut self, address: SocketAddr) -> io::Result<Socket> {
+        self.register(TcpStream::from_std(system::connect(address, &self.limits)?))
+    }
+
+    fn poll_read(
+        &mut self,
+        socket: &mut Socket,
+        _: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        self.update(socket);
+        attempt(&mut socket.readiness.can_read, || socket.stream.read(into))
+    }
+
+    fn poll_write(
+        &mut self,
+        socket: &mut Socket,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.update(socket);
+        attempt(&mut socket.readiness.can_write, || socket.stream.write(bytes))
+    }
+
+    fn set_timer(&mut self, delay: Duration) {
+        self.timer = Instant::now().checked_add(delay);
+    }
+
+    fn poll_timer(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        self.timer.take_if(|at| *at <= Instant::now()).map_or(Poll::Pending, |_| Poll::Ready(()))
+    }
+
+    fn run(&mut self, task: Task) -> Result<(), Task> {
+        self.workers.run(task)
+    }
+}

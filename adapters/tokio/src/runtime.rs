@@ -1,0 +1,133 @@
+//! The sockets and the timer of tokio. One task polls all those of a node.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_driver::replica::{self, StateMachine};
+use quorate_driver::system::{self, Workers};
+use quorate_driver::{Clock, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{coop, spawn_blocking, yield_now};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Real time for which a paused clock waits for the threads of a node. A sync on a busy disk takes seconds.
+const MAX_HOLD: Duration = Duration::from_secs(5);
+/// A later timer is set again when this one has fired.
+const MAX_DELAY: Duration = Duration::from_secs(3600);
+
+/// Runs a node on the current runtime, which needs its time and its network enabled. The node follows a clock
+/// that a test has paused.
+#[derive(Debug)]
+pub enum Tokio {}
+
+impl Runtime for Tokio {
+    type Output<T: Send + 'static> = BoxFuture<'static, T>;
+    type Handle<S: Service> = Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+
+    fn clock() -> Clock {
+        let began = Instant::now();
+        Clock::with_suspensions(move || began.elapsed())
+    }
+
+    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+        Box::pin(future)
+    }
+
+    async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+        match spawn_blocking(call).await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime shuts down, and drops this future too.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+
+    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+        let listener = launch.listener.take().map(TcpListener::from_std).transpose()?;
+        let timer = Box::pin(sleep(Duration::ZERO));
+        let io = TokioIo { listener, timer, workers: Workers::default(), limits: launch.limits };
+        // The driver limits its turns itself. Tokio's budget could let its reads starve its writes.
+        tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
+        Ok(())
+    }
+}
+
+async fn run<S: Service>(mut driver: Box<Driver<S, TokioIo>>) {
+    let mut held_since = None;
+    poll_fn(|context| {
+        let began = Instant::now();
+        let polled = driver.poll(context);
+        // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has work
+        // for them.
+        if !driver.is_busy() || !began.elapsed().is_zero() {
+            held_since = None;
+        } else if held_since.get_or_insert_with(std::time::Instant::now).elapsed() < MAX_HOLD {
+            std::thread::yield_now();
+            let _ = pin!(yield_now()).poll(context);
+        }
+        polled
+    })
+    .await;
+}
+
+struct TokioIo {
+    listener: Option<TcpListener>,
+    timer: Pin<Box<Sleep>>,
+    workers: Workers,
+    limits: Limits,
+}
+
+impl Io for TokioIo {
+    type Socket = TcpStream;
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
+        let Some(listener) = &self.listener else { return Poll::Pending };
+        listener.poll_accept(context).map_ok(|(socket, from)| {
+            system::set_options(&socket, &self.limits);
+            (socket, from)
+        })
+    }
+
+    fn connect(&mut self, address: SocketAddr) -> io::Result<TcpStream> {
+        TcpStream::from_std(system::connect(address, &self.limits)?)
+    }
+
+    fn poll_read(
+        &mut self,
+        socket: &mut TcpStream,
+        context: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut into = ReadBuf::new(into);
+        ready!(Pin::new(socket).poll_read(context, &mut into))?;
+        Poll::Ready(Ok(into.filled().len()))
+    }
+
+    fn poll_write(
+        &mut self,
+        socket: &mut TcpStream,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(socket).poll_write(context, bytes)
+    }
+
+    fn set_timer(&mut self, delay: Duration) {
+        self.timer.as_mut().reset(Instant::now() + delay.min(MAX_DELAY));
+    }
+
+    fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.timer.as_mut().poll(context)
+    }
+
+    fn run(&mut self, task: Task) -> Result<(), Task> {
+        self.workers.run(task)
+    }
+}
