@@ -1,13 +1,317 @@
-//! Connections between nodes, without their sockets: handshake, frames, buffers and TLS.
+//! The connections of a node, without their sockets.
+//!
+//! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
+//! it has dialled. The peer sends nothing on them but its part of the handshake. So each direction has its
+//! own connections, and either end may drop its own at any time. `docs/wire.md` describes the bytes.
 
+mod accept;
 pub(crate) mod admission;
-pub(crate) mod backoff;
-pub(crate) mod connections;
-pub(crate) mod destination;
-pub mod frames;
-pub mod handshake;
+mod backoff;
+mod dial;
+pub(crate) mod error;
+pub(crate) mod frames;
+pub(crate) mod handshake;
 pub(crate) mod lane;
-pub(crate) mod link;
-pub(crate) mod local_node;
-#[cfg(all(unix, feature = "tls"))]
+pub(crate) mod stream;
+#[cfg(feature = "tls")]
 pub mod tls;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate::codec::{self, BufferFull, Malformed};
+use quorate::{Instant, NodeId, Rng};
+use tracing::error;
+
+use crate::{Limits, Metrics};
+use accept::ReportedErrors;
+use admission::Handshakes;
+use dial::{Peer, Reached};
+use error::ConnectionError;
+use handshake::{Caller, LocalNode};
+use lane::Lane;
+use stream::{Security, Stream};
+
+/// Names a connection. A node uses no number twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(u64);
+
+/// Work for the driver.
+pub(crate) enum NetworkAction {
+    Connect(ConnectionId, SocketAddr),
+    Close(ConnectionId),
+    LookUp(NodeId, String),
+}
+
+/// Takes the message in a frame, with the address ID of its sender.
+pub(crate) type Deliver<'d> = dyn FnMut(NodeId, &[u8]) -> Result<(), Malformed> + 'd;
+
+pub(crate) struct Network {
+    pub(crate) local: LocalNode,
+    limits: Limits,
+    metrics: Arc<Metrics>,
+    security: Option<Arc<dyn Security>>,
+    now: Instant,
+    rng: Rng,
+    /// By address ID. The machine bounds them.
+    peers: BTreeMap<NodeId, Peer>,
+    /// Bounded by the peers, the handshakes and `MAX_CALLERS`.
+    connections: BTreeMap<ConnectionId, Connection>,
+    last_id: u64,
+    handshakes: Handshakes,
+    /// The address IDs whose names are being looked up.
+    look_ups: BTreeSet<NodeId>,
+    /// The address IDs whose messages are dropped.
+    cuts: BTreeSet<NodeId>,
+    reported: ReportedErrors,
+    actions: VecDeque<NetworkAction>,
+    /// A peer has become connected or disconnected.
+    pub(crate) has_changed: bool,
+}
+
+struct Connection {
+    address: SocketAddr,
+    stream: Stream,
+    role: Role,
+    /// The end of the handshake's time.
+    deadline: Option<Instant>,
+}
+
+enum Role {
+    /// This node has dialled it, and waits for the reply to its hello.
+    Dialling { peer: NodeId, lane: Lane, is_connected: bool },
+    /// It carries messages to this peer.
+    Sending(NodeId),
+    /// It was accepted, and has not sent its hello.
+    Unknown,
+    /// It carries the messages of this node.
+    Receiving(Caller),
+    /// The driver makes one attempt to send what is left, such as the reason for a refusal.
+    Closed,
+}
+
+impl Network {
+    pub(crate) fn new(
+        local: LocalNode,
+        limits: Limits,
+        metrics: Arc<Metrics>,
+        security: Option<Arc<dyn Security>>,
+        seed: u64,
+    ) -> Self {
+        Self {
+            local,
+            limits,
+            metrics,
+            security,
+            now: Instant::default(),
+            rng: Rng::new(seed),
+            peers: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            last_id: 0,
+            handshakes: Handshakes::default(),
+            look_ups: BTreeSet::new(),
+            cuts: BTreeSet::new(),
+            reported: ReportedErrors::default(),
+            actions: VecDeque::new(),
+            has_changed: false,
+        }
+    }
+
+    pub(crate) const fn set_time(&mut self, now: Instant) {
+        self.now = now;
+    }
+
+    /// Ends the handshakes that have taken too long, and begins the attempts that are due.
+    pub(crate) fn on_wake(&mut self) {
+        let is_late = |connection: &Connection| connection.deadline.is_some_and(|at| at <= self.now);
+        let late = Vec::from_iter(self.connections.iter().filter(|(_, one)| is_late(one)).map(|(id, _)| *id));
+        late.into_iter().for_each(|id| self.on_error(id, &ConnectionError::TimedOut));
+        self.begin_due_attempts();
+    }
+
+    pub(crate) fn on_received(&mut self, id: ConnectionId, bytes: &[u8], deliver: &mut Deliver<'_>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        match connection.role {
+            Role::Closed => return,
+            Role::Unknown => self.handshakes.on_received(id, bytes.len()),
+            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) => {}
+        }
+        let read =
+            connection.stream.begin_reading(bytes).map_err(ConnectionError::from).and_then(|received| {
+                let used = self.read(id, &received, deliver)?;
+                self.connection(id).stream.end_reading(received, used);
+                Ok(())
+            });
+        if let Err(error) = read {
+            self.on_error(id, &error);
+        }
+    }
+
+    /// Returns the number of bytes that were used. The others are not complete.
+    fn read(
+        &mut self,
+        id: ConnectionId,
+        bytes: &[u8],
+        deliver: &mut Deliver<'_>,
+    ) -> Result<usize, ConnectionError> {
+        let used = match self.connection(id).role {
+            Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
+            Role::Unknown => self.read_hello(id, bytes)?,
+            Role::Sending(_) | Role::Receiving(_) | Role::Closed => 0,
+        };
+        match self.connection(id).role {
+            Role::Receiving(Caller { address_id, .. }) => {
+                Ok(used + self.read_frames(address_id, &bytes[used..], deliver)?)
+            }
+            Role::Sending(_) if bytes.len() > used => Err(ConnectionError::Unasked),
+            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => Ok(used),
+        }
+    }
+
+    fn read_frames(
+        &self,
+        caller: NodeId,
+        bytes: &[u8],
+        deliver: &mut Deliver<'_>,
+    ) -> Result<usize, ConnectionError> {
+        let (mut rest, header) = (bytes, self.local.frame_header(self.local.address_id));
+        while let Some(frame) = frames::take_frame(&mut rest, self.limits.frame_bytes)? {
+            self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
+            let (from, message) = codec::decode_frame(frame, header.cluster, header.to)?;
+            // Rule network.sender: A connection carries only the frames of the node that has opened it.
+            if from != caller {
+                return Err(Malformed::Recipient(from).into());
+            }
+            if !self.cuts.contains(&from) {
+                deliver(from, message)?;
+                self.metrics.frames_in.add(1);
+            }
+        }
+        Ok(bytes.len() - rest.len())
+    }
+
+    /// Ends a connection that has failed.
+    pub(crate) fn on_error(&mut self, id: ConnectionId, error: &ConnectionError) {
+        let Some(address) = self.connections.get(&id).map(|connection| connection.address) else { return };
+        let role = self.close(id);
+        if !matches!(role, Role::Closed) {
+            error.count(&self.metrics);
+        }
+        match role {
+            Role::Dialling { peer, .. } | Role::Sending(peer) => self.on_dialled_error(peer, id, error),
+            Role::Unknown => self.log_refusal(address, error),
+            Role::Receiving(caller) => self.log_end(&caller, address, error),
+            Role::Closed => {}
+        }
+    }
+
+    /// Encodes a message into the buffer of its lane.
+    ///
+    /// Drops and counts the message if the peer is not connected, if the buffer is full, or if the message is
+    /// too long. Machines tolerate lost messages, and repeat those that still matter. The latest greeting
+    /// waits for the connection, so that two nodes meet as soon as they can.
+    pub(crate) fn send(
+        &mut self,
+        to: NodeId,
+        lane: Lane,
+        is_greeting: bool,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), BufferFull>,
+    ) {
+        let Self { local, limits, metrics, peers, connections, cuts, .. } = self;
+        let Some(peer) = peers.get_mut(&to).filter(|_| !cuts.contains(&to)) else {
+            return metrics.dropped_unreachable.add(1);
+        };
+        // Rule network.alias: A node that may be the wrong one gets only greetings.
+        let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || is_greeting);
+        let buffer = match link.and_then(|link| connections.get_mut(&link.lanes[lane])) {
+            Some(connection) if connection.stream.unsent_bytes() >= limits.outgoing_bytes => {
+                return metrics.dropped_full.add(1);
+            }
+            Some(connection) => connection.stream.buffer(),
+            None if is_greeting => {
+                peer.greeting.clear();
+                &mut peer.greeting
+            }
+            None => return metrics.dropped_unreachable.add(1),
+        };
+        match frames::append_frame(buffer, local.frame_header(to), limits.frame_bytes, encode) {
+            Ok(bytes) => {
+                metrics.frames_out.add(1);
+                metrics.bytes_out.add(bytes);
+            }
+            Err(cause) => {
+                // It fails each time, so the log has the first one, and then ever fewer.
+                metrics.dropped_oversize.add(1);
+                if let Some(count) = Some(metrics.dropped_oversize.read()).filter(|it| it.is_power_of_two()) {
+                    error!(code = "Q306", peer = peer.address, count, "dropped a message{cause}");
+                }
+            }
+        }
+    }
+
+    pub(crate) fn unsent(&mut self, id: ConnectionId) -> &[u8] {
+        self.connections.get_mut(&id).map_or(&[], |connection| connection.stream.unsent())
+    }
+
+    pub(crate) fn on_sent(&mut self, id: ConnectionId, bytes: usize) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.stream.on_sent(bytes);
+        if let Role::Dialling { is_connected: is_connected @ false, .. } = &mut connection.role {
+            (*is_connected, connection.deadline) =
+                (true, Some(self.now.after(self.limits.handshake_timeout)));
+        }
+    }
+
+    pub(crate) fn set_cut(&mut self, address_id: NodeId, is_cut: bool) {
+        _ = if is_cut { self.cuts.insert(address_id) } else { self.cuts.remove(&address_id) };
+    }
+
+    pub(crate) fn close_all(&mut self) {
+        self.dial(&BTreeMap::new());
+        Vec::from_iter(self.connections.keys().copied()).into_iter().for_each(|id| _ = self.close(id));
+    }
+
+    pub(crate) fn poll(&mut self) -> Option<NetworkAction> {
+        let action = self.actions.pop_front()?;
+        if let NetworkAction::Close(id) = action {
+            self.connections.remove(&id);
+        }
+        Some(action)
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let handshakes = self.connections.values().filter_map(|connection| connection.deadline);
+        handshakes.chain(self.peers.values().filter_map(Peer::deadline)).chain(self.accepts_at()).min()
+    }
+
+    /// Returns true if the connection carries messages for the machine.
+    pub(crate) fn is_receiving(&self, id: ConnectionId) -> bool {
+        self.connections.get(&id).is_some_and(|connection| matches!(connection.role, Role::Receiving(_)))
+    }
+
+    fn add(&mut self, connection: Connection) -> ConnectionId {
+        self.last_id += 1;
+        self.connections.insert(ConnectionId(self.last_id), connection);
+        ConnectionId(self.last_id)
+    }
+
+    /// Returns the role that the connection has had.
+    fn close(&mut self, id: ConnectionId) -> Role {
+        let Some(connection) = self.connections.get_mut(&id) else { return Role::Closed };
+        let role = std::mem::replace(&mut connection.role, Role::Closed);
+        connection.deadline = None;
+        self.handshakes.remove(id);
+        if !matches!(role, Role::Closed) {
+            self.actions.push_back(NetworkAction::Close(id));
+        }
+        role
+    }
+
+    fn connection(&mut self, id: ConnectionId) -> &mut Connection {
+        self.connections.get_mut(&id).expect("only `poll` removes a connection")
+    }
+}
+
+#[cfg(test)]
+mod tests;

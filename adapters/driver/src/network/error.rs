@@ -1,15 +1,15 @@
-//! Why a handshake failed.
+//! Why a connection has ended.
 
 use std::{fmt, io};
 
+use quorate::codec::Malformed;
 use quorate::{ClusterId, NodeId};
 
-use super::VERSION;
+use super::handshake::VERSION;
 use crate::monitoring::metrics::Metrics;
 
-/// A failed handshake.
 #[derive(Debug)]
-pub enum HandshakeError {
+pub(crate) enum ConnectionError {
     /// The peer speaks another protocol.
     NotQuorate,
     /// The peer speaks this version of the handshake.
@@ -50,13 +50,21 @@ pub enum HandshakeError {
     Displaced,
     /// The peer did not answer in time.
     TimedOut,
+    /// A newer connection has taken its place after the handshake.
+    Replaced,
+    /// The dialled node has sent more than its reply.
+    Unasked,
+    /// The peer announced a frame of this length, which is zero or over the limit.
+    BadLength(usize),
+    /// A frame or its message cannot be decoded.
+    Malformed(Malformed),
     /// The connection failed.
     Io(io::Error),
 }
 
-impl HandshakeError {
+impl ConnectionError {
     /// Counts the error by its kind.
-    pub fn count(&self, metrics: &Metrics) {
+    pub(crate) fn count(&self, metrics: &Metrics) {
         match self {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),
             Self::Cluster { .. } => metrics.refused_cluster.add(1),
@@ -68,22 +76,26 @@ impl HandshakeError {
             | Self::Rejected
             | Self::WrongCredential(_) => metrics.refused_node.add(1),
             Self::Displaced => metrics.refused_busy.add(1),
-            Self::TimedOut | Self::Io(_) => {}
+            Self::BadLength(_) => metrics.malformed_length.add(1),
+            Self::Malformed(malformed) => metrics.count_malformed(*malformed),
+            Self::TimedOut | Self::Replaced | Self::Unasked | Self::Io(_) => {}
         }
     }
 }
 
-impl From<io::Error> for HandshakeError {
+impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
-        match error.kind() {
-            // A read timeout is `WouldBlock` on Unix.
-            io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => Self::TimedOut,
-            _ => Self::Io(error),
-        }
+        if error.kind() == io::ErrorKind::TimedOut { Self::TimedOut } else { Self::Io(error) }
     }
 }
 
-impl fmt::Display for HandshakeError {
+impl From<Malformed> for ConnectionError {
+    fn from(malformed: Malformed) -> Self {
+        Self::Malformed(malformed)
+    }
+}
+
+impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotQuorate => {
@@ -133,7 +145,10 @@ impl fmt::Display for HandshakeError {
                  programs from the port for peers",
             ),
             Self::TimedOut => f.write_str("peer did not answer in time"),
-            // The libraries for TLS explain at length that it may be an attack.
+            Self::Replaced => f.write_str("a newer connection has taken its place"),
+            Self::Unasked => f.write_str("the peer sent data after the handshake"),
+            Self::BadLength(length) => write!(f, "the peer announced a frame of {length} bytes"),
+            Self::Malformed(malformed) => write!(f, "malformed frame: {malformed}"),
             Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 f.write_str("the peer closed the connection")
             }

@@ -3,42 +3,54 @@
 //! It only names the ends of a connection. Whether they belong to one cluster, and whether one has lost data,
 //! is up to the greetings of their [machines](quorate::cluster). `docs/wire.md` describes the bytes.
 
-mod error;
+use std::collections::BTreeMap;
 
-pub use error::HandshakeError;
-
-use std::fmt;
-
-use quorate::cluster::address_id;
+use quorate::cluster::{Members, address_id};
 use quorate::codec::FrameHeader;
 use quorate::{ClusterId, NodeId};
 
-use crate::network::lane::Lane;
-use crate::network::local_node::LocalNode;
+use super::error::ConnectionError;
+use super::lane::Lane;
+use super::stream::Session;
 
 const MAGIC: &[u8; 7] = b"quorate";
 
 /// Version of the handshake. Frames and messages have their own, `codec::VERSION`.
-pub const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 
 /// The start of each message: magic, version, cluster, sender and receiver. Every version has this length.
-pub const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
+const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 
 /// The rest of a hello: the lane, the length of the sender's address, and that address with zeros behind it.
-pub const TAIL_BYTES: usize = 1 + 1 + 255;
+const TAIL_BYTES: usize = 1 + 1 + 255;
 
 /// A head and a verdict. Every version has this length.
-pub const REPLY_BYTES: usize = HEAD_BYTES + 1;
+pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
-/// What the other end of a connection has proved, for example by its certificate.
-pub trait Credential: fmt::Debug + Send {
-    /// Returns true if the other end may call this address, `host:port`, its own.
-    fn covers(&self, address: &str) -> bool;
+/// A node, as its own connections see it.
+#[derive(Debug)]
+pub(crate) struct LocalNode {
+    /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its
+    /// address.
+    pub(super) address_id: NodeId,
+    /// Its address for peers. May be empty if the members are fixed.
+    address: String,
+    /// If the members are managed, a number for the application, or zero.
+    cluster: ClusterId,
+    /// The only nodes that may connect, with their addresses. `None` if the members are managed.
+    fixed_peers: Option<BTreeMap<NodeId, String>>,
+}
+
+/// The first message on a connection.
+pub(super) struct Hello<'b> {
+    head: Head,
+    /// That of another version is not read.
+    tail: Option<&'b [u8; TAIL_BYTES]>,
 }
 
 /// The start of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+struct Head {
     version: u8,
     /// Names the application instead if the members are managed: an applicant has no cluster yet.
     cluster: ClusterId,
@@ -48,17 +60,17 @@ pub struct Head {
 
 /// The node that has dialled an accepted connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Caller {
+pub(super) struct Caller {
     /// Its address ID.
-    pub address_id: NodeId,
+    pub(super) address_id: NodeId,
     /// The lane of its messages.
-    pub lane: Lane,
+    pub(super) lane: Lane,
     /// The address ID that it has dialled. It may know this node under several names.
-    pub dialled: NodeId,
+    pub(super) dialled: NodeId,
     /// That address ID is not the one of this node.
-    pub uses_alias: bool,
+    pub(super) uses_alias: bool,
     /// Its address for peers.
-    pub address: String,
+    pub(super) address: String,
 }
 
 /// The accepting end's check of a hello, sent as a byte.
@@ -73,9 +85,33 @@ enum Verdict {
 }
 
 impl LocalNode {
+    /// A managed node connects only to those with the same number for their `application`.
+    pub(crate) fn new(members: &Members, application: u64) -> Self {
+        let (address_id, address, cluster, fixed_peers) = match members {
+            Members::Fixed { cluster, id, peers } => {
+                let mut peers = peers.clone();
+                (*id, peers.remove(id).unwrap_or_default(), *cluster, Some(peers))
+            }
+            Members::Managed(config) => {
+                let address = &config.node.address;
+                (address_id(address), address.clone(), ClusterId::new(application), None)
+            }
+        };
+        Self { address_id, address, cluster, fixed_peers }
+    }
+
+    /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its
+    /// address.
+    pub(crate) fn name(&self) -> String {
+        if self.has_fixed_peers() { self.address_id.to_string() } else { self.address.clone() }
+    }
+
+    pub(crate) const fn has_fixed_peers(&self) -> bool {
+        self.fixed_peers.is_some()
+    }
+
     /// The first message on a connection to `to`.
-    #[must_use]
-    pub fn hello(&self, to: NodeId, lane: Lane) -> Vec<u8> {
+    pub(super) fn hello(&self, to: NodeId, lane: Lane) -> Vec<u8> {
         let mut bytes = self.head(to).encode();
         // The settings of a managed node allow no longer address, and a fixed one needs none.
         let length = u8::try_from(self.address.len()).unwrap_or_default();
@@ -88,38 +124,37 @@ impl LocalNode {
     /// Checks a hello, and returns the reply. That is sent even after an error, so that the caller can log
     /// the cause.
     ///
-    /// `credential` is `None` if the transport does not authenticate.
-    pub fn answer(
+    /// `session` is `None` if the connection is not encrypted.
+    pub(super) fn answer(
         &self,
-        head: Head,
-        tail: &[u8; TAIL_BYTES],
-        credential: Option<&dyn Credential>,
-    ) -> (Vec<u8>, Result<Caller, HandshakeError>) {
-        let caller = self.check_hello(head, tail, credential);
+        hello: &Hello<'_>,
+        session: Option<&dyn Session>,
+    ) -> (Vec<u8>, Result<Caller, ConnectionError>) {
+        let caller = self.check_hello(hello, session);
         let verdict = match caller {
             Ok(_) => Verdict::Accepted,
-            Err(HandshakeError::Version(_)) => Verdict::WrongVersion,
-            Err(HandshakeError::Cluster { .. }) => Verdict::WrongCluster,
-            Err(HandshakeError::Misaddressed { .. }) => Verdict::WrongNode,
+            Err(ConnectionError::Version(_)) => Verdict::WrongVersion,
+            Err(ConnectionError::Cluster { .. }) => Verdict::WrongCluster,
+            Err(ConnectionError::Misaddressed { .. }) => Verdict::WrongNode,
             Err(_) => Verdict::Rejected,
         };
-        let mut reply = self.head(head.from).encode();
+        let mut reply = self.head(hello.head.from).encode();
         reply.push(verdict as u8);
         (reply, caller)
     }
 
     fn check_hello(
         &self,
-        head: Head,
-        tail: &[u8; TAIL_BYTES],
-        credential: Option<&dyn Credential>,
-    ) -> Result<Caller, HandshakeError> {
-        let (Head { from, to, .. }, [lane, length, address @ ..]) = (self.check_head(head)?, tail);
+        hello: &Hello<'_>,
+        session: Option<&dyn Session>,
+    ) -> Result<Caller, ConnectionError> {
+        let Head { from, to, .. } = self.check_head(hello.head)?;
+        let [lane, length, address @ ..] = hello.tail.ok_or(ConnectionError::NotQuorate)?;
         let lane =
-            Lane::ALL.into_iter().find(|known| *known as u8 == *lane).ok_or(HandshakeError::NotQuorate)?;
+            Lane::ALL.into_iter().find(|known| *known as u8 == *lane).ok_or(ConnectionError::NotQuorate)?;
         let address = match &self.fixed_peers {
             Some(_) if to != self.address_id => {
-                return Err(HandshakeError::Misaddressed { from, addressee: to });
+                return Err(ConnectionError::Misaddressed { from, addressee: to });
             }
             Some(peers) => peers.get(&from).map(String::as_str),
             // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
@@ -127,10 +162,10 @@ impl LocalNode {
                 str::from_utf8(&address[..usize::from(*length)]).ok().filter(|own| address_id(own) == from)
             }
         };
-        let address = address.ok_or(HandshakeError::UnknownPeer(from))?.to_owned();
+        let address = address.ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
-        if credential.is_some_and(|credential| !credential.covers(&address)) {
-            return Err(HandshakeError::WrongCredential(address));
+        if session.is_some_and(|session| !session.covers(&address)) {
+            return Err(ConnectionError::WrongCredential(address));
         }
         Ok(Caller { address_id: from, lane, dialled: to, uses_alias: to != self.address_id, address })
     }
@@ -140,13 +175,13 @@ impl LocalNode {
         &self,
         to: NodeId,
         reply: &[u8; REPLY_BYTES],
-    ) -> Result<NodeId, HandshakeError> {
+    ) -> Result<NodeId, ConnectionError> {
         let [head @ .., verdict] = reply;
         let Head { from, .. } = self.check_head(Head::decode(head)?)?;
         if self.fixed_peers.is_some() && from != to {
-            return Err(HandshakeError::WrongNode { found: from, expected: to });
+            return Err(ConnectionError::WrongNode { found: from, expected: to });
         }
-        if *verdict == Verdict::Accepted as u8 { Ok(from) } else { Err(HandshakeError::Rejected) }
+        if *verdict == Verdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
     }
 
     /// The header of the frames from this node to another one.
@@ -161,34 +196,38 @@ impl LocalNode {
         Head { version: VERSION, cluster: self.cluster, from: self.address_id, to }
     }
 
-    fn check_head(&self, head: Head) -> Result<Head, HandshakeError> {
+    fn check_head(&self, head: Head) -> Result<Head, ConnectionError> {
         match head {
-            Head { version, .. } if version != VERSION => Err(HandshakeError::Version(version)),
+            Head { version, .. } if version != VERSION => Err(ConnectionError::Version(version)),
             Head { cluster: theirs, .. } if theirs != self.cluster => {
-                Err(HandshakeError::Cluster { theirs, ours: self.cluster })
+                Err(ConnectionError::Cluster { theirs, ours: self.cluster })
             }
             Head { .. } => Ok(head),
         }
     }
 }
 
+impl<'b> Hello<'b> {
+    /// Decodes the first bytes of a connection. Returns `None` while they are too few.
+    pub(super) fn decode(bytes: &'b [u8]) -> Result<Option<Self>, ConnectionError> {
+        let Some((head, rest)) = bytes.split_first_chunk() else { return Ok(None) };
+        let head = Head::decode(head)?;
+        let tail = rest.first_chunk().filter(|_| head.version == VERSION);
+        Ok((tail.is_some() || head.version != VERSION).then_some(Self { head, tail }))
+    }
+
+    pub(super) const fn size_bytes(&self) -> usize {
+        HEAD_BYTES + if self.tail.is_some() { TAIL_BYTES } else { 0 }
+    }
+}
+
 impl Head {
-    /// Decodes the first bytes of a connection.
-    ///
-    /// # Errors
-    /// They belong to another protocol.
-    pub fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Self, HandshakeError> {
+    fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Self, ConnectionError> {
         let rest = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first);
-        let (&version, numbers) = rest.ok_or(HandshakeError::NotQuorate)?;
+        let (&version, numbers) = rest.ok_or(ConnectionError::NotQuorate)?;
         let number = |at: usize| u64::from_le_bytes(numbers.as_chunks().0[at]);
         let (from, to) = (NodeId::new(number(1)), NodeId::new(number(2)));
         Ok(Self { version, cluster: ClusterId::new(number(0)), from, to })
-    }
-
-    /// The number of bytes that follow in a hello. Those of another version are not read.
-    #[must_use]
-    pub const fn tail_bytes(self) -> usize {
-        if self.version == VERSION { TAIL_BYTES } else { 0 }
     }
 
     fn encode(self) -> Vec<u8> {
@@ -197,36 +236,39 @@ impl Head {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Limits;
-    use quorate::cluster::{Config, Members, Start};
+    use quorate::cluster::{Config, Start};
 
     #[derive(Debug)]
     struct Certificate(&'static str);
 
-    impl Credential for Certificate {
+    impl Session for Certificate {
+        fn decrypt(&mut self, _: &[u8], _: &mut Vec<u8>) -> std::io::Result<()> {
+            Ok(())
+        }
+
+        fn encrypt(&mut self, _: &[u8], _: &mut Vec<u8>) -> usize {
+            0
+        }
+
         fn covers(&self, address: &str) -> bool {
             address.starts_with(self.0)
         }
     }
 
     fn managed(address: &str) -> LocalNode {
-        LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Limits::default())
+        LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), 0)
     }
 
     fn fixed(id: u64) -> LocalNode {
         let peers = [1, 2].map(|id| (NodeId::new(id), format!("host{id}:1"))).into();
-        LocalNode::new(
-            &Members::Fixed { cluster: ClusterId::new(7), id: NodeId::new(id), peers },
-            Limits::default(),
-        )
+        LocalNode::new(&Members::Fixed { cluster: ClusterId::new(7), id: NodeId::new(id), peers }, 0)
     }
 
-    fn answer(node: &LocalNode, hello: &[u8], certificate: &'static str) -> Result<Caller, HandshakeError> {
-        let (head, tail) = hello.split_first_chunk().expect("a hello");
-        node.answer(Head::decode(head)?, tail.try_into().expect("a hello"), Some(&Certificate(certificate))).1
+    fn answer(node: &LocalNode, hello: &[u8], certificate: &'static str) -> Result<Caller, ConnectionError> {
+        node.answer(&Hello::decode(hello)?.expect("a hello"), Some(&Certificate(certificate))).1
     }
 
     #[test]
@@ -251,13 +293,13 @@ mod tests {
     #[test]
     fn node_cannot_speak_for_the_address_of_another() {
         let (node, mut hello) = (managed("b:1"), managed("a:1").hello(address_id("b:1"), Lane::Data));
-        assert!(matches!(answer(&node, &hello, "c"), Err(HandshakeError::WrongCredential(_))));
+        assert!(matches!(answer(&node, &hello, "c"), Err(ConnectionError::WrongCredential(_))));
         // The address fits the certificate now, and the address ID is still that of the other node.
         hello[HEAD_BYTES + 2] = b'c';
-        assert!(matches!(answer(&node, &hello, "c"), Err(HandshakeError::UnknownPeer(_))));
+        assert!(matches!(answer(&node, &hello, "c"), Err(ConnectionError::UnknownPeer(_))));
 
         let hello = fixed(1).hello(NodeId::new(2), Lane::Data);
         assert!(answer(&fixed(2), &hello, "host1").is_ok());
-        assert!(matches!(answer(&fixed(2), &hello, "host3"), Err(HandshakeError::WrongCredential(_))));
+        assert!(matches!(answer(&fixed(2), &hello, "host3"), Err(ConnectionError::WrongCredential(_))));
     }
 }

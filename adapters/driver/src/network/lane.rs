@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 /// within a lane, and do not wait for those of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Lane {
+pub(crate) enum Lane {
     /// Entries, snapshots, and all other messages that are not urgent.
     Data = 0,
     /// Heartbeats, votes, and other [urgent](quorate::DurableMachine::is_urgent) messages.
@@ -15,16 +15,20 @@ pub enum Lane {
 
 impl Lane {
     /// Both lanes.
-    pub const ALL: [Self; 2] = [Self::Data, Self::Urgent];
+    pub(crate) const ALL: [Self; 2] = [Self::Data, Self::Urgent];
 }
 
 /// A value for each [`Lane`].
-#[derive(Debug, Default)]
-pub struct PerLane<T> {
-    /// The value for [`Lane::Data`].
-    pub data: T,
-    /// The value for [`Lane::Urgent`].
-    pub urgent: T,
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PerLane<T> {
+    pub(crate) data: T,
+    pub(crate) urgent: T,
+}
+
+impl<T> PerLane<T> {
+    pub(crate) fn all(self) -> [T; 2] {
+        [self.data, self.urgent]
+    }
 }
 
 impl<T> Index<Lane> for PerLane<T> {

@@ -26,11 +26,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, CommonState, Error, RootCertStore, ServerConfig,
-    ServerConnection, StreamOwned,
+    CertificateError, ClientConfig, ClientConnection, CommonState, Connection, Error, RootCertStore,
+    ServerConfig, ServerConnection,
 };
 
-use crate::Credential;
+use crate::{Security, Session};
 
 /// Certificates of the authorities that are trusted. There may be several, so that one can be replaced.
 pub const AUTHORITY_FILE: &str = "ca.crt";
@@ -54,9 +54,9 @@ pub struct Tls {
 /// The settings for connections that come from one state of the files.
 pub struct NodeTls {
     /// For connections to peers.
-    pub connector: Arc<ClientConfig>,
+    connector: Arc<ClientConfig>,
     /// For connections from peers, which need a certificate.
-    pub for_peers: Arc<ServerConfig>,
+    for_peers: Arc<ServerConfig>,
     /// For connections from clients, which may have one.
     pub for_clients: Arc<ServerConfig>,
     files: Files,
@@ -269,38 +269,62 @@ impl Tls {
             || format!("the certificate in {directory} is not valid for {address}: issue one for this host");
         own.filter(|own| PeerCertificate(own.clone()).covers(address)).map(drop).ok_or_else(wrong)
     }
+}
 
-    /// Secures a blocking connection to the node at `address`.
-    ///
-    /// # Errors
-    /// The connection fails, or the other end is not that node.
-    pub fn connect<S: Read + Write>(
-        &self,
-        mut socket: S,
-        address: &str,
-    ) -> io::Result<impl Read + Write + use<S>> {
-        let current = self.current();
-        let connection = ClientConnection::new(Arc::clone(&current.connector), server_name(address)?);
-        let mut connection = connection.map_err(io::Error::other)?;
-        connection.complete_io(&mut socket).map_err(explain_tls_error)?;
-        current.check_node(&connection)?;
-        Ok(StreamOwned::new(connection, socket))
+impl Security for Tls {
+    fn connect(&self, address: &str) -> io::Result<Box<dyn Session>> {
+        let settings = self.current();
+        let connection = ClientConnection::new(Arc::clone(&settings.connector), server_name(address)?);
+        Ok(Box::new(TlsSession {
+            connection: connection.map_err(io::Error::other)?.into(),
+            settings,
+            peer: None,
+        }))
     }
 
-    /// Secures a blocking connection that a peer has dialled.
-    ///
-    /// # Errors
-    /// The connection fails, or the other end is no node of this cluster.
-    pub fn accept<S: Read + Write>(
-        &self,
-        mut socket: S,
-    ) -> io::Result<(impl Read + Write + use<S>, Box<dyn Credential>)> {
-        let current = self.current();
-        let mut connection =
-            ServerConnection::new(Arc::clone(&current.for_peers)).map_err(io::Error::other)?;
-        connection.complete_io(&mut socket).map_err(explain_tls_error)?;
-        let credential = current.check_node(&connection)?;
-        Ok((StreamOwned::new(connection, socket), credential))
+    fn accept(&self) -> io::Result<Box<dyn Session>> {
+        let settings = self.current();
+        let connection = ServerConnection::new(Arc::clone(&settings.for_peers));
+        Ok(Box::new(TlsSession {
+            connection: connection.map_err(io::Error::other)?.into(),
+            settings,
+            peer: None,
+        }))
+    }
+}
+
+struct TlsSession {
+    connection: Connection,
+    settings: Arc<NodeTls>,
+    /// Set once the other end has proved that it is a node of this cluster.
+    peer: Option<PeerCertificate>,
+}
+
+impl Session for TlsSession {
+    fn decrypt(&mut self, mut received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
+        // Takes nothing after the other end has announced its end.
+        while !received.is_empty() && self.connection.read_tls(&mut received)? > 0 {
+            let state = self.connection.process_new_packets();
+            let state =
+                state.map_err(|error| explain_tls_error(io::Error::new(ErrorKind::InvalidData, error)))?;
+            if self.peer.is_none() && !self.connection.is_handshaking() {
+                self.peer = Some(self.settings.check_node(&self.connection)?);
+            }
+            self.connection.reader().take(state.plaintext_bytes_to_read() as u64).read_to_end(plain)?;
+        }
+        Ok(())
+    }
+
+    fn encrypt(&mut self, plain: &[u8], encrypted: &mut Vec<u8>) -> usize {
+        let may_send = self.peer.is_some() && !plain.is_empty();
+        // Takes 64 KiB at most. Neither call fails, as both write to memory.
+        let taken = if may_send { self.connection.writer().write(plain).unwrap_or_default() } else { 0 };
+        while self.connection.wants_write() && self.connection.write_tls(encrypted).is_ok() {}
+        taken
+    }
+
+    fn covers(&self, address: &str) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.covers(address))
     }
 }
 
@@ -366,17 +390,14 @@ impl NodeTls {
         )))
     }
 
-    /// Returns the certificate of a peer.
-    ///
-    /// # Errors
-    /// It is not that of a node of this cluster.
-    pub fn check_node(&self, connection: &CommonState) -> io::Result<Box<dyn Credential>> {
+    /// Returns the certificate of a peer, if it is that of a node of this cluster.
+    fn check_node(&self, connection: &CommonState) -> io::Result<PeerCertificate> {
         let (owner, certificate) =
             peer(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
         let owner =
             owner.ok_or_else(|| invalid("the certificate of the peer does not name a cluster".to_owned()))?;
         match self.check_cluster(owner)? {
-            Role::Node => Ok(Box::new(certificate)),
+            Role::Node => Ok(certificate),
             Role::User(name) => {
                 Err(invalid(format!("the peer has the certificate of user '{name}', and not of a node")))
             }
@@ -397,7 +418,7 @@ fn peer(connection: &CommonState) -> io::Result<Option<(Option<Owner>, PeerCerti
 #[derive(Debug)]
 struct PeerCertificate(CertificateDer<'static>);
 
-impl Credential for PeerCertificate {
+impl PeerCertificate {
     fn covers(&self, address: &str) -> bool {
         let parsed = ParsedCertificate::try_from(&self.0);
         parsed.is_ok_and(|parsed| {
