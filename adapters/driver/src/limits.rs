@@ -12,28 +12,25 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Capacity of the mailbox for requests. `Handle::request` waits while it is full.
+    /// Capacity of the inbox for requests. `Handle::request` waits while it is full.
     pub queued_requests: usize,
-    /// Requests that the machine is working on. Further requests stay in the mailbox.
+    /// Requests that the machine is working on. Further requests stay in the inbox.
     pub in_flight_requests: usize,
     /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that announces a
     /// longer frame is closed.
     pub frame_bytes: usize,
-    /// Bytes buffered for each peer and [`Lane`](crate::Lane). Messages are dropped while their buffer holds as many.
+    /// Bytes buffered for each peer and lane. Messages are dropped while their buffer holds as many.
     pub outgoing_bytes: usize,
-    /// Received batches that wait for the machine, each of up to 64 KiB or one larger frame. The node stops
-    /// reading from its peers while there are as many.
-    pub incoming_batches: usize,
     /// Bytes of records that wait for storage. The machine gets no requests or messages while there are as
     /// many.
     pub storage_bytes: usize,
-    /// Concurrent handshakes of accepted connections. A further one [displaces](crate::Handshakes) one of
+    /// Concurrent handshakes of accepted connections. A further one displaces one of
     /// them. After the handshake, each peer has one connection for each lane and for each name under which it
     /// knows this node.
     pub handshakes: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
     pub connect_timeout: Duration,
-    /// Timeout of each step of the handshake: TLS, and then the message of the peer.
+    /// Timeout of the handshake, with that of TLS.
     pub handshake_timeout: Duration,
     /// TCP user timeout (Linux only): the connection is closed if a peer does not acknowledge bytes for this
     /// long.
@@ -42,6 +39,9 @@ pub struct Limits {
     pub min_backoff: Duration,
     /// Longest delay between attempts to connect.
     pub max_backoff: Duration,
+    /// Time for which a node that shuts down waits for the outcomes of its requests, and then again for its
+    /// application. It waits four times as long for its disk.
+    pub shutdown_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -51,7 +51,6 @@ impl Default for Limits {
             in_flight_requests: 65_536,
             frame_bytes: 4 << 20,
             outgoing_bytes: 8 << 20,
-            incoming_batches: 64,
             storage_bytes: 64 << 20,
             handshakes: 64,
             connect_timeout: Duration::from_secs(2),
@@ -59,6 +58,7 @@ impl Default for Limits {
             tcp_user_timeout: Duration::from_secs(4),
             min_backoff: Duration::from_millis(50),
             max_backoff: Duration::from_secs(2),
+            shutdown_timeout: Duration::from_secs(5),
         }
     }
 }

@@ -1,134 +1,50 @@
 //! Frames in a stream. Each follows its length, a little-endian `u32`.
 
-use std::{fmt, io};
+use quorate::codec::{self, BufferFull, FrameHeader};
 
-use quorate::cluster::Cluster;
-use quorate::codec::{self, Malformed};
-use quorate::{DurableMachine, Input, Instant, Machine, NodeId};
-
-use crate::network::local_node::LocalNode;
+use super::error::ConnectionError;
 
 /// Size of the length before each frame.
-pub const LENGTH_BYTES: usize = 4;
+pub(crate) const LENGTH_BYTES: usize = 4;
 
-/// Bytes read from a connection at once.
-pub const READ_BYTES: usize = 64 << 10;
-
-/// Complete frames from one peer.
-pub trait FrameBatch {
-    /// The address ID of the peer, as the handshake identified it.
-    fn from(&self) -> NodeId;
-
-    /// The frames, each after its length.
-    fn frames(&self) -> &[u8];
-
-    /// Closes the connection, because one of the frames is malformed.
-    fn reject(&self, malformed: Malformed);
-}
-
-/// End of the stream from a peer.
-#[derive(Debug)]
-pub enum ReceiveEnd {
-    /// The peer or this node closed the connection.
-    Closed,
-    /// The peer announced a frame of this length, which is zero or over the limit.
-    BadLength(usize),
-    /// The machine could not decode a frame.
-    Malformed(Malformed),
-    /// Reading failed.
-    Io(io::Error),
-}
-
-impl fmt::Display for ReceiveEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Closed => f.write_str("the connection was closed"),
-            Self::BadLength(length) => write!(f, "the peer announced a frame of {length} bytes"),
-            Self::Malformed(malformed) => write!(f, "malformed frame: {malformed}"),
-            Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => Self::Closed.fmt(f),
-            Self::Io(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-/// Returns the length of the complete frames at the start of `bytes`.
-///
-/// # Errors
-/// The length of a frame is zero or over `limit`. Returns that length.
-pub fn complete_frame_bytes(bytes: &[u8], limit: usize) -> Result<usize, usize> {
-    let mut rest = bytes;
-    while let Some((len, behind)) = split_length(rest) {
-        if len == 0 || len > limit {
-            return Err(len);
-        }
-        match behind.get(len..) {
-            Some(next) => rest = next,
-            None => break,
-        }
-    }
-    Ok(bytes.len() - rest.len())
-}
-
-/// Decodes the frames of a batch in place and passes them to the machine, up to the first malformed one.
-pub(crate) fn deliver_frames<M: DurableMachine>(
-    machine: &mut Cluster<M>,
-    now: Instant,
-    local: &LocalNode,
-    batch: &impl FrameBatch,
-) -> Result<(), Malformed> {
-    let (mut rest, header) = (batch.frames(), local.frame_header(local.address_id));
-    // Bounded by the bytes of the batch.
-    while let Some((frame, behind)) = split_frame(rest) {
-        let (from, body) = codec::decode_frame(frame, header.cluster, header.to)?;
-        if from != batch.from() {
-            // Each connection belongs to the node that completed its handshake.
-            return Err(Malformed::Recipient(from));
-        }
-        let message = Cluster::<M>::decode_message(body)
-            .inspect_err(|_| machine.handle_undecodable(now, from, body))?;
-        local.metrics.frames_in.add(1);
-        machine.handle(now, Input::Message { from, message });
-        rest = behind;
-    }
-    Ok(())
-}
-
-/// Splits the first of some complete frames from the others.
-pub(crate) fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = split_length(bytes)?;
-    rest.split_at_checked(len)
-}
-
-fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
-    let (len, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
+/// Removes the first frame from `bytes`, if it is complete.
+pub(crate) fn take_frame<'b>(
+    bytes: &mut &'b [u8],
+    limit: usize,
+) -> Result<Option<&'b [u8]>, ConnectionError> {
+    let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     // A length that does not fit into `usize` exceeds every limit.
-    Some((usize::try_from(u32::from_le_bytes(*len)).unwrap_or(usize::MAX), rest))
+    let length = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
+    if length == 0 || length > limit {
+        return Err(ConnectionError::BadLength(length));
+    }
+    let Some((frame, rest)) = rest.split_at_checked(length) else { return Ok(None) };
+    *bytes = rest;
+    Ok(Some(frame))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn incomplete_frame_waits_for_more_bytes() {
-        let stream = [2, 0, 0, 0, 7, 8, 3, 0, 0, 0, 9];
-        for cut in 0..stream.len() {
-            assert_eq!(
-                complete_frame_bytes(&stream[..cut], 10),
-                Ok(if cut < 6 { 0 } else { 6 }),
-                "cut at {cut}"
-            );
+/// Appends a frame. Returns its size with its length, or the end of a sentence that says why it is dropped.
+pub(crate) fn append_frame(
+    bytes: &mut Vec<u8>,
+    header: FrameHeader,
+    limit: usize,
+    encode: impl FnOnce(&mut Vec<u8>) -> Result<(), BufferFull>,
+) -> Result<usize, String> {
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; LENGTH_BYTES]);
+    let encoded = codec::encode_frame(bytes, header, encode);
+    let length = bytes.len() - start - LENGTH_BYTES;
+    let cause = match (encoded, u32::try_from(length)) {
+        (Ok(()), Ok(number)) if length <= limit => {
+            bytes[start..][..LENGTH_BYTES].copy_from_slice(&number.to_le_bytes());
+            return Ok(LENGTH_BYTES + length);
         }
-        assert_eq!(split_frame(&stream), Some((&[7, 8][..], &stream[6..])));
-    }
-
-    #[test]
-    fn zero_and_oversized_lengths_are_rejected() {
-        assert_eq!(complete_frame_bytes(&[11, 0, 0, 0], 10), Err(11));
-        assert_eq!(complete_frame_bytes(&[0, 0, 0, 0], 10), Err(0));
-        assert_eq!(
-            complete_frame_bytes(&[1, 0, 0, 0, 5, 0xFF, 0xFF, 0xFF, 0xFF], 10),
-            Err(u32::MAX as usize)
-        );
-    }
+        (Ok(()), _) => format!(
+            " of {length} bytes, since a frame has at most {limit}: raise `Limits::frame_bytes` on all nodes, \
+             or lower `append_bytes` and `Space::CHUNK`"
+        ),
+        (Err(BufferFull), _) => ", since its `Serialize` failed".to_owned(),
+    };
+    bytes.truncate(start);
+    Err(cause)
 }

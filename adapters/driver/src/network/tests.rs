@@ -1,0 +1,158 @@
+//! The network of a node, against peers that are played by hand.
+
+use std::time::Duration;
+
+use quorate::cluster::{Config, Members, Start, address_id};
+
+use super::handshake::Hello;
+use super::*;
+
+fn local(address: &str) -> LocalNode {
+    LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), 0)
+}
+
+fn host(last: u8) -> SocketAddr {
+    ([10, 0, 0, last], 1).into()
+}
+
+/// The node at `a:1`, which dials `b:1`.
+fn network(limits: Limits) -> Network {
+    let mut network = Network::new(local("a:1"), limits, Arc::default(), None, 1);
+    network.dial(&[(address_id("b:1"), "b:1".to_owned())].into());
+    network
+}
+
+fn take_unsent(network: &mut Network, id: ConnectionId) -> Vec<u8> {
+    let bytes = network.unsent(id).to_vec();
+    network.on_sent(id, bytes.len());
+    bytes
+}
+
+/// Lets time pass until the next attempt, in which the name has these hosts. `answering` is the node at the
+/// first one that is tried. Returns that, and the connections of both lanes.
+fn attempt(network: &mut Network, hosts: &[u8], answering: &str) -> (SocketAddr, [ConnectionId; 2]) {
+    let mut dialled = Vec::new();
+    while dialled.len() < 2 {
+        match network.poll() {
+            Some(NetworkAction::LookUp(peer, _)) => {
+                network.on_looked_up(peer, Ok(hosts.iter().copied().map(host).collect()))
+            }
+            Some(NetworkAction::Connect(id, address)) => dialled.push((id, address)),
+            Some(NetworkAction::Close(_)) => {}
+            None => {
+                network.set_time(network.deadline().expect("an attempt follows"));
+                network.on_wake();
+            }
+        }
+    }
+    for (id, _) in &dialled {
+        let hello = take_unsent(network, *id);
+        let hello = Hello::decode(&hello).ok().flatten().expect("a hello");
+        network.on_received(*id, &local(answering).answer(&hello, None).0, &mut |_, _| Ok(()));
+    }
+    (dialled[0].1, [dialled[0].0, dialled[1].0])
+}
+
+fn send(network: &mut Network, lane: Lane, is_greeting: bool, message: &[u8]) {
+    network.send(address_id("b:1"), lane, is_greeting, |bytes| quorate::codec::Sink::put(bytes, message));
+}
+
+/// The messages that a peer would get from the unsent bytes of a connection.
+fn messages(network: &mut Network, id: ConnectionId) -> Vec<Vec<u8>> {
+    let (bytes, header) = (take_unsent(network, id), network.local.frame_header(NodeId::default()));
+    let mut rest = &bytes[..];
+    let frames = std::iter::from_fn(|| frames::take_frame(&mut rest, usize::MAX).expect("it is valid"));
+    frames
+        .map(|frame| codec::decode_frame(frame, header.cluster, header.to).expect("it is valid").1.to_vec())
+        .collect()
+}
+
+/// Lets a node call under a name. Returns the connection.
+fn call(network: &mut Network, from: &str, name: &str) -> ConnectionId {
+    let id = network.on_accepted(host(9));
+    network.on_received(id, &local(from).hello(address_id(name), Lane::Data), &mut |_, _| Ok(()));
+    id
+}
+
+#[test]
+fn alias_gets_only_greetings_and_is_refused_once_the_peer_is_known() {
+    let mut network = network(Limits::default());
+    let (_, [_, urgent]) = attempt(&mut network, &[2], "other:1");
+    send(&mut network, Lane::Urgent, false, &[0]);
+    send(&mut network, Lane::Urgent, true, &[1]);
+    assert_eq!((messages(&mut network, urgent), network.connected_peers().count()), (vec![vec![1]], 0));
+
+    let (_, [data, _]) = attempt(&mut network, &[2], "b:1");
+    assert_eq!(network.connected_peers().count(), 1);
+    network.on_error(data, &ConnectionError::TimedOut);
+    attempt(&mut network, &[2], "other:1");
+    assert!(network.connection_errors()[0].1.contains("leads to another node"));
+}
+
+#[test]
+fn each_address_of_a_name_has_its_turn() {
+    let mut network = network(Limits::default());
+    assert_eq!([(); 3].map(|()| attempt(&mut network, &[2, 3], "other:1").0), [2, 3, 2].map(host));
+}
+
+#[test]
+fn link_moves_when_the_peer_answers_at_a_new_address_of_its_name() {
+    let mut network = network(Limits::default());
+    let (_, [old, _]) = attempt(&mut network, &[2], "b:1");
+    attempt(&mut network, &[3], "other:1");
+    send(&mut network, Lane::Data, false, b"stays");
+    assert_eq!((messages(&mut network, old), network.connection_errors()), (vec![b"stays".to_vec()], vec![]));
+    let (_, [new, _]) = attempt(&mut network, &[3], "b:1");
+    send(&mut network, Lane::Data, false, b"moves");
+    assert_eq!([old, new].map(|id| messages(&mut network, id).len()), [0, 1]);
+}
+
+#[test]
+fn only_the_latest_greeting_waits_for_the_link() {
+    let mut network = network(Limits::default());
+    for (is_greeting, message) in [(true, b"old"), (true, b"new"), (false, b"any")] {
+        send(&mut network, Lane::Urgent, is_greeting, message);
+    }
+    let (_, [_, urgent]) = attempt(&mut network, &[2], "b:1");
+    assert_eq!(
+        (messages(&mut network, urgent), network.metrics.dropped_unreachable.read()),
+        (vec![b"new".to_vec()], 1)
+    );
+}
+
+#[test]
+fn full_lane_and_long_message_drop_only_their_own() {
+    let mut network = network(Limits { outgoing_bytes: 10, frame_bytes: 100, ..Limits::default() });
+    let (_, lanes) = attempt(&mut network, &[2], "b:1");
+    for (lane, bytes) in [(Lane::Data, 101), (Lane::Data, 20), (Lane::Data, 21), (Lane::Urgent, 22)] {
+        send(&mut network, lane, false, &vec![7; bytes]);
+    }
+    assert_eq!(lanes.map(|id| messages(&mut network, id)), [[vec![7; 20]], [vec![7; 22]]]);
+    assert_eq!((network.metrics.dropped_oversize.read(), network.metrics.dropped_full.read()), (1, 1));
+}
+
+#[test]
+fn call_of_the_peer_shortens_the_pause() {
+    let mut network = network(Limits::default());
+    for _ in 0..10 {
+        attempt(&mut network, &[2], "a:1");
+    }
+    let is_soon =
+        |network: &Network| network.deadline() <= Some(network.now.after(Duration::from_millis(50)));
+    assert!(!is_soon(&network));
+    call(&mut network, "b:1", "a:1");
+    assert!(is_soon(&network));
+}
+
+#[test]
+fn oldest_strangers_and_then_aliases_make_room() {
+    let mut network = network(Limits::default());
+    let [peer, alias, stranger] =
+        [("b:1", "a:1"), ("b:1", "x:1"), ("c:1", "a:1")].map(|(from, name)| call(&mut network, from, name));
+    let mut open_after = |aliases: std::ops::Range<usize>| {
+        aliases.for_each(|number| _ = call(&mut network, "b:1", &format!("{number}:1")));
+        [peer, alias, stranger].map(|id| network.is_receiving(id))
+    };
+    assert_eq!(open_after(0..509), [true; 3]);
+    assert_eq!([open_after(509..510), open_after(510..511)], [[true, true, false], [true, false, false]]);
+}
