@@ -2,22 +2,18 @@
 
 use std::error::Error;
 use std::fmt;
-// loom's `Arc` cannot hold a `dyn`. This one only shares an error.
 use std::sync::Arc;
 
-use quorate::cluster::{Identity, IdentityFile};
+use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{GroupId, Position, SnapshotId};
 
 pub(crate) mod body;
 mod check;
 pub(crate) mod compression;
-#[cfg(unix)]
 mod disk;
 mod memory;
-pub mod thread;
 
 pub use check::check_storage;
-#[cfg(unix)]
 pub use disk::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;
 
@@ -27,9 +23,9 @@ pub use memory::MemoryDisk;
 /// returns. After an error, the driver stops the node and calls no further method, because the state of the
 /// storage is unknown.
 ///
-/// There are two exceptions. A write that failed with [`StorageError::full`] had no effect, and the driver
-/// repeats it until there is space. After a read that failed with [`StorageError::damaged`], the node notes
-/// its loss in the log.
+/// There are exceptions. A call that failed with [`StorageError::full`] or [`StorageError::transient`] had no
+/// effect, and the node repeats it; `sync` fails in neither way. After a read that failed with
+/// [`StorageError::damaged`], the node notes its loss in the log.
 ///
 /// [`check_storage`] tests an implementation.
 ///
@@ -86,17 +82,30 @@ pub trait Storage: Send + 'static {
     /// The device failed.
     fn sync(&mut self) -> Result<(), StorageError>;
 
-    /// Reads up to `len` bytes of a snapshot. Returns `None` if the snapshot does not exist or ends before
-    /// `offset`.
+    /// Opens the durable part of a snapshot. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// The bytes are damaged, or the device failed.
+    /// It is damaged, or the device failed.
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
+
+    /// Opens a snapshot, and [reads](SnapshotReader::read) once.
+    ///
+    /// # Errors
+    /// As these two.
     fn read_snapshot(
         &mut self,
         of: SnapshotId,
         offset: u64,
         len: usize,
-    ) -> Result<Option<Vec<u8>>, StorageError>;
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        self.open_snapshot(of)?.map(|reader| reader.read(offset, len)).transpose()
+    }
+
+    /// Measures the disk, with the stored snapshots as the size of the state. Returns `None` if that fails at
+    /// the moment. By default there is no limit.
+    fn space(&mut self) -> Option<DiskSpace> {
+        Some(DiskSpace { total_bytes: u64::MAX, free_bytes: u64::MAX, ..DiskSpace::default() })
+    }
 
     /// Begins a new snapshot of the state of a group after the entry `last_included`. It has at least
     /// `min_bytes`.
@@ -137,6 +146,22 @@ pub trait Storage: Send + 'static {
             ));
         }
         self.reset(&IdentityFile::Member(identity))
+    }
+}
+
+/// Reads a snapshot, on any thread, also after the storage has deleted it.
+pub trait SnapshotReader: Send {
+    /// Reads `len` bytes, or fewer at the end.
+    ///
+    /// # Errors
+    /// The bytes are damaged, or the device failed.
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError>;
+}
+
+impl SnapshotReader for Arc<Vec<u8>> {
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
+        let rest = usize::try_from(offset).ok().and_then(|offset| self.get(offset..)).unwrap_or_default();
+        Ok(rest[..len.min(rest.len())].to_vec())
     }
 }
 
@@ -182,6 +207,7 @@ pub struct StorageError {
 enum Kind {
     Failed,
     Full,
+    Transient,
     Damaged,
 }
 
@@ -196,6 +222,12 @@ impl StorageError {
         Self { kind: Kind::Full, ..Self::new(error) }
     }
 
+    /// A call that had no effect, because the process has lacked something for a moment, such as a file
+    /// descriptor.
+    pub fn transient(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { kind: Kind::Transient, ..Self::new(error) }
+    }
+
     /// Durable data are damaged or missing, so the node must not vote with them.
     pub fn damaged(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: Kind::Damaged, ..Self::new(error) }
@@ -205,6 +237,12 @@ impl StorageError {
     #[must_use]
     pub const fn is_full(&self) -> bool {
         matches!(self.kind, Kind::Full)
+    }
+
+    /// Returns `true` if the call can be repeated after a moment.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(self.kind, Kind::Transient)
     }
 
     /// Returns `true` if the node needs the data of its peers, because its own are damaged or missing.

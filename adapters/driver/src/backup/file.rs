@@ -9,7 +9,6 @@ use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::Generate;
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
@@ -120,7 +119,7 @@ impl NewBackup {
         let file = self.blocks.finish()?.into_inner()?;
         file.as_file().sync_all()?;
         let file = file.persist(&self.path)?;
-        File::open(directory(&self.path))?.sync_all()?;
+        quorate_disk::sync_directory(directory(&self.path))?;
         Ok(file.metadata()?.len())
     }
 }

@@ -12,7 +12,7 @@ use quorate::{
     Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
 
-use crate::storage::body;
+use crate::storage::body::{self, WriteError};
 use crate::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 
 /// The identity of a node that does not run, and its machine without the snapshots.
@@ -157,14 +157,15 @@ impl FirstNode {
         state: &dyn Snapshot,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<SnapshotId, StorageError> {
-        let (mut head, mut failure) = (Vec::new(), None);
+        let mut head = Vec::new();
         state.write(&mut head).map_err(StorageError::new)?;
         let writer = self.disk.begin_snapshot(GroupId::default(), at, head.len() as u64)?;
-        let write = |to: &mut dyn Write| write(to).map_err(|error| failure.insert(error).kind().into());
-        let written = body::write(writer, SnapshotId::new(at, 0), &head, write, &|| false)?;
-        written.ok_or_else(|| {
-            StorageError::new(failure.unwrap_or_else(|| io::Error::other("the state cannot be written")))
-        })
+        body::write(writer, SnapshotId::new(at, 0), &head, Some(write), &|| false).map_err(
+            |error| match error {
+                WriteError::Storage(error) => error,
+                WriteError::Body(error) => StorageError::new(error),
+            },
+        )
     }
 
     /// Writes the first record of a group of the machine `M`, a checkpoint that names its snapshot.

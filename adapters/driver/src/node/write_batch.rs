@@ -21,13 +21,15 @@ const MAX_RETAINED_BYTES: usize = 4 << 20;
 /// into receipts, so a driver cannot acknowledge a record that was not written and synced.
 #[derive(Debug, Default)]
 #[must_use = "messages that depend on these records are sent only after `commit`"]
-pub struct WriteBatch {
+pub(crate) struct WriteBatch {
     bytes: Vec<u8>,
     records: Vec<BufferedRecord>,
     /// The pending receipt of each group.
     pending: BTreeMap<GroupId, Pending>,
     /// Storage was full when the first of these records were written last.
-    is_rejected: bool,
+    lacks_space: bool,
+    /// No attempt was made to write some of them.
+    has_new_records: bool,
 }
 
 /// A record in the buffer, up to `end`.
@@ -50,7 +52,7 @@ impl WriteBatch {
     ///
     /// # Errors
     /// The record cannot be encoded.
-    pub fn add<M: DurableMachine>(&mut self, write: Write<M::Record<'_>>) -> Result<(), BufferFull> {
+    pub(crate) fn add<M: DurableMachine>(&mut self, write: Write<M::Record<'_>>) -> Result<(), BufferFull> {
         let (record, pending) = write.split();
         let group = M::record_group(&record);
         let target = match M::record_kind(&record) {
@@ -69,6 +71,7 @@ impl WriteBatch {
         };
         self.records.push(BufferedRecord { group, target, end: self.bytes.len() });
         self.add_pending(group, pending);
+        self.has_new_records = true;
         Ok(())
     }
 
@@ -79,7 +82,7 @@ impl WriteBatch {
     ///
     /// # Errors
     /// Storage failed.
-    pub fn commit(
+    pub(crate) fn commit(
         &mut self,
         storage: &mut dyn Storage,
         metrics: &Metrics,
@@ -88,7 +91,8 @@ impl WriteBatch {
         if pending.is_empty() {
             return Ok(Vec::new());
         }
-        if std::mem::take(&mut self.is_rejected) {
+        self.has_new_records = false;
+        if std::mem::take(&mut self.lacks_space) {
             self.drop_replaced_records();
         }
         let (mut start, mut rejected, mut waiting_groups) = (0, Vec::new(), BTreeSet::new());
@@ -99,7 +103,10 @@ impl WriteBatch {
             if !waiting_groups.contains(&record.group) {
                 match record.write(storage, bytes) {
                     Ok(()) => continue,
-                    Err(error) if error.is_full() => _ = waiting_groups.insert(record.group),
+                    Err(error) if error.is_full() || error.is_transient() => {
+                        waiting_groups.insert(record.group);
+                        self.lacks_space |= error.is_full();
+                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -118,8 +125,7 @@ impl WriteBatch {
             metrics.records.add(records - self.records.len());
             metrics.record_bytes.add(bytes - self.bytes.len());
         }
-        metrics.storage_full.add(waiting_groups.len());
-        self.is_rejected = !waiting_groups.is_empty();
+        metrics.storage_full.add(if self.lacks_space { waiting_groups.len() } else { 0 });
         // Rule storage.full.receipt: A group gets no receipt while one of its records waits for space.
         self.pending = waiting_groups.iter().filter_map(|group| pending.remove_entry(group)).collect();
         Ok(pending.into_values().map(Pending::assert_durable).collect())
@@ -175,6 +181,7 @@ impl WriteBatch {
             std::mem::swap(self, later);
             return;
         }
+        self.has_new_records |= std::mem::take(&mut later.has_new_records);
         let offset = self.bytes.len();
         self.bytes.append(&mut later.bytes);
         let moved =
@@ -188,6 +195,14 @@ impl WriteBatch {
     /// Returns `true` if there is no record.
     pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty()
+    }
+
+    pub(crate) const fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
+    pub(crate) const fn has_new_records(&self) -> bool {
+        self.has_new_records
     }
 
     /// Size of all records.
@@ -214,7 +229,7 @@ impl BufferedRecord {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 pub(crate) mod tests {
     use super::*;
     use crate::storage::MemoryDisk;
@@ -279,13 +294,6 @@ pub(crate) mod tests {
     fn add(writes: &mut WriteBatch, ledger: &mut Ledger, record: &'static [u8]) {
         ledger.stage();
         writes.add::<SilentMachine>(ledger.write(record, true)).expect("the record can be encoded");
-    }
-
-    /// A batch with these records of one machine.
-    pub(crate) fn batch(records: &[&'static [u8]]) -> WriteBatch {
-        let (mut writes, mut ledger) = (WriteBatch::default(), Ledger::new(1));
-        records.iter().for_each(|record| add(&mut writes, &mut ledger, record));
-        writes
     }
 
     #[test]

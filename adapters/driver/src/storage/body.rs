@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Cursor, ErrorKind, Read, Write};
 use lz4_flex::frame::{FrameDecoder, FrameEncoder};
 use quorate::SnapshotId;
 
-use super::{SnapshotWriter, StorageError};
+use super::{SnapshotReader, SnapshotWriter, StorageError};
 use crate::storage::compression::{frame_info, unpack};
 
 /// The encoding of a state begins with its version, a smaller number, and an LZ4 frame begins otherwise too.
@@ -18,28 +18,39 @@ const PREFIX_BYTES: usize = MAGIC.len() + 4;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Writes a body. It may take long.
-pub(crate) type Body = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+pub type Body = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// Writes a snapshot, whose ID begins as `empty`. Returns `None` if the body has failed, which has reported
-/// that itself, or if `is_cancelled` has returned true.
+/// Why a snapshot was not written.
+#[derive(Debug)]
+pub(crate) enum WriteError {
+    Storage(StorageError),
+    /// The body has failed, or was cancelled.
+    Body(io::Error),
+}
+
+/// Writes a snapshot, whose ID begins as `empty`. Without a body, it is only the head.
 pub(crate) fn write(
     writer: Box<dyn SnapshotWriter>,
     empty: SnapshotId,
     head: &[u8],
-    body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    body: Option<impl FnOnce(&mut dyn Write) -> io::Result<()>>,
     is_cancelled: &dyn Fn() -> bool,
-) -> Result<Option<SnapshotId>, StorageError> {
-    let length = u32::try_from(head.len()).map_err(StorageError::new)?;
+) -> Result<SnapshotId, WriteError> {
     let mut stored = Stored { writer, written: empty, is_cancelled, failure: None };
-    let written = stored.write_all(&[MAGIC, &length.to_le_bytes(), head].concat()).and_then(|()| {
+    let write = || {
+        let Some(body) = body else { return stored.write_all(head) };
+        let length = u32::try_from(head.len()).map_err(io::Error::other)?;
+        stored.write_all(&[MAGIC, &length.to_le_bytes(), head].concat())?;
         let mut frame = FrameEncoder::with_frame_info(frame_info(), &mut stored);
         body(&mut frame)?;
         frame.finish().map(drop).map_err(io::Error::other)
-    });
-    match (stored.failure, written) {
-        (Some(failure), _) => Err(failure),
-        (None, Ok(())) => stored.writer.finish(stored.written).map(|()| Some(stored.written)),
-        (None, Err(_)) => Ok(None),
+    };
+    match (write(), stored.failure) {
+        (_, Some(failure)) => Err(WriteError::Storage(failure)),
+        (Ok(()), None) => {
+            stored.writer.finish(stored.written).map(|()| stored.written).map_err(WriteError::Storage)
+        }
+        (Err(error), None) => Err(WriteError::Body(error)),
     }
 }
 
@@ -68,85 +79,115 @@ impl Write for Stored<'_> {
     }
 }
 
-/// Returns what the machine has encoded: the head, or the whole of a snapshot without a body. `read` returns
-/// stored bytes by offset and length. The result is `None` if some are missing.
-pub(crate) fn read_head(
-    of: SnapshotId,
-    mut read: impl FnMut(u64, usize) -> Result<Option<Vec<u8>>, StorageError>,
-) -> Result<Option<Vec<u8>>, StorageError> {
+/// What the machine has encoded, and the body if there is one.
+pub(crate) type Loaded = (Vec<u8>, Option<StoredBody>);
+
+/// Reads the head of a snapshot. Returns `None` if bytes are missing.
+pub(crate) fn load(of: SnapshotId, reader: Box<dyn SnapshotReader>) -> Result<Option<Loaded>, StorageError> {
     let size = usize::try_from(of.size_bytes).unwrap_or(usize::MAX);
-    let mut read = |offset, len| Ok::<_, StorageError>(read(offset, len)?.filter(|bytes| bytes.len() == len));
+    let read = |offset, len| reader.read(offset, len).map(|bytes| Some(bytes).filter(|it| it.len() == len));
     let Some(prefix) = read(0, PREFIX_BYTES.min(size))? else { return Ok(None) };
-    match head_bytes(&prefix) {
-        Some(len) if len <= size - PREFIX_BYTES => read(PREFIX_BYTES as u64, len),
+    let length = prefix.strip_prefix(MAGIC).and_then(|length| length.try_into().ok());
+    match length.map(|length| u32::from_le_bytes(length) as usize) {
+        Some(len) if len <= size - PREFIX_BYTES => {
+            let head = read(PREFIX_BYTES as u64, len)?;
+            Ok(head.map(|head| (head, Some(StoredBody { of, offset: PREFIX_BYTES + len, reader }))))
+        }
         Some(_) => Err(StorageError::damaged("the head of a snapshot is longer than the snapshot")),
-        None => read(0, size)?.map(|stored| unpack(of, stored)).transpose(),
+        None => read(0, size)?.map(|stored| Ok((unpack(of, stored)?, None))).transpose(),
     }
 }
 
-fn head_bytes(prefix: &[u8]) -> Option<usize> {
-    Some(u32::from_le_bytes(prefix.strip_prefix(MAGIC)?.try_into().ok()?) as usize)
+/// The body of a snapshot, which stays readable as long as this value exists.
+pub struct StoredBody {
+    of: SnapshotId,
+    offset: usize,
+    reader: Box<dyn SnapshotReader>,
 }
 
-/// Returns a reader of the body. `read` is as in [`read_head`]. The reader fails before its end if the
-/// snapshot is damaged.
-pub(crate) fn open(
-    of: SnapshotId,
-    read: impl FnMut(u64, usize) -> io::Result<Vec<u8>>,
-) -> io::Result<impl BufRead> {
-    let passed = SnapshotId::new(of.last_included, 0).in_group(of.group);
-    let (mut chunks, mut prefix) = (Chunks { of, passed, read, chunk: Cursor::default() }, [0; PREFIX_BYTES]);
-    chunks.read_exact(&mut prefix)?;
-    let head = head_bytes(&prefix).ok_or_else(|| io::Error::other("the snapshot has no body"))?;
-    io::copy(&mut chunks.by_ref().take(head as u64), &mut io::sink())?;
-    Ok(FrameDecoder::new(chunks))
+impl StoredBody {
+    /// Lets a function read the body. Its reads fail before the end if the snapshot is damaged.
+    ///
+    /// # Errors
+    /// Such a read has failed or `is_cancelled`, whatever the function has made of that.
+    pub fn read<T>(
+        &self,
+        is_cancelled: &dyn Fn() -> bool,
+        read: impl FnOnce(&mut dyn Read) -> T,
+    ) -> Result<T, StorageError> {
+        let passed = SnapshotId::new(self.of.last_included, 0).in_group(self.of.group);
+        let mut chunks = Chunks { body: self, is_cancelled, passed, chunk: Cursor::default(), failure: None };
+        // `chunks` keeps the failure.
+        let _ = io::copy(&mut chunks.by_ref().take(self.offset as u64), &mut io::sink());
+        let result = read(&mut FrameDecoder::new(&mut chunks));
+        chunks.failure.map_or(Ok(result), Err)
+    }
 }
 
-struct Chunks<R> {
-    of: SnapshotId,
+impl std::fmt::Debug for StoredBody {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "StoredBody({:?})", self.of)
+    }
+}
+
+struct Chunks<'b> {
+    body: &'b StoredBody,
+    is_cancelled: &'b dyn Fn() -> bool,
     /// The ID of the bytes that were read so far.
     passed: SnapshotId,
-    read: R,
     chunk: Cursor<Vec<u8>>,
+    failure: Option<StorageError>,
 }
 
-impl<R: FnMut(u64, usize) -> io::Result<Vec<u8>>> Read for Chunks<R> {
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let left = self.of.size_bytes.saturating_sub(self.passed.size_bytes);
-        if left > 0 && self.chunk.fill_buf()?.is_empty() {
-            let chunk = (self.read)(self.passed.size_bytes, left.min(CHUNK_BYTES as u64) as usize)?;
-            let passed = self.passed.followed_by(&chunk);
-            // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its
-            // ID.
-            if chunk.is_empty() || passed.size_bytes >= self.of.size_bytes && passed != self.of {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot does not match its digest"));
-            }
-            (self.passed, self.chunk) = (passed, Cursor::new(chunk));
+impl Chunks<'_> {
+    fn read_next(&mut self, len: usize) -> Result<(), StorageError> {
+        if (self.is_cancelled)() {
+            return Err(StorageError::new("the snapshot is given up"));
         }
-        self.chunk.read(bytes)
+        let (of, chunk) = (self.body.of, self.body.reader.read(self.passed.size_bytes, len)?);
+        let passed = self.passed.followed_by(&chunk);
+        // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its ID.
+        if chunk.is_empty() || passed.size_bytes >= of.size_bytes && passed != of {
+            return Err(StorageError::damaged("the snapshot does not match its digest"));
+        }
+        (self.passed, self.chunk) = (passed, Cursor::new(chunk));
+        Ok(())
     }
 }
 
-#[cfg(all(test, not(loom)))]
+impl Read for Chunks<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let left = self.body.of.size_bytes.saturating_sub(self.passed.size_bytes);
+        if self.failure.is_none() && left > 0 && self.chunk.fill_buf()?.is_empty() {
+            self.failure = self.read_next(left.min(CHUNK_BYTES as u64) as usize).err();
+        }
+        self.failure.clone().map_or_else(|| self.chunk.read(bytes), |failure| Err(io::Error::other(failure)))
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{MemoryDisk, Storage};
     use quorate::{GroupId, Position};
+    use std::sync::Arc;
 
     /// Stores a snapshot, and returns it with its bytes.
     fn store(body: &[u8], is_cancelled: bool) -> Option<(SnapshotId, Vec<u8>)> {
         let mut storage = MemoryDisk::default().open();
         let writer = storage.begin_snapshot(GroupId::default(), Position::ORIGIN, 0).expect("there is space");
-        let empty = SnapshotId::new(Position::ORIGIN, 0);
-        let of = write(writer, empty, b"head", |sink| sink.write_all(body), &|| is_cancelled);
-        let of = of.expect("there is space")?;
+        let (empty, body) = (SnapshotId::new(Position::ORIGIN, 0), |to: &mut dyn Write| to.write_all(body));
+        let of = write(writer, empty, b"head", Some(body), &|| is_cancelled).ok()?;
         Some((of, storage.read_snapshot(of, 0, usize::MAX >> 1).expect("it is intact")?))
     }
 
-    fn read_body(of: SnapshotId, stored: &[u8]) -> io::Result<Vec<u8>> {
-        let mut body = Vec::new();
-        open(of, |offset, len| Ok(stored[offset as usize..][..len].to_vec()))?.read_to_end(&mut body)?;
-        Ok(body)
+    fn read_body(of: SnapshotId, stored: &[u8]) -> Result<Vec<u8>, StorageError> {
+        let (head, body) = load(of, Box::new(Arc::new(stored.to_vec())))?.expect("it is complete");
+        assert_eq!(head, b"head");
+        let mut bytes = Vec::new();
+        body.expect("it has a body")
+            .read(&|| false, |body| drop(body.read_to_end(&mut bytes)))
+            .map(|()| bytes)
     }
 
     #[test]
@@ -157,18 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn head_is_read_without_the_body() {
+    fn damaged_body_is_reported_although_its_reader_ignores_errors() {
         let mut rng = quorate::Rng::new(1);
         let body: Vec<u8> = (0..CHUNK_BYTES + 9).map(|_| rng.next() as u8).collect();
         let (of, mut stored) = store(&body, false).expect("it is written");
-        let head = read_head(of, |offset, len| {
-            assert!(len <= PREFIX_BYTES);
-            Ok(Some(stored[offset as usize..][..len].to_vec()))
-        });
-        assert_eq!(head.expect("it is intact").as_deref(), Some(&b"head"[..]));
         assert!(read_body(of, &stored).expect("it is intact") == body);
         stored[1000] ^= 1;
-        assert!(read_body(of, &stored).is_err());
+        assert!(read_body(of, &stored).is_err_and(|error| error.is_damaged()));
     }
 
     #[test]

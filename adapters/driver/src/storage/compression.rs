@@ -60,7 +60,7 @@ fn decompress(snapshot: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -3,12 +3,12 @@
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use quorate::cluster::IdentityFile;
+use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
 use quorate_disk::{DirectoryLock, Error, Identity, Log, LogReader, Options, owner, replace_file, set_aside};
 use tracing::info;
 
-use super::{Contents, SnapshotWriter, Storage, StorageError, body};
+use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError, body};
 
 /// Name of the file of identity in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -123,7 +123,7 @@ pub fn read_identity(directory: &Path) -> Result<Option<IdentityFile>, StorageEr
     match std::fs::read(&file) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StorageError::new(format!("cannot read {}: {error}", file.display()))),
+        Err(error) => Err(explain(format_args!("cannot read {}", file.display()), &error)),
     }
 }
 
@@ -167,17 +167,12 @@ impl DiskReader {
     /// # Errors
     /// It does not exist or is damaged, or the device failed.
     pub fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
-        let head = body::read_head(of, |offset, len| self.read_chunk(of, offset, len).map(Some))?;
-        head.ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
+        let loaded = body::load(of, self.open_snapshot(of)?)?;
+        loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
     }
 
-    pub(crate) fn read_chunk(
-        &self,
-        of: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Vec<u8>, StorageError> {
-        Ok(self.log.read_snapshot(to_disk(of), offset, len)?)
+    pub(crate) fn open_snapshot(&self, of: SnapshotId) -> Result<Box<dyn SnapshotReader>, StorageError> {
+        Ok(Box::new(self.log.snapshot_reader(to_disk(of))?))
     }
 }
 
@@ -207,12 +202,9 @@ impl Storage for DiskStorage {
 
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
         let bytes = serde_json::to_vec_pretty(file).map_err(StorageError::new)?;
-        replace_file(&self.directory, IDENTITY_FILE, &bytes).map_err(|error| {
-            StorageError::new(format!(
-                "cannot write {}: {error}",
-                self.directory.join(IDENTITY_FILE).display()
-            ))
-        })
+        let path = self.directory.join(IDENTITY_FILE);
+        replace_file(&self.directory, IDENTITY_FILE, &bytes)
+            .map_err(|error| explain(format_args!("cannot write {}", path.display()), &error))
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
@@ -224,9 +216,8 @@ impl Storage for DiskStorage {
             previous.map_or_else(|| "damaged".to_owned(), |previous| format!("node-{}", previous.node));
         // The nonce of an empty directory has to outlast a crash in between.
         let first = (!matches!(stored, Some(IdentityFile::Empty { .. }))).then_some(IDENTITY_FILE);
-        let failed = |error| {
-            StorageError::new(format!("cannot set the log in {} aside: {error}", directory.display()))
-        };
+        let failed =
+            |error| explain(format_args!("cannot set the log in {} aside", directory.display()), &error);
         if let Some(moved) = set_aside(directory, &name, first).map_err(failed)? {
             info!("the data of the previous ID are in {}; delete them when you like", moved.display());
         }
@@ -272,17 +263,26 @@ impl Storage for DiskStorage {
         Ok(())
     }
 
-    fn read_snapshot(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.log()?.read_snapshot(to_disk(of), offset, len) {
-            Ok(bytes) => Ok(Some(bytes)),
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        match self.log()?.snapshot_reader(to_disk(of)) {
+            Ok(reader) => Ok(Some(Box::new(reader))),
             Err(Error::SnapshotNotFound(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn space(&mut self) -> Option<DiskSpace> {
+        let quorate_disk::DiskSpace { total_bytes, free_bytes, snapshot_bytes, old_log_bytes } =
+            quorate_disk::DiskSpace::of(&self.directory).ok()?;
+        Some(DiskSpace {
+            total_bytes,
+            free_bytes,
+            snapshot_bytes,
+            old_log_bytes,
+            state_bytes: snapshot_bytes,
+            largest_state_bytes: snapshot_bytes,
+            has_rejected_write: false,
+        })
     }
 
     fn begin_snapshot(
@@ -293,6 +293,12 @@ impl Storage for DiskStorage {
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         self.log()?.make_room(min_bytes)?;
         Ok(Box::new(self.log()?.snapshot_writer(group.get(), at.term.get(), at.index.get())?))
+    }
+}
+
+impl SnapshotReader for quorate_disk::SnapshotReader {
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
+        Ok(self.read(offset, len)?)
     }
 }
 
@@ -316,6 +322,7 @@ impl From<Error> for StorageError {
         match error {
             Error::DiskFull { .. } => Self::full(error),
             Error::Corrupt { .. } => Self::damaged(error),
+            Error::Io { .. } if error.is_transient() => Self::transient(error),
             Error::Io { .. }
             | Error::Locked { .. }
             | Error::ForeignFile { .. }
@@ -328,6 +335,12 @@ impl From<Error> for StorageError {
             | Error::Poisoned => Self::new(error),
         }
     }
+}
+
+fn explain(failure: std::fmt::Arguments<'_>, cause: &std::io::Error) -> StorageError {
+    let new =
+        if quorate_disk::is_out_of_descriptors(cause) { StorageError::transient } else { StorageError::new };
+    new(format!("{failure}: {cause}"))
 }
 
 const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
@@ -365,7 +378,7 @@ impl std::fmt::Debug for DiskStorage {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -1,10 +1,12 @@
 //! Storage in memory, for tests. It outlives its node and loses writes that were not synced.
 
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
 use quorate::cluster::IdentityFile;
 use quorate::{GroupId, Position, SnapshotId};
 
-use super::{Contents, SnapshotWriter, Storage, StorageError};
-use crate::sync::{Arc, Condvar, Mutex, MutexGuard, lock, wait};
+use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use crate::sync::lock;
 
 /// A simulated disk in memory, which outlives its node.
 ///
@@ -38,7 +40,7 @@ struct SharedDisk {
 struct DiskState {
     incarnation: u64,
     records: Vec<(GroupId, Vec<u8>)>,
-    snapshots: Vec<(SnapshotId, Vec<u8>)>,
+    snapshots: Vec<(SnapshotId, Arc<Vec<u8>>)>,
     unsynced: Vec<UnsyncedWrite>,
     identity: Option<IdentityFile>,
     is_failing: bool,
@@ -176,7 +178,7 @@ impl MemoryStorage {
         // Bounded by `set_paused`, `set_failing` and `open`.
         while state.is_paused {
             state.waiting += 1;
-            state = wait(&self.disk.resumed, state);
+            state = self.disk.resumed.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.waiting -= 1;
             self.check_usable(&state)?;
         }
@@ -233,16 +235,13 @@ impl Storage for MemoryStorage {
         writes.into_iter().try_for_each(|write| state.apply(write))
     }
 
-    fn read_snapshot(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         let state = self.state()?;
-        let bytes = state.snapshots.iter().find(|(id, _)| *id == of).map(|(_, bytes)| bytes.as_slice());
-        let rest = bytes.and_then(|bytes| bytes.get(usize::try_from(offset).ok()?..));
-        Ok(rest.map(|rest| rest[..len.min(rest.len())].to_vec()))
+        Ok(state
+            .snapshots
+            .iter()
+            .find(|(id, _)| *id == of)
+            .map(|(_, bytes)| Box::new(Arc::clone(bytes)) as _))
     }
 
     fn begin_snapshot(
@@ -303,9 +302,10 @@ impl DiskState {
         chunk: &[u8],
     ) -> Result<(), StorageError> {
         if self.snapshots.iter().all(|(id, _)| *id != of) {
-            self.snapshots.push((of, Vec::new()));
+            self.snapshots.push((of, Arc::default()));
         }
-        let snapshot = self.snapshots.iter_mut().find(|(id, _)| *id == of).map(|(_, bytes)| bytes);
+        let snapshot =
+            self.snapshots.iter_mut().find(|(id, _)| *id == of).map(|(_, bytes)| Arc::make_mut(bytes));
         let gap = || StorageError::new("a snapshot chunk begins after the end of the snapshot");
         let (Some(snapshot), Ok(offset)) = (snapshot, usize::try_from(offset)) else { return Err(gap()) };
         if offset == 0 && (snapshot.len() as u64) < of.size_bytes {
@@ -323,7 +323,7 @@ impl DiskState {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
