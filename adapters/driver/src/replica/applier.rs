@@ -1,378 +1,243 @@
-//! The thread of the application. It does its jobs in the order in which the machine has caused them.
+//! The jobs of the application. They own its state while they run.
 
-use std::cell::Cell;
-use std::io::{self, ErrorKind};
+use std::any::Any;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
-use futures_channel::oneshot;
-use quorate::cluster::{DiskSpace, Fact};
-use quorate::{EntryMeta, Index, SnapshotId, Timestamp};
-use tracing::{error, info, warn};
+use quorate::{EntryMeta, Index, Position, Timestamp};
+use tracing::info;
 
 use super::log::Encoded;
-use super::shared::{Input, Shared};
 use super::state_directory::{OpenState, set_aside_others};
-use super::{Change, Error, StateError, StateMachine};
-use crate::engine::reason::panic_message;
-use crate::storage::body::{self, Body};
-use crate::storage::thread::SnapshotSource;
-use crate::sync::{lock, wait_timeout};
-use crate::{Control, OneshotSender, StopReason};
+use super::{Error, ErrorKind, StateError, StateMachine};
+use crate::node::reason::panic_message;
+use crate::{Body, Reply, StorageError, StoredBody, Work};
 
-/// Jobs between two commits.
-const MAX_BATCH: usize = 4096;
-/// Time for which replies are collected.
-const REPLY_INTERVAL: Duration = Duration::from_millis(1);
-/// Time between two measurements of the disk.
-const DISK_INTERVAL: Duration = Duration::from_millis(500);
+/// What a read has returned. Its handle knows the type.
+pub(super) type Value = Box<dyn Any + Send>;
+/// Looks at the state, with an estimate of the time of the cluster.
+pub(super) type Reader<S> = Box<dyn FnOnce(&S, Timestamp) -> Value + Send>;
+/// The last entry of a state, the head of its snapshot, and the body.
+pub(super) type Frozen = (Position, Vec<u8>, Body);
 
-pub(super) type ReplySender<S> = oneshot::Sender<Result<<S as StateMachine>::Reply, Error>>;
-pub(super) type Reply<S> = (ReplySender<S>, Result<<S as StateMachine>::Reply, Error>);
+/// One or more calls of the application.
+pub struct Job<S: StateMachine> {
+    pub(super) applier: Box<Applier<S>>,
+    pub(super) task: Task<S>,
+    /// Set when nobody needs the rest of the work.
+    pub(super) is_cancelled: Arc<AtomicBool>,
+}
 
-/// Looks at the state. Returns false to be called again after the next changes. An error is its last call.
-pub(super) type Reader<S> = Box<dyn FnMut(Result<&S, Error>) -> bool + Send>;
-
-pub(super) enum Job<S: StateMachine> {
+pub(super) enum Task<S> {
     /// Closes the state, and opens the one in this directory.
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the state has the entry with this index.
-    Restore(SnapshotId, Index),
-    Apply(EntryMeta, Option<Encoded>),
-    /// Sends the reply to the command with this index, which was the last one.
-    Reply(Index, ReplySender<S>),
-    Read(Reader<S>),
-    /// Makes the state up to the entry `last` durable, and returns it as a body, as [`OpenState::body`] does.
-    Snapshot {
-        last: Index,
-        version: Option<u8>,
-        reply: OneshotSender<Body>,
-    },
+    Restore(Index, StoredBody),
+    /// Makes the state up to the entry `last` durable, and copies it as [`OpenState::body`] does.
+    Copy { last: Index, version: Option<u8>, purpose: Purpose },
+    /// Applies entries. If there are `reads`, even none, it then commits and runs them.
+    Apply { entries: Vec<(EntryMeta, Option<Encoded>)>, reads: Option<Vec<Reader<S>>>, time: Timestamp },
 }
 
-/// The queue of the thread. The log bounds the entries in it, and the callers their requests.
-pub(super) struct Jobs<S: StateMachine> {
-    queue: Vec<Job<S>>,
-    pub(super) is_idle: bool,
-    /// The node has stopped. The thread looks at it between two jobs.
-    is_closed: Arc<AtomicBool>,
+/// What a copy of the state is for.
+pub(super) enum Purpose {
+    Snapshot,
+    Backup(Position, Vec<u8>, Reply<Result<Frozen, Error>>),
 }
 
-impl<S: StateMachine> Default for Jobs<S> {
-    fn default() -> Self {
-        Self { queue: Vec::new(), is_idle: false, is_closed: Arc::default() }
-    }
+/// The result of a [`Job`].
+pub struct Done<S: StateMachine> {
+    pub(super) applier: Box<Applier<S>>,
+    /// The commands that were applied, also before a failure.
+    pub(super) applied: Vec<Applied<S>>,
+    /// The error ends the sentence "node stopped because".
+    pub(super) outcome: Result<Outcome<S>, String>,
 }
 
-/// Moves jobs to the thread.
-pub(super) fn push<S: StateMachine>(shared: &Shared<S>, new: &mut Vec<Job<S>>) {
-    if new.is_empty() {
-        return;
-    }
-    let mut jobs = lock(&shared.jobs.0);
-    if jobs.is_closed.load(Ordering::Relaxed) {
-        drop(jobs);
-        return new.clear();
-    }
-    jobs.queue.append(new);
-    // Waking a thread costs a system call.
-    if std::mem::take(&mut jobs.is_idle) {
-        drop(jobs);
-        shared.jobs.1.notify_one();
-    }
+pub(super) struct Applied<S: StateMachine> {
+    pub(super) entry: EntryMeta,
+    pub(super) command: S::Command,
+    pub(super) reply: S::Reply,
+    /// About the memory that these two take.
+    pub(super) size_bytes: usize,
 }
 
-/// Drops the jobs, and ends the thread after its present one.
-pub(super) fn close<S: StateMachine>(shared: &Shared<S>) {
-    let mut jobs = lock(&shared.jobs.0);
-    jobs.is_closed.store(true, Ordering::Relaxed);
-    let dropped = std::mem::take(&mut jobs.queue);
-    drop((jobs, dropped));
-    shared.jobs.1.notify_one();
+pub(super) enum Outcome<S> {
+    Unchanged,
+    /// The state is another one, so commands are skipped.
+    Replaced,
+    /// The state lacks entries that the log has dropped, and the snapshot has none.
+    Lost,
+    /// The snapshot cannot be read.
+    Unreadable(StorageError),
+    /// The process has no file descriptors at the moment.
+    Postponed(Task<S>),
+    Copied(Purpose, io::Result<Body>),
+    /// The results of the reads.
+    Read(Vec<Result<Value, Error>>),
 }
 
-/// Starts the thread. The streams of the replica end after it has closed the state.
-pub(super) fn start<S: StateMachine>(shared: Arc<Shared<S>>, data: PathBuf, snapshots: SnapshotSource) {
-    let end = |shared: &Shared<S>| {
-        close(shared);
-        shared.changes.0.close();
-        shared.statuses.0.close();
-    };
-    let for_thread = Arc::clone(&shared);
-    let started = std::thread::Builder::new().name("quorate-apply".into()).spawn(move || {
-        Applier::new(&for_thread, data, snapshots).run();
-        end(&for_thread);
-    });
-    if let Err(error) = started {
-        fail(&shared, format!("no thread can be started: {error}"));
-        end(&shared);
-    }
-}
-
-/// Stops the node.
-fn fail<S: StateMachine>(shared: &Shared<S>, message: String) {
-    let reason = StopReason::Application(message);
-    shared.set_stop(&reason, true);
-    shared.send(Input::Failure(reason));
-}
-
-struct Applier<'s, S: StateMachine> {
-    shared: &'s Arc<Shared<S>>,
-    data: PathBuf,
-    snapshots: SnapshotSource,
+/// The state of the application, with what the node has to know about it.
+pub(super) struct Applier<S> {
     /// The directory of the state, while the node has an ID.
     directory: Option<PathBuf>,
-    /// Also `None` if a snapshot has vanished while it was loaded. A later one follows then.
+    /// Also `None` while the state is lost.
     open: Option<OpenState<S>>,
     /// The node has had a state before, maybe under another ID.
     has_opened: bool,
-    last_reply: Option<(Index, S::Reply)>,
-    replies: Vec<Reply<S>>,
-    /// Readers that wait for a change.
-    waiting: Vec<Reader<S>>,
-    deadline: Option<Timestamp>,
     /// The entry that is being applied.
     applying: Option<Index>,
-    /// The time of the last measurement of the disk, and the writes that it had rejected until then.
-    measured: Option<(Instant, u64)>,
+    /// The time at which the state has work to do.
+    pub(super) deadline: Option<Timestamp>,
 }
 
-impl<'s, S: StateMachine> Applier<'s, S> {
-    fn new(shared: &'s Arc<Shared<S>>, data: PathBuf, snapshots: SnapshotSource) -> Self {
-        let (waiting, directory, open, last_reply) = (Vec::new(), None, None, None);
-        Self {
-            shared,
-            data,
-            snapshots,
-            directory,
-            open,
-            has_opened: false,
-            last_reply,
-            waiting,
-            replies: Vec::new(),
-            deadline: None,
-            applying: None,
-            measured: None,
+impl<S: StateMachine> Work for Job<S> {
+    type Done = Done<S>;
+
+    fn run(self) -> Done<S> {
+        let (Self { mut applier, task, is_cancelled }, mut applied) = (self, Vec::new());
+        let run = || {
+            let outcome = applier.run(task, &mut applied, &|| is_cancelled.load(Ordering::Relaxed));
+            applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
+            outcome.map_err(|error| error.to_string())
+        };
+        let outcome = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+            let at = applier.applying.map(|index| format!(" in entry {}", index.get())).unwrap_or_default();
+            Err(format!("its application panicked{at}: {}; correct it, and restart", panic_message(&*panic)))
+        });
+        if outcome.is_err() {
+            // Rule replica.failed.closed: A state that has failed is not committed or called again.
+            let _ = catch_unwind(AssertUnwindSafe(|| applier.open = None));
         }
+        Done { applier, applied, outcome }
+    }
+}
+
+impl<S: StateMachine> Applier<S> {
+    pub(super) const fn new() -> Self {
+        Self { directory: None, open: None, has_opened: false, applying: None, deadline: None }
     }
 
-    fn run(mut self) {
-        let (mut batch, is_closed) = (Vec::new(), Arc::clone(&lock(&self.shared.jobs.0).is_closed));
-        while self.receive(&mut batch) {
-            // The jobs outlive a failure, so that their callers learn its reason.
-            let mut jobs = batch.drain(..);
-            while jobs.len() > 0 && !is_closed.load(Ordering::Relaxed) {
-                let some = jobs.by_ref().take(MAX_BATCH).take_while(|_| !is_closed.load(Ordering::Relaxed));
-                let executed = catch_unwind(AssertUnwindSafe(|| self.execute_all(some)));
-                self.send_replies();
-                match executed {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => return fail(self.shared, error.to_string()),
-                    Err(panic) => {
-                        let at = self
-                            .applying
-                            .map(|index| format!(" in entry {}", index.get()))
-                            .unwrap_or_default();
-                        let message = panic_message(&*panic);
-                        return fail(
-                            self.shared,
-                            format!("its application panicked{at}: {message}; correct it, and restart"),
-                        );
+    /// The last entry that the state has.
+    pub(super) fn applied(&self) -> Index {
+        self.open.as_ref().map(|open| open.applied).unwrap_or_default()
+    }
+
+    pub(super) fn is_committed(&self) -> bool {
+        self.open.as_ref().is_none_or(OpenState::is_committed)
+    }
+
+    fn run(
+        &mut self,
+        task: Task<S>,
+        applied: &mut Vec<Applied<S>>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Outcome<S>, StateError> {
+        let opened = match task {
+            Task::Open(ref directory) => self.open(directory.clone()),
+            Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
+                Ok(Outcome::Unchanged)
+            }
+            Task::Restore(_, ref body) => self.restore(body, is_cancelled),
+            Task::Copy { last, version, purpose } => {
+                return Ok(Outcome::Copied(purpose, self.copy(last, version)?));
+            }
+            Task::Apply { entries, reads, time } => {
+                for (entry, command) in entries {
+                    if is_cancelled() {
+                        return Ok(Outcome::Unchanged);
                     }
+                    applied.extend(self.apply(entry, command)?);
                 }
+                return reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
             }
-            self.measure_disk();
-        }
+        };
+        opened.or_else(
+            |error| if lacks_descriptors(&error) { Ok(Outcome::Postponed(task)) } else { Err(error) },
+        )
     }
 
-    /// Waits for jobs, or until the disk is due. Returns false when the node has stopped.
-    fn receive(&self, batch: &mut Vec<Job<S>>) -> bool {
-        let mut jobs = lock(&self.shared.jobs.0);
-        if jobs.queue.is_empty() && !jobs.is_closed.load(Ordering::Relaxed) {
-            jobs.is_idle = true;
-            jobs = wait_timeout(&self.shared.jobs.1, jobs, DISK_INTERVAL);
-            jobs.is_idle = false;
+    fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome<S>, StateError> {
+        self.open.take().as_mut().map(OpenState::commit).transpose()?;
+        self.directory = directory;
+        // A state that is only closed skips nothing: the node may end instead of getting a new ID.
+        let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
+        if S::IS_DURABLE {
+            set_aside_others(directory)?;
         }
-        std::mem::swap(&mut jobs.queue, batch);
-        !jobs.is_closed.load(Ordering::Relaxed)
+        self.open = Some(OpenState::open(directory)?);
+        Ok(if std::mem::replace(&mut self.has_opened, true) { Outcome::Replaced } else { Outcome::Unchanged })
     }
 
-    fn execute_all(&mut self, jobs: impl Iterator<Item = Job<S>>) -> Result<(), StateError> {
-        let is_observed = self.shared.changes.0.receiver_count() > 0;
-        let mut replied_at = Instant::now();
-        for job in jobs {
-            self.execute(job, is_observed)?;
-            if !self.replies.is_empty() && replied_at.elapsed() >= REPLY_INTERVAL {
-                self.send_replies();
-                replied_at = Instant::now();
-            }
-        }
-        self.send_replies();
-        let Some(open) = &mut self.open else { return Ok(()) };
-        let (applied, state) = (open.applied.get(), open.commit()?);
-        if self.shared.applied.swap(applied, Ordering::Relaxed) != applied {
-            self.waiting.retain_mut(|read| !read(Ok(state)));
-        }
-        let deadline = state.deadline();
-        if std::mem::replace(&mut self.deadline, deadline) != deadline {
-            self.shared.send(Input::Deadline(deadline));
-        }
-        Ok(())
-    }
-
-    /// The driver passes the replies on. Its runtime then wakes once, and the next commands share a sync.
-    fn send_replies(&mut self) {
-        if !self.replies.is_empty() {
-            self.shared.send(Input::Replies(std::mem::take(&mut self.replies)));
-        }
-    }
-
-    fn execute(&mut self, job: Job<S>, is_observed: bool) -> Result<(), StateError> {
-        match (job, &mut self.open) {
-            (Job::Open(directory), _) => {
-                (self.open, self.deadline, self.last_reply) = (None, None, None);
-                directory.as_deref().map_or(Ok(()), set_aside_others)?;
-                self.open = directory.as_deref().map(OpenState::open).transpose()?;
-                // A state that is only closed skips nothing: the node may end instead of getting a new ID.
-                if directory.is_some() && std::mem::replace(&mut self.has_opened, true) {
-                    self.shared.changes.send(Change::Skipped);
-                }
-                self.directory = directory;
-            }
-            (Job::Restore(_, last), Some(open)) if last <= open.applied => {}
-            (Job::Restore(snapshot, _), _) => self.restore(snapshot)?,
-            (Job::Apply(entry, command), Some(open)) => {
-                self.applying = Some(entry.index);
-                let applied = open.apply(entry, command.as_ref())?;
-                self.applying = None;
-                let Some((command, reply)) = applied else { return Ok(()) };
-                if is_observed {
-                    self.shared.changes.send(Change::Applied { entry, command, reply: reply.clone() });
-                }
-                self.last_reply = Some((entry.index, reply));
-            }
-            (Job::Reply(index, sender), _) => {
-                let reply = self.last_reply.take_if(|(of, _)| *of == index).map(|(_, reply)| reply);
-                self.replies.push((sender, reply.ok_or_else(Error::reply_lost)));
-            }
-            (Job::Read(read), Some(open)) => {
-                // The reader outlives a failure of the commit, so that its caller learns the reason.
-                self.waiting.push(read);
-                let state = open.commit()?;
-                self.waiting.pop_if(|read| read(Ok(state)));
-            }
-            (Job::Read(mut read), None) => {
-                read(Err(Error::new(
-                    super::ErrorKind::Unavailable,
-                    "this node has no state yet: wait until it is ready",
-                )));
-            }
-            (Job::Snapshot { last, version, reply }, Some(open)) => {
-                // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
-                open.sync()?;
-                // After a restart the state may be ahead of the head, with commands of any version. Its
-                // receiver skips those entries too.
-                let version = version.map(|version| if open.applied > last { S::VERSION } else { version });
-                let _ = Self::report(self.shared, open.body(version)).map(|body| reply.send(body));
-            }
-            (Job::Apply(..) | Job::Snapshot { .. }, None) => {}
-        }
-        Ok(())
-    }
-
-    fn restore(&mut self, snapshot: SnapshotId) -> Result<(), StateError> {
-        let (Some(directory), has_vanished) = (&self.directory, Cell::new(false)) else { return Ok(()) };
+    fn restore(
+        &mut self,
+        body: &StoredBody,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Outcome<S>, StateError> {
+        let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
         self.open = None;
-        let read = |offset, len| {
-            let bytes = self.snapshots.read(snapshot, offset, len);
-            has_vanished.set(bytes.is_none());
-            bytes.ok_or_else(|| io::Error::other("the snapshot has vanished"))
-        };
-        match body::open(snapshot, read)
-            .map_err(StateError::from)
-            .and_then(|body| OpenState::restore(directory, body))
-        {
-            Ok(Some(open)) => {
-                info!(bytes = snapshot.size_bytes, "restored the state from a snapshot");
-                self.open = Some(open);
-                self.shared.changes.send(Change::Skipped);
-            }
-            // Rule replica.state.lost: A node whose state lacks entries that its log has dropped has lost
-            // data.
-            Ok(None) => {
-                warn!(
-                    code = "Q401",
-                    "this node has lost data: {} is missing or an old copy",
-                    directory.display()
-                );
-                self.shared.send(Input::Control(Control::Report(Fact::Damage)));
-            }
-            Err(_) if has_vanished.get() => {}
-            Err(error) => return Err(error),
+        match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
+            Ok(restored) => self.open = restored?,
+            Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
+            Err(error) => return Ok(Outcome::Unreadable(error)),
         }
-        Ok(())
-    }
-
-    /// Makes a body note whether it has failed. The node then keeps its log, and tries again.
-    fn report(shared: &Arc<Shared<S>>, body: Result<Body, StateError>) -> Option<Body> {
-        let shared = Arc::clone(shared);
-        let note = move |error: Option<String>| {
-            let error = error.map(|error| format!("no snapshot can replace the log, because {error}"));
-            let before = std::mem::replace(&mut lock(&shared.figures).snapshot_error, error.clone());
-            error
-                .filter(|error| before.as_ref() != Some(error))
-                .inspect(|error| error!(code = "Q207", "{error}"));
-        };
-        let body = body.map_err(|error| note(Some(error.to_string()))).ok()?;
-        Some(Box::new(move |to| {
-            let mut to = Watched { to, has_failed: false };
-            let written = body(&mut to);
-            if !to.has_failed {
-                note(written.as_ref().err().map(ToString::to_string));
-            }
-            written
+        // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
+        Ok(self.open.as_ref().map_or(Outcome::Lost, |open| {
+            info!(index = open.applied.get(), "restored the state from a snapshot");
+            Outcome::Replaced
         }))
     }
 
-    /// Tells the cluster about the free space, so that it shortens the log in time, and moves the leadership.
-    fn measure_disk(&mut self) {
-        let Some((_, local)) = self.shared.driver.get() else { return };
-        if self.measured.is_some_and(|(at, _)| at.elapsed() < DISK_INTERVAL) {
-            return;
+    /// The inner error only fails the copy.
+    fn copy(&mut self, last: Index, version: Option<u8>) -> Result<io::Result<Body>, StateError> {
+        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other("this node has no state"))) };
+        open.commit()?;
+        // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
+        match open.sync() {
+            Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
+            synced => synced?,
         }
-        let rejected = local.metrics.storage_full.read();
-        let rejected_before =
-            self.measured.replace((Instant::now(), rejected)).map_or(0, |(_, before)| before);
-        let Ok(disk) = quorate_disk::DiskSpace::of(&self.data) else { return };
-        let space = DiskSpace {
-            total_bytes: disk.total_bytes,
-            free_bytes: disk.free_bytes,
-            snapshot_bytes: disk.snapshot_bytes,
-            old_log_bytes: disk.old_log_bytes,
-            state_bytes: disk.snapshot_bytes,
-            largest_state_bytes: disk.snapshot_bytes,
-            has_rejected_write: rejected > rejected_before,
-        };
-        lock(&self.shared.figures).disk = Some(space);
-        self.shared.send(Input::Control(Control::Report(Fact::DiskSpace(space))));
+        // After a restart the state may be ahead of the head, with commands of any version. Its receiver
+        // skips those entries too.
+        let version = version.map(|version| if open.applied > last { S::VERSION } else { version });
+        Ok(open.body(version).map_err(io::Error::other))
+    }
+
+    fn apply(
+        &mut self,
+        entry: EntryMeta,
+        command: Option<Encoded>,
+    ) -> Result<Option<Applied<S>>, StateError> {
+        let Some(open) = &mut self.open else { return Ok(None) };
+        self.applying = Some(entry.index);
+        let applied = open.apply(entry, command.as_ref())?.map(|(decoded, reply)| {
+            let size_bytes = command.map_or(0, |command| command.bytes.len()) + S::reply_bytes(&reply);
+            Applied { entry, command: decoded, reply, size_bytes }
+        });
+        self.applying = None;
+        Ok(applied)
+    }
+
+    fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
+        let state = self.open.as_mut().map(OpenState::commit).transpose()?;
+        let missing =
+            || Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready");
+        let run = |read: Reader<S>| call_read(state.ok_or_else(missing)?, |state| read(state, time));
+        Ok(Outcome::Read(reads.into_iter().map(run).collect()))
     }
 }
 
-/// Tells the errors of a destination from those of the application.
-struct Watched<'w> {
-    to: &'w mut dyn io::Write,
-    has_failed: bool,
+/// A read changes nothing, so the state is intact after its panic.
+fn call_read<S, T>(state: &S, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+    catch_unwind(AssertUnwindSafe(|| read(state))).map_err(|panic| {
+        Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
+    })
 }
 
-impl io::Write for Watched<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.to.write(bytes).inspect_err(|error| self.has_failed |= error.kind() != ErrorKind::Interrupted)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+fn lacks_descriptors(error: &StateError) -> bool {
+    std::iter::successors(Some(&**error as &dyn std::error::Error), |error| error.source())
+        .any(|cause| cause.downcast_ref().is_some_and(quorate_disk::is_out_of_descriptors))
 }

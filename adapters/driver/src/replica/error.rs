@@ -30,7 +30,7 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The cluster has not answered in time. A later attempt may succeed.
+    /// The cluster has not answered in time, or the node is overloaded. A later attempt may succeed.
     Unavailable,
     /// The request is not valid, or not allowed. Repeating it does not help.
     Refused,
@@ -61,9 +61,10 @@ impl Error {
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
     }
 
-    /// The same error, for a request whose effect does not matter to the caller.
-    pub(super) fn without_effect(self) -> Self {
-        Self::new(self.kind, self.message.trim_start_matches(IN_DOUBT))
+    pub(super) fn overloaded() -> Self {
+        let message =
+            "this node has more requests than its application serves in time: send fewer, and retry";
+        Self::new(ErrorKind::Unavailable, message)
     }
 
     pub(super) fn reply_lost() -> Self {

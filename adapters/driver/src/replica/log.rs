@@ -72,6 +72,7 @@ impl Feed {
 
 impl Application for Feed {
     const CHECKS_SNAPSHOTS: bool = false;
+    const NOTIFIES_CLIENTS: bool = false;
 
     type Command = Encoded;
     type Reply = ();

@@ -5,11 +5,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use quorate::codec::decode_exact;
-use quorate::{ClusterId, EntryMeta, Index, NodeId};
+use quorate::{ClusterId, EntryMeta, Index, NodeId, Timestamp};
+use quorate_disk::sync_directory;
 
 use super::log::Encoded;
 use super::{StateError, StateMachine};
-use crate::storage::body::Body;
+use crate::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
 const NO_STATE: u8 = 0;
@@ -59,7 +60,7 @@ impl<S: StateMachine> OpenState<S> {
             clear(directory)?;
             unmark(directory)?;
         }
-        let state = S::open(directory).map_err(|error| format!("its state cannot be opened: {error}"))?;
+        let state = S::open(directory).map_err(Failure::of("its state cannot be opened"))?;
         Ok(Self { applied: state.applied(), committed: state.applied(), state })
     }
 
@@ -79,8 +80,7 @@ impl<S: StateMachine> OpenState<S> {
         body.read_exact(&mut applied)?;
         let applied = Index::new(u64::from_le_bytes(applied));
         let state = S::restore(directory, version, &mut body);
-        let state =
-            state.map_err(|error| format!("its state cannot be restored from a snapshot: {error}"))?;
+        let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
         // The digest is checked at the end.
         io::copy(&mut body, &mut io::sink())?;
         let mut restored = Self { state, applied, committed: Index::default() };
@@ -126,9 +126,17 @@ impl<S: StateMachine> OpenState<S> {
         Ok(&self.state)
     }
 
+    pub(super) fn is_committed(&self) -> bool {
+        self.committed >= self.applied
+    }
+
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.state.deadline()
+    }
+
     pub(super) fn sync(&mut self) -> Result<(), StateError> {
         self.commit()?;
-        self.state.sync().map_err(|error| format!("its state cannot be synced: {error}").into())
+        self.state.sync().map_err(Failure::of("its state cannot be synced"))
     }
 
     /// The body of a snapshot of the committed state, or one without the state if there is no `version`.
@@ -141,6 +149,28 @@ impl<S: StateMachine> OpenState<S> {
             to.write_all(&applied)?;
             write(to).map_err(io::Error::other)
         }))
+    }
+}
+
+/// An error of the application, with what it has prevented.
+#[derive(Debug)]
+struct Failure(&'static str, StateError);
+
+impl Failure {
+    fn of(what: &'static str) -> impl FnOnce(StateError) -> StateError {
+        move |cause| Box::new(Self(what, cause))
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.0, self.1)
+    }
+}
+
+impl std::error::Error for Failure {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.1)
     }
 }
 
@@ -161,11 +191,11 @@ fn clear(directory: &Path) -> io::Result<()> {
 }
 
 fn unmark(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()?;
+    sync_directory(directory)?;
     fs::remove_file(marker(directory))?;
     sync_parent(directory)
 }
 
 fn sync_parent(directory: &Path) -> io::Result<()> {
-    directory.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    directory.parent().map_or(Ok(()), sync_directory)
 }

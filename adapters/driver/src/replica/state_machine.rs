@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use quorate::codec::{EncodingError, check_readable};
-use quorate::{EntryMeta, Index, State, Timestamp};
+use quorate::codec::{EncodingError, check_readable, encoded_bytes};
+use quorate::{Application, EntryMeta, Index, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +17,8 @@ pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
 
 /// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each
-/// [`State`] is one. All methods run on one thread, and may block.
+/// [`State`](quorate::State) is one, and so are the lock table and the saga table. All methods run on one thread,
+/// and may block.
 ///
 /// The node applies commands in batches, each followed by [`commit`](Self::commit). A read through the
 /// replica ends the batch, so it sees a committed state. Replies and changes do not wait for the commit.
@@ -25,7 +26,7 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 /// After a restart the node resumes at [`applied`](Self::applied). It streams the whole state only to a node
 /// that is new or far behind, and to backups. `examples/sqlite.rs` of `quorate-tokio` replicates a database.
 ///
-/// It has to be deterministic, and is upgraded, as [`State`] describes.
+/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes.
 ///
 /// ```
 /// use quorate::{EntryMeta, Index};
@@ -80,7 +81,7 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 /// }
 /// ```
 #[allow(clippy::missing_errors_doc, reason = "each error is a `StateError`")]
-pub trait StateMachine: Sized + 'static {
+pub trait StateMachine: Sized + Send + 'static {
     /// True if the state is still there after a restart. Otherwise each snapshot contains it.
     const IS_DURABLE: bool;
     /// The version of this release, from 1 on.
@@ -121,6 +122,12 @@ pub trait StateMachine: Sized + 'static {
         1
     }
 
+    /// About the memory that a reply takes. It bounds what waits for a receiver of
+    /// [`changes`](super::Handle::changes).
+    fn reply_bytes(_reply: &Self::Reply) -> usize {
+        size_of::<Self::Reply>()
+    }
+
     /// The time at which [`tick`](Self::tick) has work to do.
     fn deadline(&self) -> Option<Timestamp> {
         None
@@ -132,15 +139,16 @@ pub trait StateMachine: Sized + 'static {
     }
 }
 
-impl<S: State<Command: Send + Sync, Reply: Send + Sync>> StateMachine for S {
+/// Whatever [`Replicated`](quorate::Replicated) runs in memory. Its notifications are dropped.
+impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachine for A {
     const IS_DURABLE: bool = false;
-    const VERSION: u8 = <S as State>::VERSION;
+    const VERSION: u8 = <A as Application>::VERSION;
 
-    type Command = <S as State>::Command;
-    type Reply = <S as State>::Reply;
+    type Command = <A as Application>::Command;
+    type Reply = <A as Application>::Reply;
 
     fn open(_: &Path) -> Result<Self, StateError> {
-        Ok(S::default())
+        Ok(A::default())
     }
 
     fn applied(&self) -> Index {
@@ -148,7 +156,9 @@ impl<S: State<Command: Send + Sync, Reply: Send + Sync>> StateMachine for S {
     }
 
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError> {
-        Ok(State::apply(self, entry, command))
+        let reply = Application::apply(self, entry, command);
+        while self.next_notification().is_some() {}
+        Ok(reply)
     }
 
     fn commit(&mut self, _: Index) -> Result<(), StateError> {
@@ -161,9 +171,13 @@ impl<S: State<Command: Send + Sync, Reply: Send + Sync>> StateMachine for S {
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
         // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
-        check_readable(&|sink| self.encode(version, sink), &|bytes| S::decode(version, bytes).is_ok())?;
+        if A::CHECKS_SNAPSHOTS {
+            check_readable(&|sink| self.write_snapshot_for(version, sink), &|bytes| {
+                <A as Application>::restore(bytes).is_ok()
+            })?;
+        }
         let mut bytes = Vec::new();
-        self.encode(version, &mut bytes).map_err(|_| EncodingError::Unencodable)?;
+        self.write_snapshot_for(version, &mut bytes).map_err(|_| EncodingError::Unencodable)?;
         Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
     }
 
@@ -173,19 +187,24 @@ impl<S: State<Command: Send + Sync, Reply: Send + Sync>> StateMachine for S {
         let explain = |error| {
             format!("{error}; if its fields have changed, implement `State::decode` for version {version}")
         };
-        Ok(S::decode(version, &bytes).map_err(explain)?)
+        Ok(<A as Application>::restore(&bytes).map_err(explain)?)
     }
 
     fn version_of(command: &Self::Command) -> u8 {
-        <S as State>::version_of(command)
+        <A as Application>::version_of(command)
+    }
+
+    fn reply_bytes(reply: &Self::Reply) -> usize {
+        encoded_bytes(reply)
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        State::deadline(self)
+        Application::deadline(self)
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
-        State::tick(self, entry);
+        Application::tick(self, entry);
+        while self.next_notification().is_some() {}
         Ok(())
     }
 }
