@@ -1,20 +1,19 @@
-//! A replicated state machine, for any driver. `Replica` of `quorate-tokio` and of `quorate-threads` is a
-//! [`Handle`] with sockets and timers.
+//! A replicated state machine, on any runtime.
 //!
 //! ```text
-//!  Handle --commands, reads--> bridge <--> Cluster<Log> --records--> storage thread
-//!    ^                           |          (Raft, on the thread of the driver)
-//!    +------ replies ------ applier thread: the StateMachine
+//!  Handle --commands, reads--> StateService <--> Cluster<Log>      one node
+//!    ^                           |   |
+//!    +--------- replies ---------+   +--jobs--> the StateMachine   on a thread of its own
 //! ```
 //!
-//! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them on a
-//! thread of its own, so its work never delays a heartbeat. It cannot fall behind by more than the log holds:
-//! only a snapshot shortens the log, and the application takes part in that.
+//! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them in
+//! jobs, so its work never delays a heartbeat. It falls behind by 16 MiB at most. Beyond that the entries
+//! wait in the log, and then the node needs a snapshot like any other that is behind.
 
 mod applier;
+mod backlog;
 #[cfg(feature = "backup")]
 mod backup;
-mod bridge;
 mod builder;
 mod error;
 mod handle;
@@ -22,17 +21,95 @@ mod locks;
 mod log;
 #[cfg(feature = "prometheus")]
 mod metrics;
-mod shared;
+mod service;
 mod state_directory;
 mod state_machine;
 mod status;
+mod updates;
 
-#[cfg(feature = "tls")]
-pub use builder::SecureRuntime;
-pub use builder::{Builder, Prepared, Runtime, WithoutIo};
+pub use builder::Builder;
 pub use error::{Error, ErrorKind};
 pub use handle::Handle;
 pub use locks::{LockGuard, Locks};
 pub use log::{Log, MAX_COMMAND_BYTES};
+pub use service::StateService;
 pub use state_machine::{StateError, StateMachine, StateWriter};
-pub use status::{Change, Member, Status, Updates};
+pub use status::{Member, Status};
+pub use updates::{Change, Updates};
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::{Running, Runtime, StopReason};
+
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`], on the runtime
+/// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
+///
+/// Its requests are those of a [`Handle`]. Clones refer to the same node, which stops as in a crash when the
+/// last one is dropped.
+#[must_use = "dropping a replica stops it as in a crash"]
+pub struct Replica<S: StateMachine, R: Runtime> {
+    node: Arc<Running<StateService<S>, R>>,
+    handle: R::ReplicaHandle<S>,
+}
+
+impl<S: StateMachine, R: Runtime> Replica<S, R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<S, R> {
+        Builder::new(address.into(), directory.into())
+    }
+
+    /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
+    /// commands that the log has taken, and closes the files.
+    ///
+    /// Fails if the node had stopped before for another reason, or if its disk or its application hangs.
+    pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
+        let handle = self.handle.borrow().clone();
+        R::wait(async move {
+            handle.finish_releases().await;
+            unless_shut_down(handle.node.shutdown().await)
+        })
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// Fails unless it was shut down: it was removed, or its disk or its application has failed.
+    pub fn stopped(&self) -> R::Output<Result<(), Error>> {
+        let node = self.handle.borrow().node.clone();
+        R::wait(async move { unless_shut_down(node.stopped().await) })
+    }
+
+    /// The node under this replica, with its counters, and with a way to cut connections in tests.
+    #[must_use]
+    pub fn node(&self) -> &R::Handle<StateService<S>> {
+        self.node.handle()
+    }
+}
+
+fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
+    if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
+}
+
+impl<S: StateMachine, R: Runtime> Deref for Replica<S, R> {
+    type Target = R::ReplicaHandle<S>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.handle
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Clone for Replica<S, R> {
+    fn clone(&self) -> Self {
+        Self { node: Arc::clone(&self.node), handle: self.handle.clone() }
+    }
+}
+
+impl<S: StateMachine, R: Runtime> fmt::Debug for Replica<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Replica({})", self.handle.borrow().node.id())
+    }
+}

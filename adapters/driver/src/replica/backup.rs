@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use super::builder::{check_directory, claim_directory};
 use super::log::{self, Delivery, Detached, Log};
-use super::shared::Input;
+use super::service::RequestKind;
 use super::state_directory::{OpenState, state_directory};
-use super::{Builder, Error, ErrorKind, Handle, Runtime, StateError, StateMachine};
+use super::{Builder, Error, ErrorKind, Handle, StateError, StateMachine};
 use crate::backup::{self, BackupKey, FirstNode, NewBackup, wall_clock};
 use crate::storage::body;
-use crate::{DiskReader, random_seed};
+use crate::{DiskReader, Runtime, random_seed};
 
 const FORMAT: u32 = 1;
 /// More than all sessions take.
@@ -46,11 +46,10 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
-        let (file, key, application) = (file.into(), key.copied(), self.0.name.clone());
+        let (file, key, application) = (file.into(), key.copied(), self.shared.name.clone());
         self.read(|_| ()).await?;
-        let ((freeze, frozen), (done, written)) = (oneshot::channel(), oneshot::channel());
-        self.0.send(Input::Freeze(freeze));
-        let (last, head, body) = frozen.await.map_err(|_| self.0.stopped())?;
+        let ((last, head, body), (done, written)) =
+            (self.ask(RequestKind::Freeze).await?, oneshot::channel());
         let failed = format!("cannot write the backup {}", file.display());
         let write = move || {
             let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -234,8 +233,9 @@ impl Survivor {
         let (Some(snapshot), last) = (snapshot, self.log.application().last()) else {
             return OpenState::open(directory);
         };
-        let read = |offset, len| self.reader.read_chunk(snapshot, offset, len).map_err(io::Error::other);
-        if let Some(restored) = OpenState::restore(directory, body::open(snapshot, read)?)? {
+        let loaded = body::load(snapshot, self.reader.open_snapshot(snapshot)?)?;
+        let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
+        if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
             return Ok(restored);
         }
         let own = state_directory(&self.directory, (self.identity.cluster, self.identity.id));

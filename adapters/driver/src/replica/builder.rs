@@ -1,5 +1,6 @@
 //! The settings of a replica, and its data directory.
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::io::ErrorKind;
 use std::marker::PhantomData;
@@ -11,22 +12,25 @@ use std::time::Duration;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
 use quorate::{ClusterId, NodeId, Position, SnapshotId};
 
-use super::bridge::Bridge;
-use super::log::{self, Log, MAX_MEMBERS};
-use super::shared::Shared;
+use super::handle::Shared;
+use super::log::{self, MAX_MEMBERS};
+use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
-use super::{Error, Handle, StateMachine};
+use super::updates::{Published, Publisher};
+use super::{Error, Handle, Replica, StateMachine, StateService};
+use crate::driver::system::{Listen, bind};
+use crate::sync::Monitor;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::{
-    DiskStorage, Endpoint, IDENTITY_FILE, Limits, OpenStorage, Setup, StartError, Storage, StorageError,
-    random_seed, read_identity,
+    DiskStorage, IDENTITY_FILE, Limits, Runtime, Setup, StartError, Storage, StorageError, random_seed,
+    read_identity,
 };
 
 /// The file in a data directory that names its application.
 const NAME_FILE: &str = "application";
 
-/// The settings of one node. `Replica::at` of `quorate-tokio` or `quorate-threads` begins them.
+/// The settings of one node. [`Replica::at`] begins them.
 ///
 /// A node with data goes on with those. What an **empty** node does depends on [`cluster`](Self::cluster):
 ///
@@ -59,60 +63,14 @@ pub struct Builder<S, R> {
     types: PhantomData<fn() -> (S, R)>,
 }
 
-/// A driver that can run a replica.
-pub trait Runtime: 'static {
-    /// What [`Builder::start`] returns.
-    type Start<S: StateMachine>;
-
-    /// The driver binds [`Prepared::listen`].
-    const LISTENS: bool = true;
-
-    /// Starts the node, or passes the error on.
-    fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S>;
-}
-
-/// A driver that secures its connections with [`Prepared::tls`].
-#[cfg(feature = "tls")]
-pub trait SecureRuntime: Runtime {}
-
-/// The parts of a replica for its driver.
-#[non_exhaustive]
-pub struct Prepared<S: StateMachine> {
-    /// The machine, with all that connects it to the application.
-    pub setup: Setup<Log>,
-    /// Opens its storage.
-    pub open: OpenStorage,
-    /// The socket to listen on, or else the address.
-    pub listen: Result<TcpListener, String>,
-    /// The certificates.
-    #[cfg(feature = "tls")]
-    pub tls: Option<Arc<Tls>>,
-    /// Works once the node has started.
-    pub handle: Handle<S>,
-}
-
-/// The driver that leaves sockets and timers to its caller: it starts an [`Endpoint`].
-#[derive(Debug)]
-pub enum WithoutIo {}
-
-impl Runtime for WithoutIo {
-    type Start<S: StateMachine> = Result<(Handle<S>, Endpoint<Log>), Error>;
-
-    const LISTENS: bool = false;
-
-    fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S> {
-        let Prepared { setup, open, handle, .. } = prepared?;
-        Ok((handle, Endpoint::start(setup, open)?))
-    }
-}
+type Prepared<S, R> = (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, Builder<S, R>);
 
 impl<S: StateMachine, R: Runtime> Builder<S, R> {
-    /// A node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    pub fn new(address: impl Into<String>, directory: impl Into<PathBuf>) -> Self {
+    pub(super) fn new(address: String, directory: PathBuf) -> Self {
         let path = std::any::type_name::<S>().split('<').next().unwrap_or_default();
         Self {
-            address: address.into(),
-            directory: directory.into(),
+            address,
+            directory,
             name: path.rsplit("::").next().unwrap_or(path).to_owned(),
             nodes: Vec::new(),
             role: Role::Voter,
@@ -174,10 +132,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// anyone who can connect can take part.** [`tls`](crate::tls) describes the files in the directory, and
     /// makes them. New ones are used without a restart.
     #[cfg(feature = "tls")]
-    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self
-    where
-        R: SecureRuntime,
-    {
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.certificates = Some(directory.into());
         self
     }
@@ -189,7 +144,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// The time for which a request waits for a leader, and then again for a majority. The default is 5 s.
+    /// The time for which a request waits for a leader, and then again for its answer. An application that
+    /// keeps its node waiting for as long counts as stalled: the node hands over, and reports a problem. The
+    /// default is 5 s.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -238,11 +195,16 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// # Errors
     /// The port or the directory is in use, the directory belongs to another application or a later release,
     /// the node would overwrite a file of another program, or a certificate or a setting is not valid.
-    pub fn start(self) -> R::Start<S> {
-        R::start(self.prepare())
+    pub fn start(self) -> R::Output<Result<Replica<S, R>, Error>> {
+        R::wait(async move {
+            let (node, published, shared, settings) = R::unblock(|| self.prepare()).await?;
+            let node = Arc::new(node.launch(move || settings.open()).await?);
+            let handle = Handle { node: node.handle().borrow().clone(), published, shared: Arc::new(shared) };
+            Ok(Replica { node, handle: handle.into() })
+        })
     }
 
-    fn prepare(mut self) -> Result<Prepared<S>, Error> {
+    fn prepare(mut self) -> Result<Prepared<S, R>, Error> {
         let config = self.config()?;
         #[cfg(feature = "tls")]
         let tls = self.open_tls()?;
@@ -256,22 +218,33 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             version_of: log::version_of,
             ..cluster::Settings::managed(config, machine)
         });
-        let shared = Arc::new(Shared::new(self.name.clone(), self.timeout));
-        #[cfg(feature = "tls")]
-        tls.iter().for_each(|tls| _ = shared.tls.set(Arc::clone(tls)));
-        setup.limits = Limits { max_backoff: Duration::from_secs(1), ..Limits::default() };
+        setup.limits = Limits {
+            queued_requests: MAX_WAITERS,
+            max_backoff: Duration::from_secs(1),
+            shutdown_timeout: self.timeout.max(setup.limits.shutdown_timeout),
+            ..setup.limits
+        };
         setup.application = SnapshotId::of(Position::ORIGIN, self.name.as_bytes()).digest;
-        setup.companion = Some(Box::new(Bridge::new(Arc::clone(&shared), self.directory.clone())));
-        let listen =
-            self.listener.take().ok_or_else(|| self.listen.take().unwrap_or_else(|| self.address.clone()));
-        Ok(Prepared {
-            setup,
-            open: Box::new(move || self.open()),
-            listen,
+        #[cfg(feature = "tls")]
+        tls.iter().for_each(|tls| setup.security = Some(Arc::clone(tls) as _));
+        let shared = Shared {
+            name: self.name.clone(),
+            timeout: self.timeout,
             #[cfg(feature = "tls")]
             tls,
-            handle: Handle(shared),
-        })
+            releases: Monitor::default(),
+        };
+        let published = Arc::new(Published::new());
+        let publisher = Box::new(Publisher(Arc::clone(&published)));
+        let service = StateService::new(self.directory.clone(), self.timeout, publisher);
+        let mut node = crate::Builder::with_service(setup, service);
+        node.listen = self
+            .listener
+            .take()
+            .map(Listen::Socket)
+            .or(self.listen.take().map(Listen::Address))
+            .or(node.listen);
+        Ok((node, published, shared, self))
     }
 
     /// Fails if the start would. A new cluster fills the directory, after which it cannot be begun again.
@@ -279,11 +252,11 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self.config()?;
         #[cfg(feature = "tls")]
         self.open_tls()?;
-        if !R::LISTENS || self.listener.is_some() {
+        if self.listener.is_some() {
             return Ok(());
         }
         let address = self.listen.as_ref().unwrap_or(&self.address);
-        match TcpListener::bind(address) {
+        match bind(address) {
             Err(source) if source.kind() == ErrorKind::AddrInUse => {
                 Err(StartError::Listen { address: address.clone(), source }.into())
             }
@@ -421,11 +394,5 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
 impl<S, R> fmt::Debug for Builder<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Builder({} at {} in {})", self.name, self.address, self.directory.display())
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for Prepared<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Prepared({:?})", self.setup)
     }
 }

@@ -1,30 +1,46 @@
 //! Requests to a replica.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use futures_channel::oneshot;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
-use quorate::{Instant, NodeId, codec};
+use quorate::{Application, NodeId, Timestamp, codec};
 
-use super::applier::Reader;
+use super::applier::{Reader, Value};
 use super::log::{Encoded, MAX_COMMAND_BYTES};
-use super::shared::{Input, Request, Shared};
+use super::service::{Request, RequestKind, StateService};
+use super::updates::Published;
 use super::{Change, Error, ErrorKind, StateMachine, Status, Updates};
-use crate::Control;
-use crate::engine::reason::panic_message;
-use crate::sync::lock;
+use crate::driver::handle::reply;
+use crate::sync::{Monitor, lock};
+use crate::{Reply, StopReason};
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node.
 ///
-/// A request waits up to the [timeout](super::Builder::timeout) for a leader, and as long again for a
-/// majority. It then waits for the application without a limit. Its future may be dropped at any time, and a
-/// command may still take effect then.
-pub struct Handle<S: StateMachine>(pub(super) Arc<Shared<S>>);
+/// A request waits up to the [timeout](super::Builder::timeout) for a leader and for its turn, and surely has
+/// no effect if it ends then. It has its answer after about twice that time at most, even if the application hangs. Its
+/// future may be dropped at any time, and a command may still take effect then.
+pub struct Handle<S: StateMachine> {
+    pub(super) node: crate::Handle<StateService<S>>,
+    pub(super) published: Arc<Published<S>>,
+    pub(super) shared: Arc<Shared>,
+}
+
+/// What all handles of a replica share.
+pub(super) struct Shared {
+    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
+    pub(super) name: String,
+    pub(super) timeout: Duration,
+    #[cfg(feature = "tls")]
+    #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
+    pub(super) tls: Option<Arc<crate::tls::Tls>>,
+    /// The number of dropped guards whose locks are being released.
+    pub(super) releases: Monitor<usize>,
+}
 
 impl<S: StateMachine> Handle<S> {
     /// Executes a command on all nodes, exactly once, and returns its reply. It is durable on a majority by
@@ -56,9 +72,7 @@ impl<S: StateMachine> Handle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let mut read = Some(read);
-        self.look(|reader| Input::Request(Request::Read(reader)), move |state| Some(read.take()?(state)))
-            .await
+        self.look(RequestKind::Read, |state, _| read(state)).await
     }
 
     /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
@@ -70,39 +84,50 @@ impl<S: StateMachine> Handle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let mut read = Some(read);
-        self.wait_for(move |state| Some(read.take()?(state))).await
+        self.look(RequestKind::LocalRead, |state, _| read(state)).await
     }
 
     /// Calls a function with the state of this node now and after further commands, until it returns a value.
-    /// It may miss a state that does not last.
+    /// It may miss a state that does not last. Dropping the future drops the function.
     ///
     /// # Errors
-    /// As [`read_stale`](Self::read_stale).
+    /// This node has stopped, or the function has panicked.
     pub async fn wait_for<T: Send + 'static>(
         &self,
         check: impl FnMut(&S) -> Option<T> + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(Input::LocalRead, check).await
+        let check = Arc::new(Mutex::new(check));
+        // Bounded by the life of the node.
+        loop {
+            let (seen, check) = (self.published.applied.read(|applied| *applied), Arc::downgrade(&check));
+            match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
+                Ok(Some(value)) => return Ok(value),
+                // Rule replica.wait.missed: A wait looks again if the state has changed since before its look.
+                Ok(None) => {
+                    self.published.applied.until(|now| (*now != seen || now.is_none()).then_some(())).await
+                }
+                Err(error) if error.kind() == ErrorKind::Unavailable => self.pause().await,
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// The commands that this node applies from now on, in their order.
     #[must_use]
     pub fn changes(&self) -> Updates<Change<S::Command, S::Reply>> {
-        Updates { first: None, receiver: self.0.changes.0.new_receiver(), gap: Some(Change::Skipped) }
+        self.published.changes()
     }
 
     /// The members and their leader, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
-        lock(&self.0.status).clone()
+        self.published.report.read(|(report, _)| report.status.clone())
     }
 
     /// The status now, and after each change. A slow receiver gets the latest one.
     #[must_use]
     pub fn statuses(&self) -> Updates<Status> {
-        let status = lock(&self.0.status);
-        Updates { first: Some(status.clone()), receiver: self.0.statuses.0.new_receiver(), gap: None }
+        Arc::clone(&self.published).statuses()
     }
 
     /// Waits without a limit until this node has joined, has caught up, and reaches a majority. Meanwhile
@@ -118,9 +143,7 @@ impl<S: StateMachine> Handle<S> {
         // Bounded by the life of the node. Each attempt takes its timeout.
         loop {
             match self.read(|_| ()).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    self.sleep_until(self.0.now().after(self.0.timeout / 50)).await
-                }
+                Err(error) if error.kind() == ErrorKind::Unavailable => self.pause().await,
                 result => return result,
             }
         }
@@ -132,8 +155,14 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// What is wrong.
     pub async fn health(&self) -> Result<(), Error> {
-        self.read(|_| ()).await?;
-        self.0.problem().map_or(Ok(()), |problem| Err(Error::new(ErrorKind::Unavailable, problem)))
+        let problem = self.published.report.until(|(report, _)| report.problem.clone());
+        match select(pin!(problem), pin!(self.read(|_| ()))).await {
+            Either::Left((problem, _)) if self.node.stop_reason().is_none() => {
+                Err(Error::new(ErrorKind::Unavailable, problem))
+            }
+            Either::Left((_, read)) => read.await,
+            Either::Right((read, _)) => read,
+        }
     }
 
     /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The
@@ -161,52 +190,45 @@ impl<S: StateMachine> Handle<S> {
         self.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
     }
 
-    /// Waits until the locks of all dropped [guards](super::LockGuard) are released, up to the
-    /// [timeout](super::Builder::timeout). `shutdown` of a `Replica` begins with this.
-    pub async fn finish_releases(&self) {
-        let releases = lock(&self.0.releases).clone();
-        // A lock whose release fails ends with its lease.
-        self.until(self.0.now().after(self.0.timeout), join_all(releases)).await;
-    }
-
     /// Waits until the node has stopped and has closed its state. Returns why.
     pub async fn closed(&self) -> Error {
-        let mut statuses = self.statuses();
-        while statuses.next().await.is_some() {}
-        self.0.stopped()
+        self.node.stopped().await.into()
+    }
+
+    /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
+    pub(super) async fn finish_releases(&self) {
+        let finished = self.shared.releases.until(|count| (*count == 0).then_some(()));
+        self.node.until(self.node.now().after(self.shared.timeout), finished).await;
     }
 
     async fn submit(&self, command: Encoded) -> Result<S::Reply, Error> {
-        let (sender, reply) = oneshot::channel();
-        if !self.0.send(Input::Request(Request::Command(command, sender))) {
-            return Err(self.0.stopped());
-        }
-        reply.await.unwrap_or_else(|_| Err(self.0.stopped().in_doubt()))
+        self.ask(|reply| RequestKind::Command(command, reply)).await
     }
 
     async fn look<T: Send + 'static>(
         &self,
-        input: impl FnOnce(Reader<S>) -> Input<S>,
-        mut check: impl FnMut(&S) -> Option<T> + Send + 'static,
+        request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
+        read: impl FnOnce(&S, Timestamp) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (sender, result) = oneshot::channel();
-        let mut sender = Some(sender);
-        self.0.send(input(Box::new(move |state| {
-            let Some(open) = sender.take().filter(|sender| !sender.is_canceled()) else { return true };
-            let panicked = |panic: Box<_>| {
-                Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
-            };
-            // A read changes nothing, so the state is intact after a panic.
-            match state
-                .and_then(|state| catch_unwind(AssertUnwindSafe(|| check(state))).map_err(panicked))
-                .transpose()
-            {
-                Some(result) => _ = open.send(result),
-                None => sender = Some(open),
-            }
-            sender.is_none()
-        })));
-        result.await.unwrap_or_else(|_| Err(self.0.stopped()))
+        let value =
+            self.ask(|reply| request(Box::new(|state, time| Box::new(read(state, time))), reply)).await?;
+        Ok(*value.downcast().expect("the node returns the value of this read"))
+    }
+
+    pub(super) async fn ask<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(Reply<Result<T, Error>>) -> RequestKind<S>,
+    ) -> Result<T, Error> {
+        let ((reply, result), inbox) = (reply(), &self.node.0.inbox);
+        let request = request(reply);
+        let is_command = matches!(request, RequestKind::Command(..));
+        if inbox.try_request(Request(request)).is_err() {
+            return Err(if inbox.is_closed() { self.closed().await } else { Error::overloaded() });
+        }
+        result.await.unwrap_or_else(|_| {
+            let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
+            Err(if is_command { error.in_doubt() } else { error })
+        })
     }
 
     async fn upgrade_to(&self, version: u8) -> Result<(), Error> {
@@ -231,11 +253,12 @@ impl<S: StateMachine> Handle<S> {
     }
 
     async fn operate(&self, operation: Operation) -> Result<(), Error> {
-        let (sender, result) = oneshot::channel();
-        if !self.0.send(Input::Control(Control::Operate(operation, Box::new(|done| _ = sender.send(done))))) {
-            return Err(self.0.stopped());
+        match self.node.operate(operation).await.map_err(Error::from) {
+            Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
+                Err(self.closed().await)
+            }
+            result => result,
         }
-        Ok(result.await.map_err(|_| self.0.stopped().in_doubt())??)
     }
 
     async fn status_where(&self, holds: impl Fn(&Status) -> bool) -> Result<Status, Error> {
@@ -245,28 +268,33 @@ impl<S: StateMachine> Handle<S> {
                 return Ok(status);
             }
         }
-        Err(self.0.stopped())
+        Err(self.closed().await)
     }
 
     async fn within_timeout<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        self.until(self.0.now().after(self.0.timeout), future)
-            .await
-            .unwrap_or_else(|| Err(self.0.unavailable()))
+        let limit = self.node.now().after(self.shared.timeout);
+        self.node.until(limit, future).await.unwrap_or_else(|| Err(self.unavailable()))
     }
 
-    /// Returns `None` if a time on the clock of the machine comes first.
-    pub(super) async fn until<T>(&self, at: Instant, future: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(future), pin!(self.sleep_until(at))).await {
-            Either::Left((output, _)) => Some(output),
-            Either::Right(_) => None,
-        }
+    /// The error for a wait that has timed out, or has ended with the node.
+    pub(super) fn unavailable(&self) -> Error {
+        let timed_out = || self.published.report.read(|(report, _)| report.unavailable(self.shared.timeout));
+        self.node.stop_reason().map_or_else(timed_out, Error::from)
     }
 
-    /// Also returns when the node stops.
-    pub(super) async fn sleep_until(&self, at: Instant) {
-        let (timer, fired) = oneshot::channel();
-        self.0.send(Input::Timer(at, timer));
-        let _ = fired.await;
+    /// Waits before a request is repeated.
+    async fn pause(&self) {
+        self.node.sleep_until(self.node.now().after(self.shared.timeout / 50)).await;
+    }
+}
+
+impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> Handle<A> {
+    /// Asks the lock table, the saga table or another [`Application`], as [`read`](Self::read) does.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
+        self.look(RequestKind::Read, move |state, time| state.query(time, &query)).await
     }
 }
 
@@ -290,7 +318,11 @@ fn encode<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
 
 impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self {
+            node: self.node.clone(),
+            published: Arc::clone(&self.published),
+            shared: Arc::clone(&self.shared),
+        }
     }
 }
 

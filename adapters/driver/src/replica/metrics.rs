@@ -1,7 +1,6 @@
 //! The metrics of a replica.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -43,8 +42,9 @@ impl<S: StateMachine> Handle<S> {
 
 impl<S: StateMachine> Collector for Handle<S> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (figures, applied) = (lock(&self.0.figures).clone(), self.0.applied.load(Ordering::Relaxed));
-        let metrics = self.0.driver.get().map(|(_, local)| &local.metrics);
+        let (figures, metrics) = (*lock(&self.published.progress), self.node.metrics());
+        let applied = self.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
+        let is_almost_full = self.node.status().disk != DiskState::Ample;
         // Entries that the application never sees do not count.
         let lag = |raft: quorate::raft::Status| {
             raft.commit.get().saturating_sub(raft.applied.get())
@@ -53,17 +53,15 @@ impl<S: StateMachine> Collector for Handle<S> {
         let node = NodeFigures {
             groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
             leader_changes: figures.leader_changes,
-            counters: metrics.map(|metrics| metrics.read()).unwrap_or_default(),
-            commits: self.0.commits.read(),
-            syncs: metrics.map(|metrics| metrics.sync_timer.finished.read()).unwrap_or_default(),
-            disk: figures
-                .disk
-                .map(|disk| (disk.total_bytes, disk.free_bytes, figures.disk_state != DiskState::Ample)),
+            counters: metrics.read(),
+            commits: self.published.commits.read(),
+            syncs: metrics.sync_timer.finished.read(),
+            disk: self.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
             #[cfg(feature = "tls")]
             certificate_ends_at: self
-                .0
+                .shared
                 .tls
-                .get()
+                .as_ref()
                 .and_then(|tls| Some(tls.ends_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
             #[cfg(not(feature = "tls"))]
             certificate_ends_at: None,

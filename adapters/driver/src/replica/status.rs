@@ -1,13 +1,9 @@
 //! What a replica shows of its cluster and of its state.
 
 use std::fmt;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
-use async_broadcast::{Receiver, RecvError};
-use futures_util::{Stream, StreamExt};
+use quorate::NodeId;
 use quorate::cluster::{self, Leadership, NodeState, Problem, Role};
-use quorate::{EntryMeta, NodeId};
 
 /// The cluster, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +50,7 @@ impl Status {
     pub(super) fn new(
         cluster: &cluster::Status,
         leader: Option<NodeId>,
+        problems: Vec<Problem>,
         connection_errors: Vec<(String, String)>,
     ) -> Self {
         let members =
@@ -76,7 +73,7 @@ impl Status {
             is_leader: leader.is_some() && leader == id,
             members,
             version: cluster.version,
-            problems: cluster.problems.clone(),
+            problems,
             connection_errors,
         }
     }
@@ -101,61 +98,5 @@ impl fmt::Display for Status {
         self.connection_errors
             .iter()
             .try_for_each(|(peer, error)| writeln!(f, "cannot connect to {peer}: {error}"))
-    }
-}
-
-/// A change of the state on this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change<C, R> {
-    /// A command was applied, whichever node had received it.
-    Applied {
-        /// Its index and its time.
-        entry: EntryMeta,
-        /// The command.
-        command: C,
-        /// Its reply.
-        reply: R,
-    },
-    /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes behind.
-    /// Read the state.
-    Skipped,
-}
-
-/// A stream of changes or of statuses. It ends when the node has stopped.
-pub struct Updates<T> {
-    pub(super) first: Option<T>,
-    pub(super) receiver: Receiver<T>,
-    /// Takes the place of items that a slow receiver has missed.
-    pub(super) gap: Option<T>,
-}
-
-impl<T: Clone> Updates<T> {
-    /// Waits for the next item.
-    pub async fn next(&mut self) -> Option<T> {
-        StreamExt::next(self).await
-    }
-}
-
-impl<T> Unpin for Updates<T> {}
-
-impl<T: Clone> Stream for Updates<T> {
-    type Item = T;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
-        // Ends at the latest with the item after a gap.
-        while self.first.is_none() {
-            self.first = match ready!(Pin::new(&mut self.receiver).poll_recv(context)) {
-                Some(Ok(item)) => Some(item),
-                Some(Err(RecvError::Overflowed(_))) => self.gap.clone(),
-                Some(Err(RecvError::Closed)) | None => break,
-            };
-        }
-        Poll::Ready(self.first.take())
-    }
-}
-
-impl<T> fmt::Debug for Updates<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Updates({} waiting)", self.receiver.len())
     }
 }
