@@ -1,38 +1,31 @@
-//! Locks between the processes that are the nodes of a cluster.
+//! Locks between the processes that are the nodes of a cluster. A [`LeaseHolder`] decides all about each.
 
 use std::fmt;
-use std::io::Read;
-use std::path::Path;
+use std::future::pending;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::FutureExt;
-use futures_util::future::{Either, Shared, select};
-use quorate::lock_service::{
-    Command, LocalLease, LockStatus, LockTable, Name, Query, QueryReply, Reply, SessionId, Ttl, Wait,
-};
-use quorate::{Application, EntryMeta, Index, Instant, Timestamp, space::Heap};
+use futures_util::future::{Either, select};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Reason, Status};
+use quorate::lock_service::{LockStatus, LockTable, Name, Query, QueryReply, Reply, SessionId, Ttl, Wait};
+use quorate::{Application, Timestamp, space::Heap};
 
-use super::shared::{Input, Release};
-use super::{Error, ErrorKind, Handle, StateError, StateMachine, StateWriter};
+use super::{Error, ErrorKind, Handle};
 use crate::random_seed;
-use crate::sync::lock;
+use crate::sync::Monitor;
 
 /// Guards and waiting requests of all nodes together.
 const MAX_SESSIONS: usize = 4096;
 const MAX_NAME_BYTES: usize = 128;
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// Pause after a command that has failed.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-type Table = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_NAME_BYTES>;
 
 /// The state of a replica that grants [locks](Handle::lock): up to 4,096 that are held or waited for, with
 /// names of up to 128 bytes. [`quorate::lock_service`] has the guarantees.
-#[derive(Debug, Default)]
-pub struct Locks(Table);
+pub type Locks = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_NAME_BYTES>;
 
 /// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
 /// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease ends.
@@ -41,27 +34,29 @@ pub struct Locks(Table);
 /// and let the storage reject a token that is lower than the highest that it has seen.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
-    session: Session,
+    request: LockRequest,
     token: u64,
 }
 
-/// An open session. Its task closes it when this is dropped.
-struct Session {
+/// The owner's end of a holder, which releases the lock when this is dropped.
+struct LockRequest {
     locks: Handle<Locks>,
-    id: SessionId,
-    lease: Arc<Mutex<LocalLease>>,
-    /// Fires when the session may have ended.
-    lost: Shared<oneshot::Receiver<Error>>,
-    closed: Release,
-    /// The task notices when this is dropped.
-    _open: oneshot::Sender<()>,
+    /// `None` once the node has stopped before the holder has finished.
+    status: Arc<Monitor<Option<Status>>>,
+    release: Option<oneshot::Sender<Releasing>>,
 }
+
+/// The holder's end.
+struct Publisher(Arc<Monitor<Option<Status>>>);
+
+/// Counts among the releases that a shutdown waits for.
+struct Releasing(Handle<Locks>);
 
 impl Handle<Locks> {
     /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
     /// s.
     ///
-    /// Dropping the future ends the wait, so any timeout can wrap it.
+    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it.
     ///
     /// # Errors
     /// This node has been without a majority for too long or has stopped, the name is too long, or there are
@@ -91,125 +86,112 @@ impl Handle<Locks> {
         let refused = |reason| Error::new(ErrorKind::Refused, reason);
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
-        let session = Session::open(self, ttl).await?;
-        let token = match select(pin!(session.acquire(name, wait)), pin!(session.lost())).await {
-            Either::Left((token, _)) => token?,
-            Either::Right((error, _)) => return Err(error),
+        let holder = LeaseHolder::new(self.node.now(), random_seed(), ttl, self.shared.timeout);
+        let (status, (release, released)) =
+            (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
+        self.node.spawn(self.clone().hold(holder, (name, wait), Publisher(Arc::clone(&status)), released));
+        let request = LockRequest { locks: self.clone(), status, release: Some(release) };
+        match request.until(|status| status != Status::Pending).await {
+            Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
+                Ok(Some(LockGuard { request, token: token.get() }))
+            }
+            Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
+            Some(_) => Err(request.lost().await),
+            None => Err(self.closed().await),
+        }
+    }
+
+    /// Drives a holder until it has finished.
+    async fn hold(
+        self,
+        mut holder: LeaseHolder,
+        (name, wait): (Name<MAX_NAME_BYTES>, Wait),
+        status: Publisher,
+        released: oneshot::Receiver<Releasing>,
+    ) {
+        let (mut calls, mut released, mut _releasing) = (FuturesUnordered::new(), released.fuse(), None);
+        loop {
+            calls.extend(
+                std::iter::from_fn(|| holder.poll(self.node.now())).map(|call| self.call(call, &name, wait)),
+            );
+            status.0.update(|status| *status = Some(holder.status()));
+            let Some(deadline) = holder.deadline() else { return };
+            let outcome =
+                async { if let Some(input) = calls.next().await { input } else { pending().await } };
+            match self.node.until(deadline, select(pin!(outcome), &mut released)).await {
+                Some(Either::Left((input, _))) => holder.handle(self.node.now(), input),
+                Some(Either::Right((releasing, _))) => {
+                    _releasing = releasing.ok();
+                    holder.release(self.node.now());
+                }
+                None => {}
+            }
+        }
+    }
+
+    async fn call(&self, call: Call, name: &Name<MAX_NAME_BYTES>, wait: Wait) -> Input {
+        match (self.command(call.command(name, wait)).await, call.action) {
+            (Ok(Reply::Queued { .. }), Action::Acquire(session)) => {
+                match self.end_of_wait(session, name).await {
+                    Ok(LockStatus::Held(token)) => Input::Replied(call, Reply::Granted { token }),
+                    // The reply to the next attempt says what has happened.
+                    Ok(_) | Err(_) => Input::InDoubt(call),
+                }
+            }
+            (Ok(reply), _) => Input::Replied(call, reply),
+            (Err(error), _) if error.may_have_taken_effect() => Input::InDoubt(call),
+            (Err(_), _) => Input::Refused(call),
+        }
+    }
+
+    async fn end_of_wait(
+        &self,
+        session: SessionId,
+        name: &Name<MAX_NAME_BYTES>,
+    ) -> Result<LockStatus, Error> {
+        let query = Query::Status { session, name: name.clone() };
+        let has_ended = move |locks: &Locks| match locks.query(Timestamp::default(), &query) {
+            QueryReply::Status(LockStatus::Waiting { .. }) => None,
+            QueryReply::Status(status) => Some(Ok(status)),
+            _ => Some(Err(lost("its session has ended"))),
         };
-        // A grant is refused if this process was paused beyond its lease before it saw it.
-        if session.remaining().is_zero() {
-            return Err(lost("its lease has ended before the grant arrived"));
-        }
-        Ok(token.map(|token| LockGuard { session, token }))
-    }
-
-    fn elapsed(&self) -> Duration {
-        Duration::from_micros(self.0.now().as_micros())
-    }
-
-    /// Repeats a command, which a lock table executes at most once, until it has a reply. Returns it with the
-    /// time at which the last attempt was sent.
-    async fn insist(&self, command: Command<MAX_NAME_BYTES>) -> Result<(Reply, Duration), Error> {
-        // Bounded by the lease of the session, with which the callers drop it.
-        loop {
-            let sent_at = self.elapsed();
-            match self.command(command.clone()).await {
-                Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::ReplyLost) => {
-                    self.sleep_until(self.0.now().after(RETRY_DELAY)).await;
-                }
-                result => return result.map(|reply| (reply, sent_at)),
-            }
-        }
-    }
-
-    /// Renews a session. Returns when it may have ended.
-    async fn renew(&self, session: SessionId, ttl: Duration, lease: &Mutex<LocalLease>) -> Error {
-        let at = |time| Instant::default().after(time);
-        loop {
-            let present = *lock(lease);
-            self.sleep_until(at(present.renew_at())).await;
-            match self.until(at(present.ends_at()), self.insist(Command::Renew { session })).await {
-                Some(Ok((Reply::Renewed, sent_at))) if !present.remaining(self.elapsed()).is_zero() => {
-                    *lock(lease) = LocalLease::confirmed(ttl, sent_at);
-                }
-                Some(Ok(_)) => return lost("its lease has ended"),
-                Some(Err(error)) => return lost(error),
-                None => return lost("no majority has renewed its lease in time"),
-            }
-        }
+        self.wait_for(has_ended).await?
     }
 }
 
-impl Session {
-    async fn open(locks: &Handle<Locks>, ttl: Ttl) -> Result<Self, Error> {
-        let sent_at = locks.elapsed();
-        // A session without a lock does no harm, whatever has become of it.
-        let opened = locks.command(Command::Open { client: random_seed(), ttl }).await;
-        let Reply::Opened { session: id } = opened.map_err(Error::without_effect)? else {
-            return Err(full());
-        };
-        let lease = Arc::new(Mutex::new(LocalLease::confirmed(ttl.duration(), sent_at)));
-        let (lose, lost) = oneshot::channel();
-        let ((open, dropped), (report, closed)) = (oneshot::channel(), oneshot::channel());
-        let (handle, kept) = (locks.clone(), Arc::clone(&lease));
-        locks.0.send(Input::Task(Box::pin(async move {
-            let report = match select(pin!(handle.renew(id, ttl.duration(), &kept)), dropped).await {
-                Either::Left((error, _)) => {
-                    *lock(&kept) = LocalLease::LOST;
-                    let _ = lose.send(error);
-                    None
-                }
-                Either::Right(_) => Some(report),
-            };
-            // If the session exists although its lease is over here, others get its lock at once.
-            let closed = handle.command(Command::Close { session: id }).await;
-            let _ = report.map(|report| report.send(closed.map(drop)));
-        })));
-        Ok(Self {
-            locks: locks.clone(),
-            id,
-            lease,
-            lost: lost.shared(),
-            closed: closed.shared(),
-            _open: open,
-        })
-    }
-
-    /// Returns the token, or `None` if the session neither holds the lock nor waits for it.
-    async fn acquire(&self, name: Name<MAX_NAME_BYTES>, wait: Wait) -> Result<Option<u64>, Error> {
-        let (session, status) = (self.id, Query::Status { session: self.id, name: name.clone() });
-        let has_ended = move |locks: &Locks| match locks.0.query(Timestamp::default(), &status) {
-            QueryReply::Status(LockStatus::Waiting { .. }) => None,
-            QueryReply::Status(LockStatus::Held(token)) => Some(Some(token.get())),
-            _ => Some(None),
-        };
-        match self.locks.insist(Command::Acquire { session, name, wait }).await?.0 {
-            Reply::Granted { token } => Ok(Some(token.get())),
-            Reply::Queued { .. } => self.locks.wait_for(has_ended).await,
-            Reply::Held => Ok(None),
-            Reply::Full(_) => Err(full()),
-            _ => Err(lost("its lease has ended")),
-        }
+impl LockRequest {
+    /// Returns `None` if the node stops before.
+    async fn until(&self, holds: impl Fn(Status) -> bool) -> Option<Status> {
+        self.status.until(|status| Some(*status).filter(|status| status.is_none_or(&holds))).await
     }
 
     fn remaining(&self) -> Duration {
-        let has_stopped = self.lost.clone().now_or_never().is_some();
-        if has_stopped { Duration::ZERO } else { lock(&self.lease).remaining(self.locks.elapsed()) }
+        self.status
+            .read(|status| *status)
+            .map_or(Duration::ZERO, |status| status.remaining(self.locks.node.now()))
     }
 
     async fn lost(&self) -> Error {
-        self.lost.clone().await.unwrap_or_else(|_| lost(self.locks.0.stopped()))
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        let mut releases = lock(&self.locks.0.releases);
-        // Releases end in about their order, each within the timeout of its command.
-        while releases.front().is_some_and(|first| first.clone().now_or_never().is_some()) {
-            releases.pop_front();
+        match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
+            None => lost(self.locks.closed().await),
+            Some(Reason::Unavailable) => self.locks.unavailable(),
+            Some(Reason::Full(_)) => {
+                let message =
+                    format!("{MAX_SESSIONS} locks are held or waited for: retry when some are free");
+                Error::new(ErrorKind::Unavailable, message)
+            }
+            Some(Reason::Lapsed) => lost("no majority has renewed its lease in time"),
+            Some(Reason::SessionEnded) => lost("its lease has ended"),
+            Some(Reason::Released | Reason::Denied) => lost("its request has ended"),
         }
-        releases.push_back(self.closed.clone());
+    }
+
+    fn release(&mut self) {
+        if let Some(release) = self.release.take() {
+            self.locks.shared.releases.update(|count| *count += 1);
+            // Fails if the holder has finished.
+            let _ = release.send(Releasing(self.locks.clone()));
+        }
     }
 }
 
@@ -221,29 +203,51 @@ impl LockGuard {
     }
 
     /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
-    /// lost.
+    /// lost. The time for which this machine was suspended counts.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.session.remaining()
+        self.request.remaining()
     }
 
     /// Waits until the lock may be lost, and returns why. That is before any other guard gets it, unless this
     /// process is paused.
     pub async fn lost(&self) -> Error {
-        self.session.lost().await
+        self.request.lost().await
     }
 
     /// Releases the lock, and waits for that.
     ///
     /// # Errors
     /// It was lost before, or no majority has answered. It then ends with its lease.
-    pub async fn release(self) -> Result<(), Error> {
+    pub async fn release(mut self) -> Result<(), Error> {
         if self.remaining().is_zero() {
             return Err(self.lost().await);
         }
-        let closed = self.session.closed.clone();
-        drop(self);
-        closed.await.unwrap_or_else(|_| Err(lost("its lease or its node has ended")))
+        self.request.release();
+        let (node, has_finished) = (&self.request.locks.node, |status| matches!(status, Status::Closed(_)));
+        let limit = node.now().after(self.request.locks.shared.timeout.saturating_mul(2));
+        match node.until(limit, self.request.until(has_finished)).await {
+            Some(Some(_)) => Ok(()),
+            Some(None) | None => Err(self.request.locks.unavailable().in_doubt()),
+        }
+    }
+}
+
+impl Drop for LockRequest {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        self.0.update(|status| status.take_if(|status| status.reason().is_none()));
+    }
+}
+
+impl Drop for Releasing {
+    fn drop(&mut self) {
+        self.0.shared.releases.update(|count| *count -= 1);
     }
 }
 
@@ -255,59 +259,4 @@ impl fmt::Debug for LockGuard {
 
 fn lost(reason: impl fmt::Display) -> Error {
     Error::new(ErrorKind::LockLost, format!("the lock is not held: {reason}"))
-}
-
-fn full() -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        format!("{MAX_SESSIONS} locks are held or waited for: retry when some are free"),
-    )
-}
-
-impl StateMachine for Locks {
-    const IS_DURABLE: bool = false;
-
-    type Command = Command<MAX_NAME_BYTES>;
-    type Reply = Reply;
-
-    fn open(_: &Path) -> Result<Self, StateError> {
-        Ok(Self::default())
-    }
-
-    fn applied(&self) -> Index {
-        Index::default()
-    }
-
-    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Reply, StateError> {
-        Ok(self.0.apply(entry, command))
-    }
-
-    fn commit(&mut self, _: Index) -> Result<(), StateError> {
-        Ok(())
-    }
-
-    fn sync(&mut self) -> Result<(), StateError> {
-        Ok(())
-    }
-
-    fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
-        let mut bytes = Vec::new();
-        self.0.write_snapshot(&mut bytes)?;
-        Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
-    }
-
-    fn restore(_: &Path, _: u8, from: &mut dyn Read) -> Result<Self, StateError> {
-        let mut bytes = Vec::new();
-        from.read_to_end(&mut bytes)?;
-        Ok(Self(Table::restore(&bytes)?))
-    }
-
-    fn deadline(&self) -> Option<Timestamp> {
-        self.0.deadline()
-    }
-
-    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
-        self.0.tick(entry);
-        Ok(())
-    }
 }
