@@ -1,11 +1,121 @@
-//! A replicated counter on smol. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds one, and goes on serving.
+//! Adds smol as a runtime, and runs a replicated counter on it. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds one,
+//! and goes on serving.
 
-use quorate_driver::replica::{Builder, Log, WithoutIo};
-use quorate_driver::{Endpoint, Packet, StopReason};
-use smol::channel::{Receiver, Sender, bounded};
-use smol::net::{TcpListener, TcpStream};
-use smol::{Timer, prelude::*};
-use std::collections::HashMap;
+use std::io;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use quorate_driver::replica::{self, Replica, StateMachine};
+use quorate_driver::system::{self, Workers};
+use quorate_driver::{Clock, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use smol::future::{Boxed, poll_fn};
+use smol::{Async, Timer, prelude::*};
+
+enum Smol {}
+
+impl Runtime for Smol {
+    type Output<T: Send + 'static> = Boxed<T>;
+    type Handle<S: Service> = Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+
+    fn clock() -> Clock {
+        let began = Instant::now();
+        Clock::with_suspensions(move || began.elapsed())
+    }
+
+    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
+        future.boxed()
+    }
+
+    async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+        smol::unblock(call).await
+    }
+
+    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+        let listener = launch.listener.take().map(Async::new).transpose()?;
+        let io =
+            SmolIo { listener, timer: Timer::never(), workers: Workers::default(), limits: launch.limits };
+        let mut driver = Box::new(launch.driver(io));
+        smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
+        Ok(())
+    }
+}
+
+struct SmolIo {
+    listener: Option<Async<TcpListener>>,
+    timer: Timer,
+    workers: Workers,
+    limits: Limits,
+}
+
+/// With true once the attempt to connect has ended.
+struct Socket(Async<TcpStream>, bool);
+
+impl Socket {
+    fn poll_connected(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut Async<TcpStream>>>> {
+        if !self.1 {
+            ready!(self.0.poll_writable(context))?;
+            self.1 = true;
+        }
+        Poll::Ready(Ok(Pin::new(&mut self.0)))
+    }
+}
+
+impl Io for SmolIo {
+    type Socket = Socket;
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
+        let Some(listener) = &self.listener else { return Poll::Pending };
+        loop {
+            match listener.get_ref().accept() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    ready!(listener.poll_readable(context))?
+                }
+                accepted => {
+                    let (socket, from) = accepted?;
+                    system::set_options(&socket, &self.limits);
+                    return Poll::Ready(Ok((Socket(Async::new(socket)?, true), from)));
+                }
+            }
+        }
+    }
+
+    fn connect(&mut self, address: SocketAddr) -> io::Result<Socket> {
+        Ok(Socket(Async::new(system::connect(address, &self.limits)?)?, false))
+    }
+
+    fn poll_read(
+        &mut self,
+        socket: &mut Socket,
+        context: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(socket.poll_connected(context))?.poll_read(context, into)
+    }
+
+    fn poll_write(
+        &mut self,
+        socket: &mut Socket,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(socket.poll_connected(context))?.poll_write(context, bytes)
+    }
+
+    fn set_timer(&mut self, delay: Duration) {
+        self.timer.set_after(delay);
+    }
+
+    fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.timer.poll(context).map(drop)
+    }
+
+    fn run(&mut self, task: Task) -> Result<(), Task> {
+        self.workers.run(task)
+    }
+}
 
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Counter(u64);
@@ -20,60 +130,12 @@ impl quorate::State for Counter {
     }
 }
 
-/// Runs the node. Packets for a peer that does not keep up are dropped, and the node repeats them.
-async fn drive(mut node: Endpoint<Log>, incoming: Receiver<Vec<u8>>) -> Result<(), StopReason> {
-    let mut peers = HashMap::new();
-    loop {
-        let timer = Timer::at(node.deadline());
-        let input = async { incoming.recv().await.ok() }.or(async { Err(timer.await).ok() });
-        match async { Ok(node.transmit().await) }.or(async { Err(input.await) }).await {
-            Ok(packet) => {
-                let Some(Packet { to, is_urgent, bytes }) = packet? else { continue };
-                _ = peers.entry((to.clone(), is_urgent)).or_insert_with(|| dial(to)).try_send(bytes);
-            }
-            Err(received) => received.into_iter().for_each(|packet| node.receive(packet)),
-        }
-    }
-}
-
-fn dial(address: String) -> Sender<Vec<u8>> {
-    let (sender, packets) = bounded::<Vec<u8>>(64);
-    let send = async move || -> std::io::Result<()> {
-        let mut next = packets.recv().await;
-        let mut socket = TcpStream::connect(&address).await?;
-        socket.set_nodelay(true)?;
-        while let Ok(packet) = next {
-            socket.write_all(&[&(packet.len() as u32).to_le_bytes(), &packet[..]].concat()).await?;
-            next = packets.recv().await;
-        }
-        Ok(())
-    };
-    smol::spawn(async move { while send().await.is_err() {} }).detach();
-    sender
-}
-
-async fn read(mut socket: TcpStream, packets: Sender<Vec<u8>>) -> Option<()> {
-    loop {
-        let mut length = [0; 4];
-        socket.read_exact(&mut length).await.ok()?;
-        let mut packet = vec![0; u32::from_le_bytes(length).min(16 << 20) as usize];
-        socket.read_exact(&mut packet).await.ok()?;
-        packets.send(packet).await.ok()?;
-    }
-}
-
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [data, address, nodes @ ..] = &arguments[..] else { return Err("too few arguments".into()) };
-    let (counter, node) = Builder::<Counter, WithoutIo>::new(address, data).cluster(nodes).start()?;
-    let (packets, incoming) = bounded(64);
-    let _node = smol::spawn(drive(node, incoming));
     smol::block_on(async {
-        let listener = TcpListener::bind(address).await?;
-        let add = async move { println!("{:?}", counter.ready().await.and(counter.command(1).await)) };
-        smol::spawn(add).detach();
-        loop {
-            smol::spawn(read(listener.accept().await?.0, packets.clone())).detach();
-        }
+        let counter = Replica::<Counter, Smol>::at(address, data).cluster(nodes).start().await?;
+        println!("{:?}", counter.ready().await.and(counter.command(1).await));
+        Ok(counter.stopped().await?)
     })
 }

@@ -1,36 +1,24 @@
-//! Synchronisation primitives of the standard library, or of loom under `cfg(loom)`.
+//! The mutex of the standard library, or that of loom under `cfg(loom)`.
 //!
-//! loom runs a test in every possible interleaving of its threads. All drivers without a runtime synchronise
-//! through this module only, so the tests explore the code that runs in production.
-
-#[cfg(loom)]
-mod model;
-
-#[cfg(not(loom))]
-pub use std::sync::{Arc, Condvar, Mutex, MutexGuard, atomic};
-#[cfg(not(loom))]
-pub use std::{thread, time::Instant};
-
-#[cfg(loom)]
-pub use loom::sync::{Arc, Mutex, MutexGuard, atomic};
-#[cfg(loom)]
-pub use model::{Condvar, Instant, expire_all_timeouts, thread};
+//! loom runs a test in every possible interleaving of its threads. The channels between a driver and other
+//! threads use this mutex, so `loom-tests` explores the code that runs in production.
 
 use std::sync::PoisonError;
-use std::time::Duration;
 
-/// Locks a mutex, even if a thread panicked while holding it. The protected data must be valid whenever the
-/// lock is free.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+#[cfg(loom)]
+pub(crate) use loom::sync::Mutex;
+#[cfg(not(loom))]
+pub(crate) use std::sync::Mutex;
+
+pub use crate::driver::inbox::Inbox;
+pub use crate::driver::monitor::Monitor;
+
+/// Locks a mutex, even if a thread has panicked with it. The data must be valid whenever the lock is free.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits for a notification. May wake up spuriously.
-pub fn wait<'a, T>(condvar: &Condvar, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
-    condvar.wait(guard).unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Waits for a notification or until the time has passed. May wake up spuriously.
-pub fn wait_timeout<'a, T>(condvar: &Condvar, guard: MutexGuard<'a, T>, time: Duration) -> MutexGuard<'a, T> {
-    condvar.wait_timeout(guard, time).unwrap_or_else(PoisonError::into_inner).0
+/// The same for the mutex of a channel.
+pub(crate) fn enter<T>(mutex: &Mutex<T>) -> impl std::ops::DerefMut<Target = T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,49 +6,10 @@ use std::fmt;
 use quorate::DurableMachine;
 use quorate::cluster::Reason;
 
-use crate::engine::reason::StopReason;
-
-/// A machine that a driver can run: it replies to requests and can move between threads.
-pub trait Driven:
-    DurableMachine<Request: Send, Refusal: Send, Ticket: Send, Outcome: Send, Settings: Send> + Send + 'static
-{
-}
-
-impl<M> Driven for M where
-    M: DurableMachine<Request: Send, Refusal: Send, Ticket: Send, Outcome: Send, Settings: Send>
-        + Send
-        + 'static
-{
-}
+use crate::{Driven, StopReason};
 
 /// Result of a request.
 pub type RequestResult<M> = Result<<M as DurableMachine>::Outcome, RequestError<M>>;
-
-/// Destination of the result of a request. Dropping it tells the client that the node stopped.
-pub trait ReplySink<M: Driven>: Send + 'static {
-    /// Returns `true` if the client has dropped its request.
-    fn is_abandoned(&self) -> bool;
-
-    /// Sends the result. Returns `false` if the client has dropped its request.
-    fn send(self, result: RequestResult<M>) -> bool;
-}
-
-/// A request that the machine has not seen yet.
-#[derive(Debug)]
-pub struct QueuedRequest<M: Driven, R> {
-    /// The request.
-    pub request: M::Request,
-    /// Destination of its result.
-    pub reply: R,
-}
-
-impl<M: Driven, R: ReplySink<M>> QueuedRequest<M, R> {
-    /// Returns the request to its client, because the node stopped for this reason.
-    pub fn reject(self, reason: StopReason) {
-        // The client may have dropped its request.
-        let _ = self.reply.send(Err(RequestError::NotTaken { request: self.request, reason }));
-    }
-}
 
 /// A request without an outcome.
 #[non_exhaustive]
@@ -56,7 +17,7 @@ pub enum RequestError<M: Driven> {
     /// The machine refused the request and returned it. The request has no effect. The driver does not retry
     /// it.
     Refused(M::Refusal),
-    /// The mailbox is full. Only `Handle::try_request` returns this error.
+    /// The inbox is full. Only `Handle::try_request` returns this error.
     Full(M::Request),
     /// The cluster does not use the version of the application that the request needs. The request has no
     /// effect.
@@ -98,7 +59,7 @@ impl<M: Driven> fmt::Display for RequestError<M> {
                 Some(reason) => write!(f, "the request was refused: {reason}"),
                 None => f.write_str("the machine refused the request"),
             },
-            Self::Full(_) => f.write_str("the mailbox is full: wait for an outcome, then retry"),
+            Self::Full(_) => f.write_str("the inbox is full: wait for an outcome, then retry"),
             Self::Version { version, .. } => {
                 write!(f, "the request was refused: {}", Reason::Version(*version))
             }

@@ -2,10 +2,10 @@
 
 use std::array;
 use std::ops::AddAssign;
-// Not those of `sync`: nothing depends on the order in which durations are counted.
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use portable_atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// Number of buckets of a [`Histogram`].
 pub const BUCKETS: usize = 18;
@@ -112,7 +112,7 @@ impl OperationTimer {
     }
 }
 
-#[cfg(all(test, not(loom)))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -1,10 +1,9 @@
 //! Counters of a node.
 
+use portable_atomic::{AtomicU64, Ordering};
 use quorate::codec::Malformed;
 
 use crate::monitoring::histogram::OperationTimer;
-
-use crate::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
