@@ -4,6 +4,7 @@
 //! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Each
 //! client has one request to the leader in flight.
 
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,6 @@ use quorate::{ClusterId, NodeId, Replicated};
 use quorate_disk::Options;
 use quorate_kv::keyspace::{Command, Condition, Expiry, Keyspace, WriteOperation};
 use quorate_tokio::{Handle, MemoryDisk, Node};
-use tokio::net::TcpListener;
 
 type Store = Replicated<Keyspace, Heap<3, 4096>, 16, 2048>;
 type BoxError = Box<dyn std::error::Error>;
@@ -53,7 +53,7 @@ async fn start(directory: Option<PathBuf>) -> Result<Vec<Node<Store>>, BoxError>
     let ids = [1, 2, 3].map(NodeId::new);
     let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
     for id in ids {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
         addresses.push((id, listener.local_addr()?.to_string()));
         listeners.push(listener);
     }

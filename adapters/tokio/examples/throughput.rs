@@ -8,13 +8,13 @@
 #[path = "../../driver/tests/common/adder.rs"]
 mod adder;
 
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use adder::{Adder, Request, Settings};
 use quorate::{ClusterId, NodeId};
 use quorate_tokio::{Handle, MemoryDisk, Node};
-use tokio::net::TcpListener;
 
 const REQUESTS: u64 = 400_000;
 
@@ -60,7 +60,7 @@ async fn start(
     let mut listeners = Vec::new();
     let mut addresses = Vec::new();
     for id in &ids {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
         addresses.push((*id, listener.local_addr()?.to_string()));
         listeners.push(listener);
     }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use quorate::{ClusterId, NodeId};
 use quorate_driver::{Limits, MemoryDisk, StartError, StopReason};
 
-use crate::handle::{Driven, Handle};
-use crate::node::Node;
+use crate::{Driven, Handle, Node};
 
 /// A cluster in one process, for tests. Nodes use TCP connections and disks in memory.
 ///
@@ -124,7 +123,7 @@ impl<M: Driven> TestCluster<M> {
         let Some(member) = self.nodes.get_mut(&id) else { panic!("node {id} does not exist") };
         let node = Node::builder(ClusterId::new(1), id, member.settings.clone())
             .peers(addresses)
-            .std_listener(member.listener.try_clone().map_err(listen_error)?)
+            .listener(member.listener.try_clone().map_err(listen_error)?)
             .limits(Limits { max_backoff: Duration::from_millis(200), ..Limits::default() })
             .start(member.disk.open())
             .await?;

@@ -46,12 +46,12 @@
 //!
 //! # Any other machine
 //!
-//! A [`Node`] runs any [`quorate`] machine. It has a task for that, a thread for its [`Storage`], and
-//! connections to and from each peer. It makes no protocol decisions. A cloneable [`Handle`] sends requests.
+//! A [`Node`] runs any [`quorate`] machine. One task serves all its connections, and a thread its
+//! [`Storage`]. A cloneable [`Handle`] sends requests.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are
-//! fixed. With [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder` its members are
+//! fixed. With `Node::managed` the cluster bootstraps, takes in new nodes, and heals those that have lost
 //! their data.
 //!
 //! Guarantees:
@@ -63,46 +63,69 @@
 //!    dropped and counted.
 //! 4. A malformed message closes the connection and is counted in [`Counters`]. Only a leader
 //!    whose entries cannot be decoded stops the node.
-//! 5. All files and connections of a node are closed when [`Handle::stopped`] returns.
+//! 5. All files and connections of a node are closed when `Handle::stopped` returns, unless its reason says
+//!    that the disk hangs.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
-mod handle;
-mod node;
-#[cfg(unix)]
-mod replica;
-mod runner;
-#[cfg(unix)]
+mod runtime;
 mod transactions;
-mod transport;
 
 pub use cluster::TestCluster;
-pub use handle::{Handle, PendingOutcome};
-pub use node::{Builder, Node};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
+pub use quorate_driver::replica::{
+    Builder as ReplicaBuilder, Change, Error, ErrorKind, Handle as ReplicaHandle, LockGuard, Locks, Member,
+    StateError, StateMachine, StateWriter, Status, Updates,
+};
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
 pub use quorate_driver::{
-    BUCKETS, Contents, Counter, Counters, Credential, Driven, Durations, Histogram, Limits, MemoryDisk,
-    Metrics, RequestError, Resource, ResourceError, SnapshotWriter, StartError, StopReason, Storage,
-    StorageError,
+    BUCKETS, Contents, Counter, Counters, DiskReader, DiskStorage, Driven, Durations, Histogram,
+    IDENTITY_FILE, Limits, MemoryDisk, Metrics, PendingOutcome, RequestError, Resource, ResourceError,
+    Security, SnapshotReader, SnapshotWriter, StartError, StopReason, Storage, StorageError, read_identity,
 };
-#[cfg(unix)]
-pub use quorate_driver::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
-pub use transport::security::{Security, SecurityFuture, Stream};
-#[cfg(unix)]
-pub use {
-    quorate_driver::replica::{
-        Builder as ReplicaBuilder, Change, Error, ErrorKind, Handle as ReplicaHandle, LockGuard, Locks,
-        Member, StateError, StateMachine, StateWriter, Status, Updates,
-    },
-    replica::{Replica, Tokio},
-    transactions::{Transactions, TransactionsBuilder},
-};
+pub use runtime::Tokio;
+pub use transactions::{Transactions, TransactionsBuilder};
+
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. Begin with `at`, as
+/// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
+pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
+
+/// A node that runs any machine `M`.
+///
+/// ```
+/// use quorate_kv::keyspace::{OperationReply, Keyspace, Query};
+/// use quorate::replicated::{Outcome, Request, Settings};
+/// use quorate::{ClusterId, NodeId, Replicated, space::Heap};
+/// use quorate_tokio::{MemoryDisk, Node, StopReason};
+///
+/// type Store = Replicated<Keyspace, Heap<1, 64>>;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let id = NodeId::new(1);
+/// let node = Node::<Store>::builder(ClusterId::new(1), id, Settings::new(id, &[id]))
+///     .start(MemoryDisk::default().open()) // or `.start_in("data", Default::default())`
+///     .await?;
+///
+/// let query = Request::Query(Query::Get { key: "nothing".into() });
+/// let outcome = node.handle().request(query).await?;
+/// assert!(matches!(outcome, Outcome::Queried(OperationReply::Value(None))));
+/// assert!(matches!(node.shutdown().await, StopReason::Shutdown));
+/// # Ok(())
+/// # }
+/// ```
+pub type Node<M> = quorate_driver::Running<quorate_driver::Bare<M>, Tokio>;
+
+/// The settings of a [`Node`].
+pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;
+
+/// The requests to a [`Node`].
+pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/library.md")]
