@@ -1,8 +1,7 @@
 //! Benchmark of the driver with a machine that does little work itself, like `throughput` of `quorate-tokio`.
-//! `cargo run --release -p quorate-threads --example blocking_throughput [loopback] [each] [DIRECTORY]`
+//! `cargo run --release -p quorate-threads --example blocking_throughput [each] [DIRECTORY]`
 //!
-//! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Nodes use
-//! TCP connections, or none with `loopback`.
+//! With a directory, each node stores and syncs its records there. Otherwise storage is in memory.
 //!
 //! Each client has one request in flight. Clients share one thread per processor, like the tasks of tokio.
 //! With `each`, each client has its own thread.
@@ -18,7 +17,7 @@ use std::time::Instant;
 
 use adder::{Adder, Request, Settings};
 use quorate::{ClusterId, NodeId};
-use quorate_threads::{Handle, Loopback, MemoryDisk, Node};
+use quorate_threads::{Handle, MemoryDisk, Node};
 
 const REQUESTS: u64 = 400_000;
 
@@ -27,7 +26,6 @@ const DURABLE_REQUESTS: u64 = 50_000;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args_os().skip(1).peekable();
-    let loopback = arguments.next_if(|word| word == "loopback").map(|_| Loopback::default());
     let each = arguments.next_if(|word| word == "each").is_some();
     let directory = arguments.next().map(PathBuf::from);
     let processors = std::thread::available_parallelism()?.get() as u64;
@@ -39,7 +37,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for nodes in [1, 3] {
         for clients in [1, 16, 64, 256] {
             let directory = directory.as_ref().map(|directory| directory.join(format!("{nodes}-{clients}")));
-            let running = start(nodes, loopback.as_ref(), directory)?;
+            let running = start(nodes, directory)?;
             let handle = running[0].handle().clone();
             handle.request(Request::Add(1))?;
             let requests = if clients == 1 { most / 20 } else { most };
@@ -60,11 +58,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn start(
-    nodes: u64,
-    loopback: Option<&Loopback>,
-    directory: Option<PathBuf>,
-) -> Result<Vec<Node<Adder>>, Box<dyn std::error::Error>> {
+fn start(nodes: u64, directory: Option<PathBuf>) -> Result<Vec<Node<Adder>>, Box<dyn std::error::Error>> {
     let ids: Vec<_> = (1..=nodes).map(NodeId::new).collect();
     let mut listeners = Vec::new();
     let mut addresses = Vec::new();
@@ -78,10 +72,7 @@ fn start(
         let peers = ids.iter().copied().filter(|peer| peer != id).collect();
         let settings = Settings { id: *id, peers, window: 4096, snapshot_after: 0 };
         let node = Node::builder(ClusterId::new(1), *id, settings);
-        let node = match loopback {
-            None => node.peers(addresses.clone()).listener(listener),
-            Some(loopback) => node.loopback(loopback, ids.clone()),
-        };
+        let node = node.peers(addresses.clone()).listener(listener);
         running.push(match &directory {
             None => node.start(MemoryDisk::default().open())?,
             Some(directory) => {

@@ -4,6 +4,7 @@
 //! `cargo run -p quorate-threads --example three_nodes`
 
 use std::error::Error;
+use std::net::TcpListener;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -12,21 +13,28 @@ use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
-use quorate_threads::{Handle, Loopback, MemoryDisk, Node};
+use quorate_threads::{Handle, MemoryDisk, Node};
 
 type LockService = Replicated<LockTable, Heap<3, 1024>>;
 
 const IDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let (loopback, disks) = (Loopback::default(), IDS.map(|_| MemoryDisk::default()));
-    let start = |id: NodeId| {
-        let disk = &disks[id.get() as usize - 1];
-        Node::<LockService>::builder(ClusterId::new(1), id, Settings::new(id, &IDS))
-            .loopback(&loopback, IDS)
-            .start(disk.open())
+    let (mut listeners, mut addresses, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+    for id in IDS {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        addresses.push((id, listener.local_addr()?.to_string()));
+        listeners.push(listener);
+    }
+    let disks = IDS.map(|_| MemoryDisk::default());
+    let start = |id: NodeId| -> Result<_, Box<dyn Error>> {
+        let at = id.get() as usize - 1;
+        let node = Node::<LockService>::builder(ClusterId::new(1), id, Settings::new(id, &IDS));
+        Ok(node.peers(addresses.clone()).listener(listeners[at].try_clone()?).start(disks[at].open())?)
     };
-    let mut nodes = IDS.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
+    for id in IDS {
+        nodes.push(start(id)?);
+    }
     println!("three nodes run, {} is the leader", leader(&nodes)?);
 
     let any = nodes[0].handle().clone();

@@ -1,278 +1,121 @@
-//! Requests to a running node.
+//! Requests to a running node, with methods that block.
 
-use std::fmt;
+use std::borrow::Borrow;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
-use quorate::cluster::{Fact, Operation, Reason, Rejection, Status};
+use pollster::block_on;
+use quorate::cluster::{Operation, Reason, Status};
 use quorate::{ClusterId, NodeId};
-use quorate_driver::sync::{Arc, Condvar, Mutex, lock, wait};
-use quorate_driver::{
-    ClusterReply, Control, Counters, Driven, LinkTable, Metrics, OneshotReceiver, OneshotSender,
-    RequestError, RequestResult, Sender, StopReason, StopSignal, TrySendError, oneshot,
-};
+use quorate_driver::{Bare, Counters, Driven, RequestError, RequestResult, Service, StopReason};
 
-use crate::transport::Route;
+/// A handle to a node. Its methods block, and are otherwise those of a [`quorate_driver::Handle`], which
+/// describes them and their errors. The observer of the node must not call them.
+pub struct NodeHandle<S: Service>(quorate_driver::Handle<S>);
 
-/// A request that the machine has not seen yet.
-pub(crate) type QueuedRequest<M> = quorate_driver::QueuedRequest<M, ReplySender<M>>;
-
-/// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
-///
-/// Its methods block. The observer of the node must not call them, because it runs on the thread of the
-/// machine.
-pub struct Handle<M: Driven> {
-    pub(crate) requests: Sender<QueuedRequest<M>>,
-    pub(crate) control: Sender<Control<M>>,
-    pub(crate) inner: Arc<HandleInner>,
-}
-
-/// State that all handles of a node share.
-#[derive(Debug)]
-pub(crate) struct HandleInner {
-    pub(crate) address: Option<SocketAddr>,
-    pub(crate) links: Arc<LinkTable<Route>>,
-    pub(crate) status: Arc<SharedStatus>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) stopped: Arc<StopSignal<StopReason>>,
-}
-
-/// The latest status of a node.
-#[derive(Debug)]
-pub(crate) struct SharedStatus {
-    /// The status, and whether the machine runs.
-    latest: Mutex<(Status, bool)>,
-    changed: Condvar,
-}
-
-/// Publishes the status of a node, until it is dropped with the machine.
-pub(crate) struct StatusPublisher(pub(crate) Arc<SharedStatus>);
-
-impl StatusPublisher {
-    pub(crate) fn new(status: Status) -> Self {
-        Self(Arc::new(SharedStatus { latest: Mutex::new((status, true)), changed: Condvar::default() }))
-    }
-
-    pub(crate) fn publish(&self, status: &Status) {
-        lock(&self.0.latest).0.clone_from(status);
-        self.0.changed.notify_all();
-    }
-}
-
-impl Drop for StatusPublisher {
-    fn drop(&mut self) {
-        lock(&self.0.latest).1 = false;
-        self.0.changed.notify_all();
-    }
-}
-
-/// Sends the result of a request to its client.
-pub(crate) struct ReplySender<M: Driven>(OneshotSender<RequestResult<M>>);
-
-impl<M: Driven> quorate_driver::ReplySink<M> for ReplySender<M> {
-    fn is_abandoned(&self) -> bool {
-        self.0.is_abandoned()
-    }
-
-    fn send(self, result: RequestResult<M>) -> bool {
-        self.0.send(result).is_ok()
-    }
-}
-
-impl<M: Driven> Handle<M> {
-    /// Sends a request and waits for its outcome. Also waits while the mailbox is full.
-    ///
-    /// # Errors
-    /// The machine refused the request, or the node stopped.
-    pub fn request(&self, request: M::Request) -> Result<M::Outcome, RequestError<M>> {
-        self.submit(request)?.wait()
-    }
-
-    /// Sends a request without waiting for its outcome, so that many can be in flight. Waits while the
-    /// mailbox is full.
-    ///
-    /// The machine handles the requests of a thread in the order of these calls.
-    ///
-    /// # Errors
-    /// The node stopped. Returns the request.
-    pub fn submit(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
-        let (reply, outcome) = oneshot();
-        match self.requests.send(QueuedRequest { request, reply: ReplySender(reply) }) {
-            Ok(()) => Ok(self.pending_outcome(outcome)),
-            Err(QueuedRequest { request, .. }) => {
-                Err(RequestError::NotTaken { request, reason: self.stopped() })
-            }
-        }
-    }
-
-    /// Sends a request without waiting at all.
-    ///
-    /// # Errors
-    /// The mailbox is full, or the node stopped. Returns the request.
-    pub fn try_request(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
-        let (reply, outcome) = oneshot();
-        match self.requests.try_send(QueuedRequest { request, reply: ReplySender(reply) }) {
-            Ok(()) => Ok(self.pending_outcome(outcome)),
-            Err(TrySendError::Full(QueuedRequest { request, .. })) => Err(RequestError::Full(request)),
-            Err(TrySendError::Closed(QueuedRequest { request, .. })) => {
-                let reason = self.inner.stopped.reason().unwrap_or(StopReason::Killed);
-                Err(RequestError::NotTaken { request, reason })
-            }
-        }
-    }
-
-    /// Calls a function with the machine. The machine does nothing else meanwhile, so the function must be
-    /// short.
-    ///
-    /// # Errors
-    /// The node has stopped, or has no ID.
+#[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
+impl<S: Service> NodeHandle<S> {
+    /// Calls a short function with the machine.
     pub fn inspect<T: Send + 'static>(
         &self,
-        inspector: impl FnOnce(&M) -> T + Send + 'static,
+        inspect: impl FnOnce(&S::Machine) -> T + Send + 'static,
     ) -> Result<T, StopReason> {
-        let (sender, result) = oneshot();
-        // The caller waits, so the result is received.
-        let inspect = Box::new(move |machine: Option<&M>| _ = sender.send(machine.map(inspector)));
-        if self.control.send(Control::Inspect(inspect)).is_ok()
-            && let Some(result) = result.wait()
-        {
-            return result.ok_or(StopReason::NotMember);
-        }
-        Err(self.stopped())
+        block_on(self.0.inspect(inspect))
     }
 
-    /// Makes the machine replace its log by snapshots, so that old records and snapshots can be deleted. For a disk that
-    /// is almost full.
+    /// Makes the machine replace its log by snapshots.
     pub fn free_storage(&self) {
-        // Fails if the node is stopping.
-        let _ = self.control.send(Control::FreeStorage);
+        self.0.free_storage();
     }
 
-    /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the change. The groups
-    /// follow after that, and [`status`](Self::status) shows how far they are.
-    ///
-    /// # Errors
-    /// The change is not allowed, or no majority has confirmed it. Only after [`Rejection::Unconfirmed`] may it still
-    /// take effect.
+    /// Changes the members of a managed cluster, or its version.
     pub fn operate(&self, operation: Operation) -> Result<(), Reason> {
-        self.ask(|reply| Control::Operate(operation, reply))
+        block_on(self.0.operate(operation))
     }
 
-    /// Tells the cluster about the free space or the state of this node.
-    pub fn report(&self, fact: Fact) {
-        // Fails if the node is stopping.
-        let _ = self.control.send(Control::Report(fact));
-    }
-
-    /// Begins to transfer the leaderships of this node to a voter, as far as that one is ready.
-    pub fn transfer_leaderships(&self, to: NodeId) {
-        // Fails if the node is stopping.
-        let _ = self.control.send(Control::Transfer(to));
-    }
-
-    /// Transfers the leaderships of this node to others, and waits for that, for six election timeouts at most. The
-    /// node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
+    /// Transfers the leaderships of this node to others.
     pub fn hand_over(&self) {
-        // A node that stops or has no ID leads nothing.
-        let _ = self.ask(Control::HandOver);
+        block_on(self.0.hand_over());
     }
 
     /// Shuts the node down, and waits until it has stopped.
-    ///
-    /// A leader [hands over](Self::hand_over) first. Then the node rejects further requests, makes queued records
-    /// durable, closes its connections and files, and ends its threads. Requests in flight get an error. Returns
-    /// another reason than [`StopReason::Shutdown`] if the node had already stopped.
-    ///
-    /// Waits for a running sync, for a name that is being looked up, and up to
-    /// [`Limits::connect_timeout`](crate::Limits::connect_timeout) for each address that is being dialled.
     pub fn shutdown(&self) -> StopReason {
-        // Fails if the node is already stopping.
-        let _ = self.control.send(Control::Shutdown);
-        self.stopped()
+        block_on(self.0.shutdown())
     }
 
-    /// Waits until the node has stopped and closed its files. Returns the reason.
+    /// Waits until the node has stopped and closed its files.
     pub fn stopped(&self) -> StopReason {
-        self.inner.stopped.wait()
+        block_on(self.0.stopped())
     }
 
-    /// Waits until the node has an ID, and returns it with that of the cluster. A node with fixed members always has one.
-    ///
-    /// Until then, [`Status::problems`] says what the node waits for.
-    ///
-    /// # Errors
-    /// The node has stopped, for example because its cluster does not take it.
+    /// Waits until the node has an ID, and returns it with that of the cluster.
     pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
-        let SharedStatus { latest, changed } = &*self.inner.status;
-        let mut latest = lock(latest);
-        // Bounded by the cluster, and by the end of the node.
-        while let (Status { member: None, .. }, true) = *latest {
-            latest = wait(changed, latest);
-        }
-        let member = latest.0.member;
-        drop(latest);
-        member.ok_or_else(|| self.stopped())
+        block_on(self.0.joined())
     }
 
-    /// The cluster as this node sees it: its members, its version and its problems.
+    /// The cluster as this node sees it.
     #[must_use]
     pub fn status(&self) -> Status {
-        lock(&self.inner.status.latest).0.clone()
+        self.0.status()
     }
 
-    /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
+    /// The ID of the node, or zero while it applies for one.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        lock(&self.inner.status.latest).0.member.map(|(_, id)| id).unwrap_or_default()
+        self.0.id()
     }
 
     /// Address on which the node listens for its peers.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
-        self.inner.address
+        self.0.address()
     }
 
     /// Counters of the node.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        self.inner.metrics.read()
+        self.0.counters()
     }
 
-    /// Returns true while this node has a connection to a peer.
+    /// Begins or stops to drop all messages to and from a peer.
+    pub fn set_cut(&self, peer: NodeId, is_cut: bool) {
+        self.0.set_cut(peer, is_cut);
+    }
+
+    /// The same requests as futures, and the rarer ones.
     #[must_use]
-    pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.inner.links.is_connected(&self.status(), peer)
-    }
-
-    /// Begins or stops to drop all messages to and from a peer, like a network partition. Connections stay
-    /// open. For tests and drills.
-    pub fn set_cut(&self, peer: NodeId, cut: bool) {
-        self.inner.links.set_cut(&self.status(), peer, cut);
-    }
-
-    /// Sends a request to the cluster, and waits for its result.
-    fn ask(&self, control: impl FnOnce(ClusterReply) -> Control<M>) -> Result<(), Reason> {
-        let (send, result) = oneshot();
-        // The caller waits, so the result is received.
-        let reply = Box::new(move |result| _ = send.send(result));
-        self.control.send(control(reply)).map_err(|_| Reason::NotMember)?;
-        result.wait().unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
-    }
-
-    fn pending_outcome(&self, outcome: OneshotReceiver<RequestResult<M>>) -> PendingOutcome<M> {
-        PendingOutcome { outcome, stopped: Arc::clone(&self.inner.stopped) }
+    pub const fn handle(&self) -> &quorate_driver::Handle<S> {
+        &self.0
     }
 }
 
-/// The outcome of a request in flight.
-///
-/// If it is dropped before the machine has seen the request, the request has no effect. Otherwise the request
-/// continues.
+#[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
+impl<M: Driven> NodeHandle<Bare<M>> {
+    /// Sends a request and waits for its outcome.
+    pub fn request(&self, request: M::Request) -> RequestResult<M> {
+        block_on(self.0.request(request))
+    }
+
+    /// Sends a request without waiting for its outcome. Waits while the inbox is full.
+    pub fn submit(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
+        block_on(self.0.submit(request)).map(PendingOutcome)
+    }
+
+    /// Sends a request without waiting at all.
+    pub fn try_request(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
+        self.0.try_request(request).map(PendingOutcome)
+    }
+}
+
+/// The [outcome of a request in flight](quorate_driver::PendingOutcome).
+#[derive(Debug)]
 #[must_use = "dropping it discards the outcome, and may cancel the request"]
-pub struct PendingOutcome<M: Driven> {
-    outcome: OneshotReceiver<RequestResult<M>>,
-    stopped: Arc<StopSignal<StopReason>>,
-}
+pub struct PendingOutcome<M: Driven>(quorate_driver::PendingOutcome<M>);
 
 impl<M: Driven> PendingOutcome<M> {
     /// Waits for the outcome.
@@ -280,38 +123,53 @@ impl<M: Driven> PendingOutcome<M> {
     /// # Errors
     /// The machine refused the request, or the node stopped.
     pub fn wait(self) -> RequestResult<M> {
-        self.outcome.wait().unwrap_or_else(|| Err(RequestError::Stopped(self.stopped.wait())))
+        block_on(self.0)
     }
 
-    /// Waits for the outcome for a limited time. If the node is stopping, waits until it has stopped.
+    /// Waits for the outcome for a limited time.
     ///
     /// # Errors
     /// The timeout expired. Returns the pending outcome, to wait again.
-    pub fn wait_timeout(self, timeout: Duration) -> Result<RequestResult<M>, Self> {
-        let Self { outcome, stopped } = self;
-        match outcome.wait_timeout(timeout) {
-            Ok(Some(result)) => Ok(result),
-            Ok(None) => Ok(Err(RequestError::Stopped(stopped.wait()))),
-            Err(outcome) => Err(Self { outcome, stopped }),
+    pub fn wait_timeout(mut self, timeout: Duration) -> Result<RequestResult<M>, Self> {
+        let (began, waker) = (Instant::now(), Waker::from(Arc::new(Unpark(thread::current()))));
+        loop {
+            match Pin::new(&mut self.0).poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(result) => return Ok(result),
+                Poll::Pending if began.elapsed() >= timeout => return Err(self),
+                Poll::Pending => thread::park_timeout(timeout.saturating_sub(began.elapsed())),
+            }
         }
     }
 }
 
-impl<M: Driven> Clone for Handle<M> {
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+impl<S: Service> From<quorate_driver::Handle<S>> for NodeHandle<S> {
+    fn from(handle: quorate_driver::Handle<S>) -> Self {
+        Self(handle)
+    }
+}
+
+impl<S: Service> Borrow<quorate_driver::Handle<S>> for NodeHandle<S> {
+    fn borrow(&self) -> &quorate_driver::Handle<S> {
+        &self.0
+    }
+}
+
+impl<S: Service> Clone for NodeHandle<S> {
     fn clone(&self) -> Self {
-        let Self { requests, control, inner } = self;
-        Self { requests: requests.clone(), control: control.clone(), inner: Arc::clone(inner) }
+        Self(self.0.clone())
     }
 }
 
-impl<M: Driven> fmt::Debug for Handle<M> {
+impl<S: Service> fmt::Debug for NodeHandle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Handle({})", self.id())
-    }
-}
-
-impl<M: Driven> fmt::Debug for PendingOutcome<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PendingOutcome")
+        self.0.fmt(f)
     }
 }

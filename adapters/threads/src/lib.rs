@@ -32,7 +32,7 @@
 //! ```
 //!
 //! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and `Replica<Locks>` grants
-//! [locks](Replica::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//! [locks](ReplicaHandle::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
 //! # Features
 //!
@@ -44,13 +44,12 @@
 //!
 //! # Any other machine
 //!
-//! A [`Node`] runs any [`quorate`] machine. It has a thread for that, a thread for its [`Storage`], and
-//! threads for the connections to and from each peer. Nodes in one process can use a [`Loopback`] instead of
-//! connections. The driver makes no protocol decisions. A cloneable [`Handle`] sends requests and blocks.
+//! A [`Node`] runs any [`quorate`] machine. One thread serves all its connections, and another one its
+//! [`Storage`]. A cloneable [`Handle`] sends requests and blocks.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With [`Node::builder`] its members are
-//! fixed. With [`Node::managed`] the cluster bootstraps, takes in new nodes, and heals those that have lost
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder` its members are
+//! fixed. With `Node::managed` the cluster bootstraps, takes in new nodes, and heals those that have lost
 //! their data.
 //!
 //! Guarantees:
@@ -62,8 +61,8 @@
 //!    dropped and counted.
 //! 4. A malformed message closes the connection and is counted in [`Counters`]. Only a leader
 //!    whose entries cannot be decoded stops the node.
-//! 5. All files and connections of a node are closed, and their threads have ended, when [`Handle::stopped`]
-//!    returns.
+//! 5. All files and connections of a node are closed when [`NodeHandle::stopped`] returns, unless its reason
+//!    says that the disk hangs.
 //! 6. Threads sleep until they have work. That of the machine also wakes four times a second, for its
 //!    cluster.
 //!
@@ -72,31 +71,55 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod handle;
-mod loopback;
-mod node;
-#[cfg(all(unix, not(loom)))]
 mod replica;
-mod runner;
-mod transport;
+mod runtime;
 
-pub use handle::{Handle, PendingOutcome};
-pub use loopback::Loopback;
-pub use node::{Builder, Node};
-#[cfg(unix)]
-pub use quorate_driver::DiskStorage;
+pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
+pub use quorate_driver::replica::{
+    Builder as ReplicaBuilder, Change, Error, ErrorKind, Locks, Member, StateError, StateMachine,
+    StateWriter, Status,
+};
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
 pub use quorate_driver::{
-    Contents, Counters, Driven, Limits, MemoryDisk, RequestError, SnapshotWriter, StartError, StopReason,
-    Storage, StorageError,
+    Contents, Counters, DiskStorage, Driven, Limits, MemoryDisk, RequestError, Security, SnapshotReader,
+    SnapshotWriter, StartError, StopReason, Storage, StorageError,
 };
-#[cfg(all(unix, not(loom)))]
-pub use {
-    quorate_driver::replica::{
-        Builder as ReplicaBuilder, Change, Error, ErrorKind, Handle as ReplicaHandle, Locks, Member,
-        StateError, StateMachine, StateWriter, Status,
-    },
-    replica::{LockGuard, Replica, Threads},
-};
+pub use replica::{LockGuard, ReplicaHandle};
+pub use runtime::Threads;
+
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. Begin with `at`, as
+/// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
+pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
+
+/// A node that runs any machine `M`.
+///
+/// ```
+/// use quorate_kv::keyspace::{OperationReply, Keyspace, Query};
+/// use quorate::replicated::{Outcome, Request, Settings};
+/// use quorate::{ClusterId, NodeId, Replicated, space::Heap};
+/// use quorate_threads::{MemoryDisk, Node, StopReason};
+///
+/// type Store = Replicated<Keyspace, Heap<1, 64>>;
+///
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let id = NodeId::new(1);
+/// let node = Node::<Store>::builder(ClusterId::new(1), id, Settings::new(id, &[id]))
+///     .start(MemoryDisk::default().open())?; // or `.start_in("data", Default::default())`
+///
+/// let query = Request::Query(Query::Get { key: "nothing".into() });
+/// let outcome = node.handle().request(query)?;
+/// assert!(matches!(outcome, Outcome::Queried(OperationReply::Value(None))));
+/// assert!(matches!(node.shutdown(), StopReason::Shutdown));
+/// # Ok(())
+/// # }
+/// ```
+pub type Node<M> = quorate_driver::Running<quorate_driver::Bare<M>, Threads>;
+
+/// The settings of a [`Node`].
+pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Threads>;
+
+/// The requests to a [`Node`].
+pub type Handle<M> = NodeHandle<quorate_driver::Bare<M>>;

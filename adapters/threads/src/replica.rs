@@ -1,37 +1,22 @@
-//! One node of a replicated state, with methods that block.
+//! Requests to a replica, with methods that block.
 
+use std::borrow::Borrow;
 use std::fmt;
-use std::path::PathBuf;
-use std::sync::Arc;
 
 use pollster::block_on;
+use quorate::Application;
 use quorate::cluster::{Leadership, Role};
-use quorate_driver::replica::{
-    self, Change, Error, Locks, Log, Prepared, Runtime, StateMachine, Status, Updates,
-};
+use quorate_driver::replica::{self, Change, Error, Locks, StateMachine, Status, Updates};
 
-use crate::{Builder, Node, StopReason};
-
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. It stores its
-/// data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
-/// example.
-///
-/// Its methods block, and are otherwise those of a [`replica::Handle`], which describes them and their
-/// errors. Clones refer to the same node, which stops as in a crash when the last one is dropped.
-#[must_use = "dropping a replica stops it as in a crash"]
-pub struct Replica<S: StateMachine> {
-    node: Arc<Node<Log>>,
+/// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
+/// [`replica::Handle`], which describes them and their errors. Clones refer to the same node, and do not keep it
+/// running.
+pub struct ReplicaHandle<S: StateMachine> {
     handle: replica::Handle<S>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
-impl<S: StateMachine> Replica<S> {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with `.start()`.
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> replica::Builder<S, Threads> {
-        replica::Builder::new(address, directory)
-    }
-
+impl<S: StateMachine> ReplicaHandle<S> {
     /// Executes a [command](replica::Handle::command) on all nodes, and returns its reply.
     pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.handle.command(command))
@@ -103,25 +88,10 @@ impl<S: StateMachine> Replica<S> {
     #[cfg(feature = "backup")]
     pub fn backup(
         &self,
-        file: impl Into<PathBuf>,
+        file: impl Into<std::path::PathBuf>,
         key: Option<&crate::backup::BackupKey>,
     ) -> Result<u64, Error> {
         block_on(self.handle.backup(file, key))
-    }
-
-    /// Releases the locks of dropped guards, hands the leadership over, and stops the node. Fails if it had
-    /// stopped before for another reason.
-    pub fn shutdown(&self) -> Result<(), Error> {
-        block_on(self.handle.finish_releases());
-        self.node.handle().shutdown();
-        self.stopped()
-    }
-
-    /// Waits until the node has stopped and closed its files. Fails unless it was shut down.
-    pub fn stopped(&self) -> Result<(), Error> {
-        let reason = self.node.handle().stopped();
-        block_on(self.handle.closed());
-        if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
     }
 
     /// The same requests as futures, so that one thread can have many in flight, and the metrics.
@@ -129,16 +99,18 @@ impl<S: StateMachine> Replica<S> {
     pub const fn handle(&self) -> &replica::Handle<S> {
         &self.handle
     }
+}
 
-    /// The driver under this replica, with its counters, and with a way to cut connections in tests.
-    #[must_use]
-    pub fn node(&self) -> &crate::Handle<Log> {
-        self.node.handle()
+impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> ReplicaHandle<A> {
+    /// [Asks](replica::Handle::query) the lock table, the saga table or another [`Application`].
+    #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
+    pub fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
+        block_on(self.handle.query(query))
     }
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
-impl Replica<Locks> {
+impl ReplicaHandle<Locks> {
     /// Waits for a [lock](replica::Handle::lock).
     pub fn lock(&self, name: &str) -> Result<LockGuard, Error> {
         block_on(self.handle.lock(name)).map(LockGuard)
@@ -184,40 +156,30 @@ impl LockGuard {
     }
 }
 
-/// Starts a [`Replica`] on threads of its own.
-#[derive(Debug)]
-pub enum Threads {}
-
-impl Runtime for Threads {
-    type Start<S: StateMachine> = Result<Replica<S>, Error>;
-
-    fn start<S: StateMachine>(prepared: Result<Prepared<S>, Error>) -> Self::Start<S> {
-        let prepared = prepared?;
-        let builder = match prepared.listen {
-            Ok(listener) => Builder::from(prepared.setup).listener(listener),
-            Err(address) => Builder::from(prepared.setup).listen(address),
-        };
-        #[cfg(feature = "tls")]
-        let builder = prepared.tls.into_iter().fold(builder, Builder::tls);
-        Ok(Replica { node: Arc::new(builder.start_with(prepared.open)?), handle: prepared.handle })
-    }
-}
-
-#[cfg(feature = "tls")]
-impl replica::SecureRuntime for Threads {}
-
-fn blocking<T: Clone>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
+fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 
-impl<S: StateMachine> Clone for Replica<S> {
-    fn clone(&self) -> Self {
-        Self { node: Arc::clone(&self.node), handle: self.handle.clone() }
+impl<S: StateMachine> From<replica::Handle<S>> for ReplicaHandle<S> {
+    fn from(handle: replica::Handle<S>) -> Self {
+        Self { handle }
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Replica<S> {
+impl<S: StateMachine> Borrow<replica::Handle<S>> for ReplicaHandle<S> {
+    fn borrow(&self) -> &replica::Handle<S> {
+        &self.handle
+    }
+}
+
+impl<S: StateMachine> Clone for ReplicaHandle<S> {
+    fn clone(&self) -> Self {
+        self.handle.clone().into()
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for ReplicaHandle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Replica({})", self.node.handle().id())
+        self.handle.fmt(f)
     }
 }
