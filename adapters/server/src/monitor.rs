@@ -1,6 +1,5 @@
 //! Measurements, metrics, health checks and the status page.
 
-pub(crate) mod disk;
 pub(crate) mod http;
 pub(crate) mod metrics;
 pub(crate) mod observation;

@@ -4,4 +4,4 @@ mod host;
 pub(crate) mod replica;
 pub(crate) mod server;
 mod socket;
-mod tls;
+pub(crate) mod tls;

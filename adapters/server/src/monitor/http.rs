@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate::cluster::Problem;
+use quorate_driver::Service;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -55,7 +56,7 @@ type Reply = Response<Full<Bytes>>;
 type Check = (String, Option<String>);
 
 /// Answers requests until the future is dropped.
-pub(crate) async fn serve(monitor: &Arc<Monitor>, listener: TcpListener) {
+pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpListener) {
     let (mut connections, large_pages) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_LARGE_PAGES)));
     loop {
         tokio::select! {
@@ -80,7 +81,7 @@ pub(crate) async fn serve(monitor: &Arc<Monitor>, listener: TcpListener) {
 }
 
 async fn answer(
-    monitor: &Monitor,
+    monitor: &Monitor<impl Service>,
     large_pages: &Semaphore,
     from: SocketAddr,
     request: &Request<Incoming>,
@@ -124,7 +125,7 @@ fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
 }
 
 /// Does not depend on other nodes: a restart would not bring back a majority.
-async fn check_liveness(monitor: &Monitor) -> Vec<Check> {
+async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let observed = timeout(LIVENESS_TIMEOUT, monitor.observe_node()).await;
     let limit = LIVENESS_TIMEOUT.as_secs();
     let node = match &observed {
@@ -137,7 +138,7 @@ async fn check_liveness(monitor: &Monitor) -> Vec<Check> {
     vec![("node".to_owned(), node), ("disk".to_owned(), disk)]
 }
 
-async fn check_readiness(monitor: &Monitor) -> Vec<Check> {
+async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let groups = monitor.readable_groups().await.into_iter();
     // A node whose disk hangs still confirms reads of what it has applied.
     let problems = monitor.front.cluster().problems.clone();

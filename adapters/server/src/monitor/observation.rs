@@ -6,11 +6,11 @@ use super::round_trips::RoundTrips;
 use futures_util::future::join_all;
 use quorate::NodeId;
 use quorate::cluster::Problem;
-use quorate_front::{DiskStatus, Front, Host, Machine, Unavailable, client_addresses, in_doubt};
-use quorate_tokio::Durations;
+use quorate_driver::{Handle, Service};
+use quorate_front::{DiskStatus, Front, Host, Unavailable, client_addresses, in_doubt};
 use quorate_tokio::prometheus::NodeFigures;
 use quorate_tokio::tls::Tls;
-use quorate_tokio::{Handle, Histogram};
+use quorate_tokio::{Durations, Histogram};
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -57,9 +57,9 @@ impl AsRef<NodeFigures> for Observation {
 }
 
 /// The sources of observations.
-pub(crate) struct Monitor {
+pub(crate) struct Monitor<S: Service> {
     pub(crate) front: Arc<Front>,
-    pub(crate) node: Handle<Machine>,
+    pub(crate) node: Handle<S>,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) metrics: Arc<ClientMetrics>,
     pub(crate) round_trips: RoundTrips,
@@ -67,7 +67,7 @@ pub(crate) struct Monitor {
     pub(crate) max_connections: usize,
 }
 
-impl Monitor {
+impl<S: Service> Monitor<S> {
     /// The groups, and whether a majority confirms a read in each within a second.
     pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
         join_all(self.front.placement().groups().map(async |group| {

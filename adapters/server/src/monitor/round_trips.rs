@@ -2,8 +2,9 @@
 
 use quorate::raft::FollowerStatus;
 use quorate::{GroupId, NodeId};
+use quorate_driver::{Handle, Service};
 use quorate_front::Machine;
-use quorate_tokio::{Handle, Histogram, StopReason};
+use quorate_tokio::{Histogram, StopReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
 
 /// Records the latest round trip to each follower, in each group that this node leads. Ends with the node.
-pub(crate) async fn measure(node: Handle<Machine>, round_trips: RoundTrips) {
+pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round_trips: RoundTrips) {
     let mut before = BTreeMap::<_, FollowerStatus>::new();
     loop {
         let (members, followers) = match node.inspect(look).await {

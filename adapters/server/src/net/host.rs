@@ -5,48 +5,45 @@ use crate::monitor::metrics::ClientMetrics;
 use futures_util::stream::BoxStream;
 use quorate::cluster::{self, Cluster, DiskSpace, DiskState};
 use quorate::codec::BufferFull;
-use quorate::transaction::Ticket;
-use quorate::{Instant, NodeId};
-use quorate_driver::{Companion, Control, Drained};
-use quorate_front::{
-    Backup, DiskStatus, Front, Host, Job, Machine, MachineEvent, RequestKind, Time, Value, Worker,
-};
-use quorate_tokio::{Handle, StopReason};
+use quorate::{Application, DurableMachine, Instant, NodeId};
+use quorate_driver::{Conditions, Event, Service};
+use quorate_front::{Backup, DiskStatus, Front, Host, Job, Machine, RequestKind, Time, Value, Worker};
+use quorate_kv::keyspace::{OperationReply, Query, Stats};
+use quorate_tokio::StopReason;
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime;
 use tokio::sync::watch;
 
+/// The requests to the node of a server.
+pub(crate) type NodeHandle = quorate_driver::Handle<FrontService>;
+
 /// The host of all fronts of a node.
 #[derive(Debug)]
 pub(super) struct Program {
-    driver: OnceLock<quorate_driver::Host>,
-    pub(super) node: OnceLock<Handle<Machine>>,
+    pub(super) node: OnceLock<NodeHandle>,
     pub(super) metrics: Arc<ClientMetrics>,
     /// The driver takes no more steps.
     pub(super) has_stopped: AtomicBool,
-    /// The latest measurement of the disk.
-    disk: watch::Receiver<Option<DiskSpace>>,
     /// Has the threads for jobs.
     runtime: runtime::Handle,
 }
 
 impl Program {
-    pub(super) fn new(disk: watch::Receiver<Option<DiskSpace>>) -> Self {
+    pub(super) fn new() -> Self {
         Self {
-            driver: OnceLock::new(),
             node: OnceLock::new(),
             metrics: Arc::default(),
             has_stopped: AtomicBool::new(false),
-            disk,
             runtime: runtime::Handle::current(),
         }
     }
 
     pub(super) fn time(&self) -> Time {
-        time_at(self.driver.get().map(|driver| (driver.now)()).unwrap_or_default())
+        time_at(self.node.get().map(NodeHandle::now).unwrap_or_default())
     }
 }
 
@@ -61,7 +58,7 @@ fn stopwatch() -> Duration {
 
 impl Host for Program {
     fn wake(&self) {
-        self.driver.get().into_iter().for_each(|driver| (driver.wake)());
+        self.node.get().into_iter().for_each(NodeHandle::wake);
     }
 
     fn run(&self, job: Job) {
@@ -78,11 +75,11 @@ impl Host for Program {
     }
 
     fn disk(&self) -> Option<DiskStatus> {
-        let DiskSpace { total_bytes, free_bytes, .. } = (*self.disk.borrow())?;
+        let DiskSpace { total_bytes, free_bytes, .. } = self.node.get()?.disk()?;
         Some(DiskStatus {
             total_bytes,
             free_bytes,
-            almost_full: self.node.get()?.status().borrow().disk != DiskState::Ample,
+            almost_full: self.node.get()?.status().disk != DiskState::Ample,
         })
     }
 
@@ -96,38 +93,42 @@ impl Host for Program {
 }
 
 /// Takes the steps of the latest front of a node, on the thread of its machine.
-pub(super) struct FrontDriver {
+pub(crate) struct FrontService {
     pub(super) program: Arc<Program>,
     pub(super) front: Arc<Front>,
     pub(super) fronts: watch::Receiver<Arc<Front>>,
 }
 
-impl Companion<Machine> for FrontDriver {
-    fn start(&mut self, host: quorate_driver::Host) {
-        self.program.driver.get_or_init(|| host);
+impl Service for FrontService {
+    type Machine = Machine;
+    /// The front has a queue of its own.
+    type Request = Infallible;
+    type Job = Infallible;
+
+    fn on_request(&mut self, _: Instant, request: Infallible, _: &mut Cluster<Machine>) {
+        match request {}
     }
 
-    fn before_poll(
-        &mut self,
-        now: Instant,
-        cluster: &mut Cluster<Machine>,
-    ) -> Result<Vec<Control<Machine>>, StopReason> {
+    fn refuse(request: Infallible, _: &StopReason) {
+        match request {}
+    }
+
+    fn before_poll(&mut self, now: Instant, cluster: &mut Cluster<Machine>) {
         if self.fronts.has_changed().unwrap_or(false) {
             self.front = Arc::clone(&self.fronts.borrow_and_update());
         }
         self.front.before_poll(time_at(now), cluster);
-        Ok(Vec::new())
     }
 
-    fn on_event(&mut self, event: MachineEvent<'_>) {
-        self.front.on_event(event);
+    fn on_event(&mut self, event: Event<'_, Machine>) {
+        match event {
+            cluster::Event::Machine(event) if Machine::snapshot_request(&event).is_some() => {}
+            cluster::Event::Machine(event) => self.front.on_event(event),
+            event => self.front.on_cluster_event(&event),
+        }
     }
 
-    fn on_cluster_event(&mut self, event: &cluster::Event<'_, MachineEvent<'_>, Ticket>) {
-        self.front.on_cluster_event(event);
-    }
-
-    fn after_poll(&mut self, cluster: &Cluster<Machine>, _: Drained) {
+    fn after_poll(&mut self, cluster: &Cluster<Machine>, _: Conditions<'_>) {
         self.front.after_poll(cluster);
     }
 
@@ -135,13 +136,24 @@ impl Companion<Machine> for FrontDriver {
         self.front.deadline()
     }
 
-    /// The front has seen the event.
-    fn on_stop(&mut self, _: &StopReason) {}
-}
+    /// The next snapshots are as large as the keyspaces, as this node has applied them.
+    fn on_disk_space(&mut self, cluster: &Cluster<Machine>, space: &mut DiskSpace) {
+        let groups = cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
+        let sizes = Vec::from_iter(groups.map(|(_, group)| {
+            match group.application().application().keyspace.query(group.time(), &Query::Stats) {
+                OperationReply::Stats(Stats { bytes, .. }) => bytes,
+                _ => 0,
+            }
+        }));
+        (space.state_bytes, space.largest_state_bytes) =
+            (sizes.iter().sum(), sizes.into_iter().max().unwrap_or(0));
+    }
 
-impl Drop for FrontDriver {
-    fn drop(&mut self) {
-        self.program.has_stopped.store(true, Ordering::SeqCst);
-        self.fronts.borrow().end();
+    /// The front has seen the event, unless the node ends.
+    fn on_stop(&mut self, _: &StopReason, is_final: bool) {
+        if is_final {
+            self.program.has_stopped.store(true, Ordering::SeqCst);
+            self.fronts.borrow().end();
+        }
     }
 }

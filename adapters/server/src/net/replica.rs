@@ -1,12 +1,12 @@
 //! One node of a cluster, and its front.
 
-use super::host::{FrontDriver, Program};
-use crate::monitor::disk::report_disk;
+use super::host::{FrontService, NodeHandle, Program};
 use crate::monitor::round_trips::{self, RoundTrips};
 use quorate::cluster;
-use quorate_front::{Config, Front, Host, Machine, Release, cluster_settings};
+use quorate_driver::{Builder, Running, Setup};
+use quorate_front::{Config, Front, Host, Release, cluster_settings};
 use quorate_tokio::tls::Tls;
-use quorate_tokio::{Builder, DiskStorage, Handle, Limits, Node, StartError, StopReason};
+use quorate_tokio::{DiskStorage, Limits, StartError, StopReason, Tokio};
 use ring::rand::{self, SystemRandom};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
@@ -48,7 +48,7 @@ impl ReplicaConfig {
 /// crash would.
 #[derive(Debug)]
 pub struct Replica {
-    node: Node<Machine>,
+    node: Running<FrontService, Tokio>,
     config: Config,
     fronts: watch::Sender<Arc<Front>>,
     pub(super) program: Arc<Program>,
@@ -67,27 +67,24 @@ impl Replica {
         Box::pin(async move {
             let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, release } = config;
             let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
-            let (measured, space) = watch::channel(None);
-            let program = Arc::new(Program::new(space));
+            let program = Arc::new(Program::new());
             let front = new_front(&program, config);
             let (fronts, latest) = watch::channel(Arc::clone(&front));
-            let node = Builder::<Machine>::new(cluster_settings(cluster, release))
-                .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
-                .companion(FrontDriver { program: Arc::clone(&program), front, fronts: latest });
+            let service = FrontService { program: Arc::clone(&program), front, fronts: latest };
+            let listener = listener
+                .into_std()
+                .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
+            let node =
+                Builder::<_, Tokio>::with_service(Setup::new(cluster_settings(cluster, release)), service)
+                    .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
+                    .listener(listener);
             let node = if let Some(tls) = tls { node.security(tls) } else { node };
-            let (data, listener) = (disk.directory().to_owned(), listener.into_std());
-            let start = async {
-                let listener = listener.and_then(TcpListener::from_std);
-                node.listener(
-                    listener.map_err(|source| StartError::Listen { address: "a socket".into(), source })?,
-                )
-                .start(disk)
-                .await
-            };
-            let node = node_runtime().spawn(start).await.map_err(|_| StartError::RestorePanicked)??;
+            let node =
+                node_runtime().spawn(node.start(disk)).await.map_err(|_| StartError::RestorePanicked)??;
             let (handle, round_trips) =
                 (program.node.get_or_init(|| node.handle().clone()), RoundTrips::default());
-            tokio::spawn(report_disk(handle.clone(), data, measured));
+            // The front may have asked for a step before it had the handle.
+            handle.wake();
             tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
             let replica = Self { node, config, fronts, program, round_trips };
             if replica.groups() != config.groups {
@@ -117,9 +114,7 @@ impl Replica {
 
     /// The groups of the cluster, or the expected ones while the node has none.
     fn groups(&self) -> u64 {
-        Some(self.handle().status().borrow().groups)
-            .filter(|groups| *groups > 0)
-            .unwrap_or(self.config.groups)
+        Some(self.handle().status().groups).filter(|groups| *groups > 0).unwrap_or(self.config.groups)
     }
 
     /// Waits until the node has stopped, and returns the reason; or until it needs [another
@@ -151,7 +146,7 @@ impl Replica {
         handle.stopped().await
     }
 
-    pub(super) const fn handle(&self) -> &Handle<Machine> {
+    pub(super) const fn handle(&self) -> &NodeHandle {
         self.node.handle()
     }
 }
