@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate::cluster::IdentityFile;
 use quorate::{GroupId, Position, SnapshotId};
 use quorate_driver::{
-    Contents, DiskStorage, MemoryDisk, SnapshotWriter, Storage, StorageError, check_storage,
+    Contents, DiskStorage, MemoryDisk, SnapshotReader, SnapshotWriter, Storage, StorageError, check_storage,
 };
 
 #[test]
@@ -84,13 +84,8 @@ impl<S: Storage> Storage for Faulty<S> {
         if self.1 == Mistake::SkipsSync { Ok(()) } else { self.0.sync() }
     }
 
-    fn read_snapshot(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        self.0.read_snapshot(of, offset, len)
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.0.open_snapshot(of)
     }
 
     fn begin_snapshot(

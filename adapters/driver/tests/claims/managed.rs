@@ -9,10 +9,10 @@ use quorate::codec::{self, FrameHeader};
 use quorate::replicated::Settings;
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
-use quorate_driver::{Lane, LocalNode, MemoryDisk, RequestError, StopReason, Storage};
+use quorate_driver::{MemoryDisk, RequestError, StopReason, Storage};
 use quorate_kv::keyspace::Keyspace;
 
-use super::handshake::{HELLO_BYTES, VERSION, head};
+use super::handshake::{HELLO_BYTES, URGENT, VERSION, head};
 use super::raw_peer::{connect, framed_with};
 use super::replicated::{addition, count};
 use super::{
@@ -117,19 +117,24 @@ fn node_leaves_an_address_at_which_another_node_answers() {
     let (node, own) = (host.start(&MemoryDisk::default()), address_id(&host.config.node.address));
     run_with_timeout("the attempts", move || {
         let answer = |from| {
-            let (mut stream, _) = listener.accept().expect("the node dials");
-            stream.read_exact(&mut [0; HELLO_BYTES]).expect("the node sends a hello");
+            let mut lanes = [(); 2].map(|()| listener.accept().expect("the node dials").0);
+            lanes
+                .iter_mut()
+                .for_each(|it| it.read_exact(&mut [0; HELLO_BYTES]).expect("the node sends a hello"));
             let reply = [head(VERSION, ClusterId::new(0), from, own), vec![0]].concat();
-            stream.write_all(&reply).expect("the connection is open");
-            stream
+            // A refusal on one lane closes the other.
+            lanes.iter_mut().for_each(|lane| _ = lane.write_all(&reply));
+            lanes
         };
-        let received = |mut stream: TcpStream| stream.read_to_end(&mut Vec::new()).unwrap_or_default();
-        assert_eq!(received(answer(own)), 0, "the node has reached itself");
+        let received =
+            |lanes: [TcpStream; 2]| lanes.map(|mut it| it.read_to_end(&mut Vec::new()).unwrap_or_default());
+        assert_eq!(received(answer(own)), [0; 2], "the node has reached itself");
         // The seed may be an alias: it gets greetings, and the node dials again after a while.
-        let (_data, urgent) = (answer(address_id("other:1")), answer(address_id("other:1")));
-        assert!(received(urgent) > 0);
-        drop([answer(address_id(&seed)), answer(address_id(&seed))]);
-        assert_eq!(received(answer(address_id("other:1"))), 0, "the seed has a node of its own");
+        assert!(matches!(received(answer(address_id("other:1"))), [0, bytes] if bytes > 0));
+        let mut lanes = answer(address_id(&seed));
+        lanes[1].read_exact(&mut [0]).expect("the node greets");
+        drop(lanes);
+        assert_eq!(received(answer(address_id("other:1"))), [0; 2], "the seed has a node of its own");
     });
     wait_until("both refusals are counted", || node.handle().counters().refused_node == 2);
 }
@@ -179,8 +184,9 @@ fn node_does_not_join_under_an_address_that_nobody_reaches() {
 fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     let (host, address) = (Host::new(Start::Wait), "stranger\0:1");
     let node = host.start(&MemoryDisk::default());
-    let members = quorate::cluster::Members::Managed(Config::new(address, Start::Wait));
-    let hello = LocalNode::new(&members, limits_without_timeouts()).hello(ONE, Lane::Urgent);
+    let mut hello = head(VERSION, ClusterId::new(0), address_id(address), ONE);
+    hello.extend([URGENT, address.len() as u8].into_iter().chain(address.bytes()));
+    hello.resize(HELLO_BYTES, 0);
     // The tag, the node, its stamp, no echo, no question, no list, and a joiner that waits.
     let mut greeting = Vec::new();
     codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0]), &mut greeting)

@@ -34,9 +34,9 @@ pub const THREE: NodeId = NodeId::new(3);
 /// Time limit of each wait: long enough for a busy computer.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The default limits, with a handshake timeout that a busy computer does not reach.
+/// The default limits, with timeouts that a busy computer does not reach.
 pub fn limits_without_timeouts() -> Limits {
-    Limits { handshake_timeout: TIMEOUT, ..Limits::default() }
+    Limits { handshake_timeout: TIMEOUT, shutdown_timeout: TIMEOUT, ..Limits::default() }
 }
 
 /// A node whose adder waits for all `peers`.

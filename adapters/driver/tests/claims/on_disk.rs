@@ -64,7 +64,10 @@ fn locked_or_foreign_directory_is_rejected() {
 fn full_disk_loses_no_acknowledged_write() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let options = Options { max_bytes: 4 << 16, ..small_options() };
-    let limited = node(ONE, &[]).start_in(directory.path(), options).expect("the node starts");
+    let limited = node(ONE, &[])
+        .limits(quorate_driver::Limits::default())
+        .start_in(directory.path(), options)
+        .expect("the node starts");
     let (mut sum, mut waiting) = (0, None);
     while waiting.is_none() {
         let pending = limited.handle().submit(Request::Add(1)).expect("the node runs");
@@ -89,6 +92,10 @@ fn full_disk_loses_no_acknowledged_write() {
         assert!(sum < 100_000, "the disk is never full");
     }
     assert!(matches!(run_with_timeout("shutdown", || limited.shutdown()), StopReason::Shutdown));
+    // The node may have freed some space by itself.
+    if let Some(Ok(Outcome::Added(next))) = waiting.map(|last| super::wait_for_outcome("addition", last)) {
+        sum = next;
+    }
     // A larger limit gives it space.
     let node = node(ONE, &[]).start_in(directory.path(), small_options()).expect("the node starts");
     assert_eq!(add_one(node.handle()), sum + 1);

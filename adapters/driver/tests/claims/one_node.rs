@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate::cluster::IdentityFile;
 use quorate::{GroupId, SnapshotId};
 use quorate_driver::{
-    Contents, Limits, MemoryDisk, RequestError, SnapshotWriter, StartError, StopReason, Storage, StorageError,
+    Contents, Limits, MemoryDisk, RequestError, SnapshotReader, SnapshotWriter, StartError, StopReason,
+    Storage, StorageError,
 };
 
 use super::adder::{Adder, Busy, Event, Outcome, Request, Settings};
 use super::{
-    CLUSTER, ONE, TWO, add_one, bind, block_machine, machine_records, node, run_with_timeout, settings,
-    start_single_node, total, wait_for_outcome, wait_until,
+    CLUSTER, ONE, TWO, add_one, bind, block_machine, limits_without_timeouts, machine_records, node,
+    run_with_timeout, settings, start_single_node, total, wait_for_outcome, wait_until,
 };
 use crate::driver::{Node, PendingOutcome};
 
@@ -190,7 +192,7 @@ fn failed_sync_stops_the_node_with_a_reason() {
 #[test]
 fn node_with_a_full_disk_waits_for_space() {
     let disk = MemoryDisk::default();
-    let node = start_single_node(&disk);
+    let node = node(ONE, &[]).limits(Limits::default()).start(disk.open()).expect("the node starts");
     assert_eq!(add_one(node.handle()), 1);
     disk.set_full(true);
     let waiting = submit(&node);
@@ -209,8 +211,8 @@ fn node_with_a_full_disk_waits_for_space() {
 }
 
 #[test]
-fn shutdown_answers_all_and_persists_submitted_writes() {
-    let (node, disk) = start_with_paused_disk(Limits { in_flight_requests: 2, ..Limits::default() });
+fn shutdown_completes_what_the_machine_has_and_returns_the_rest() {
+    let (node, disk) = start_with_paused_disk(Limits { in_flight_requests: 2, ..limits_without_timeouts() });
     // One is being synced, one waits for that sync, three are in the mailbox.
     let mut taken = vec![submit_paused(&node, &disk)];
     let mut not_taken: Vec<_> = (0..4).map(|_| submit(&node)).collect();
@@ -226,11 +228,8 @@ fn shutdown_answers_all_and_persists_submitted_writes() {
     }
     assert!(!shutdown.is_finished(), "shutdown waits for queued writes");
     disk.set_paused(false);
-    for pending in taken {
-        match wait_for_outcome("addition", pending) {
-            Err(RequestError::Stopped(StopReason::Shutdown)) => {}
-            other => panic!("the machine did not have the request: {other:?}"),
-        }
+    for (sum, pending) in (1..).zip(taken) {
+        assert_eq!(wait_for_outcome("addition", pending).expect("it was taken"), Outcome::Added(sum));
     }
     assert!(matches!(run_with_timeout("shutdown", || shutdown.join()), Ok(StopReason::Shutdown)));
     assert_eq!(machine_records(&disk), 2);
@@ -242,7 +241,7 @@ fn shutdown_under_load_completes_every_request() {
     for _ in 0..20 {
         let disk = MemoryDisk::default();
         let node = node(ONE, &[])
-            .limits(Limits { queued_requests: 4, ..Limits::default() })
+            .limits(Limits { queued_requests: 4, ..limits_without_timeouts() })
             .start(disk.open())
             .expect("the node starts");
         let clients: Vec<_> = (0..16)
@@ -250,16 +249,15 @@ fn shutdown_under_load_completes_every_request() {
                 let handle = node.handle().clone();
                 // More clients than mailbox slots, so some of them always block.
                 std::thread::spawn(move || {
-                    let (mut known, mut unknown) = (0, 0);
+                    let mut known = 0;
                     loop {
                         match handle.request(Request::Add(1)) {
                             Ok(_) => known += 1,
-                            Err(RequestError::Stopped(StopReason::Shutdown)) => unknown += 1,
                             Err(RequestError::NotTaken { reason: StopReason::Shutdown, .. }) => break,
                             Err(other) => panic!("another outcome: {other:?}"),
                         }
                     }
-                    (known, unknown)
+                    known
                 })
             })
             .collect();
@@ -278,14 +276,24 @@ fn shutdown_under_load_completes_every_request() {
                 Ok(StopReason::Shutdown)
             ));
         }
-        let (mut known, mut unknown) = (0, 0);
-        for client in clients {
-            let counts = run_with_timeout("client", || client.join()).expect("no panic");
-            (known, unknown) = (known + counts.0, unknown + counts.1);
-        }
-        let records = machine_records(&disk);
-        assert!((known..=known + unknown).contains(&records), "{known} + {unknown} of {records}");
+        let count =
+            |client: JoinHandle<usize>| run_with_timeout("client", || client.join()).expect("no panic");
+        assert_eq!(clients.into_iter().map(count).sum::<usize>(), machine_records(&disk));
     }
+}
+
+#[test]
+fn shutdown_reports_a_disk_that_hangs() {
+    let (node, disk) =
+        start_with_paused_disk(Limits { shutdown_timeout: Duration::from_millis(20), ..Limits::default() });
+    let pending = submit_paused(&node, &disk);
+    let reason = run_with_timeout("shutdown", || node.shutdown());
+    assert!(reason.to_string().contains("check the disk"), "{reason}");
+    assert!(matches!(
+        wait_for_outcome("addition", pending),
+        Err(RequestError::Stopped(StopReason::Shutdown))
+    ));
+    disk.set_paused(false);
 }
 
 #[test]
@@ -298,14 +306,15 @@ fn machine_panic_stops_the_node_with_its_message() {
     outcomes.extend((0..3).map(|_| submit(&node)));
     drop(release);
     blocked.join().expect("no panic");
-    let has_panicked =
-        || matches!(node.handle().try_request(Request::Add(1)), Err(RequestError::NotTaken { .. }));
-    wait_until("the machine panics", has_panicked);
+    let unseen = outcomes.pop().expect("five requests");
+    assert!(matches!(wait_for_outcome("request", unseen), Err(RequestError::NotTaken { .. })));
     disk.set_paused(false);
-    for pending in outcomes {
-        match wait_for_outcome("request", pending) {
-            Err(RequestError::Stopped(StopReason::Panicked(message))) => {
-                assert_eq!(message, "test panic")
+    for (at, pending) in outcomes.into_iter().enumerate() {
+        match (at, wait_for_outcome("request", pending)) {
+            (1, Err(RequestError::Stopped(StopReason::Panicked(_)))) => {}
+            (0, Err(RequestError::Stopped(StopReason::Panicked(message))))
+            | (2.., Err(RequestError::NotTaken { reason: StopReason::Panicked(message), .. })) => {
+                assert_eq!(message, "test panic");
             }
             other => panic!("another outcome: {other:?}"),
         }
@@ -362,13 +371,8 @@ impl Storage for PanickingStorage {
         if self.panics_in_sync && self.has_appended { panic!("panic in sync") } else { self.storage.sync() }
     }
 
-    fn read_snapshot(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        self.storage.read_snapshot(of, offset, len)
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.storage.open_snapshot(of)
     }
 
     fn begin_snapshot(
@@ -402,7 +406,7 @@ fn storage_panic_stops_the_node() {
     let node = node(ONE, &[]).start(storage(true)).expect("the node starts");
     match wait_for_outcome("request", submit(&node)) {
         Err(RequestError::Stopped(StopReason::Panicked(message))) => {
-            assert_eq!(message, "the storage thread panicked");
+            assert_eq!(message, "panic in sync");
         }
         other => panic!("another outcome: {other:?}"),
     }
@@ -412,9 +416,7 @@ fn storage_panic_stops_the_node() {
     let _pending = submit(&node);
     let handle = node.handle().clone();
     match run_with_timeout("stop", move || handle.stopped()) {
-        StopReason::Storage(error) => {
-            assert!(error.to_string().contains("panic in a snapshot writer"), "{error}");
-        }
+        StopReason::Panicked(message) => assert_eq!(message, "panic in a snapshot writer"),
         other => panic!("another reason: {other:?}"),
     }
 }

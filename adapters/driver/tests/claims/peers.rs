@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use quorate::ClusterId;
-use quorate_driver::{Counters, Limits, MemoryDisk, PerLane};
+use quorate_driver::{Counters, Limits, MemoryDisk};
 
 use super::adder::{Adder, Message, Outcome, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
-use super::raw_peer::{RawPeer, accept, accept_lane, connect, dial, dial_lane, framed, receive};
+use super::raw_peer::{PerLane, RawPeer, accept, connect, dial, dial_lane, framed, receive};
 use super::{
     CLUSTER, ONE, THREE, TWO, add_one, bind, limits_without_timeouts, node, run_with_timeout, settings,
     total, wait_for_outcome, wait_until,
@@ -257,14 +257,14 @@ fn both_connections_are_redialled_after_one_is_closed() {
     let limits = Limits { max_backoff: Duration::from_millis(50), ..limits_without_timeouts() };
     let node = node(ONE, &[]).peers([(TWO, address)]).limits(limits);
     let node = node.start(MemoryDisk::default().open()).expect("the node starts");
-    for closes_urgent in [false, true, false] {
+    for (round, closes_urgent) in (1..).zip([false, true, false]) {
         let PerLane { data, urgent } = accept(&listener);
+        wait_until("both are connected", || node.handle().counters().connections == 2 * round);
         let (closed, mut other) = if closes_urgent { (urgent, data) } else { (data, urgent) };
         drop(closed);
         // Greetings may precede the end.
         run_with_timeout("the other connection ends", move || _ = other.read_to_end(&mut Vec::new()));
     }
-    assert_eq!(node.handle().counters().connections, 6);
 }
 
 #[cfg(target_os = "linux")]
@@ -277,9 +277,8 @@ fn node_leaves_the_former_host_of_a_peer_that_answers_at_its_address() {
     // Nobody listens at the address yet, so the node dials the host that its peer connects from.
     let (_calling, mut old) = (dial(&address), accept(&former));
     let present = std::net::TcpListener::bind(named).expect("a free port");
-    let _trial = accept_lane(&present, DATA);
+    let _new = accept(&present);
     run_with_timeout("the old connection ends", move || _ = old.urgent.read_to_end(&mut Vec::new()));
-    accept(&present);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use quorate::cluster::{self, Cluster, Settings};
 use quorate::codec::{self, FrameHeader};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
-use quorate_driver::{Limits, MemoryDisk, PerLane};
+use quorate_driver::{Limits, MemoryDisk};
 
 use super::adder::{Adder, Message, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
@@ -18,7 +18,7 @@ pub struct RawPeer {
     /// The address of node one.
     pub address: String,
     /// The connections that node one has dialled.
-    pub incoming: PerLane<TcpStream>,
+    pub incoming: PerLane,
     session: u64,
 }
 
@@ -96,12 +96,18 @@ pub fn dial_lane(address: &str, lane: u8) -> TcpStream {
     stream
 }
 
+/// The two connections that a node dials.
+pub struct PerLane {
+    pub data: TcpStream,
+    pub urgent: TcpStream,
+}
+
 /// Accepts both connections of node one.
-pub fn accept(listener: &TcpListener) -> PerLane<TcpStream> {
+pub fn accept(listener: &TcpListener) -> PerLane {
     PerLane { data: accept_lane(listener, DATA), urgent: accept_lane(listener, URGENT) }
 }
 
-pub fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
+fn accept_lane(listener: &TcpListener, lane: u8) -> TcpStream {
     let (listener, mut received) = (listener.try_clone().expect("a descriptor"), [0; HELLO_BYTES]);
     let (mut stream, _) = run_with_timeout("accept", move || listener.accept()).expect("the node dials");
     stream.set_read_timeout(Some(TIMEOUT)).expect("the socket is open");

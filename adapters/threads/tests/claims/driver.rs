@@ -4,25 +4,22 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::NodeId;
-use quorate_threads::{Driven, Limits, Loopback, MemoryDisk};
+use quorate_threads::{Driven, Limits, MemoryDisk};
 
 use crate::shared::{CLUSTER, bind, run_with_timeout};
 
 pub use quorate_threads::{Builder, Handle, Node, PendingOutcome};
 
-/// Clusters of `count` nodes, one over sockets and one over loopback.
+/// A cluster of `count` nodes.
 pub fn clusters<M: Driven>(
     count: u64,
     settings: fn(NodeId, &[NodeId]) -> M::Settings,
 ) -> impl Iterator<Item = TestCluster<M>> {
-    [None, Some(Loopback::default())]
-        .into_iter()
-        .map(move |loopback| TestCluster::start(loopback, count, settings))
+    std::iter::once_with(move || TestCluster::start(count, settings))
 }
 
 /// Nodes in this process, on disks in memory.
 pub struct TestCluster<M: Driven> {
-    loopback: Option<Loopback>,
     nodes: Vec<TestNode<M>>,
 }
 
@@ -37,14 +34,14 @@ struct TestNode<M: Driven> {
 }
 
 impl<M: Driven> TestCluster<M> {
-    fn start(loopback: Option<Loopback>, count: u64, settings: fn(NodeId, &[NodeId]) -> M::Settings) -> Self {
+    fn start(count: u64, settings: fn(NodeId, &[NodeId]) -> M::Settings) -> Self {
         let ids: Vec<_> = (1..=count).map(NodeId::new).collect();
         let nodes = ids.iter().map(|id| {
             let (listener, address) = bind();
             let (settings, disk) = (settings(*id, &ids), MemoryDisk::default());
             TestNode { id: *id, settings, disk, listener, address, node: None }
         });
-        let mut cluster = Self { loopback, nodes: nodes.collect() };
+        let mut cluster = Self { nodes: nodes.collect() };
         ids.into_iter().for_each(|id| cluster.restart(id));
         cluster
     }
@@ -53,13 +50,9 @@ impl<M: Driven> TestCluster<M> {
         self.kill(id);
         let addresses: Vec<_> = self.nodes.iter().map(|node| (node.id, node.address.clone())).collect();
         let limits = Limits { max_backoff: Duration::from_millis(200), ..Limits::default() };
-        let loopback = self.loopback.clone();
         let node = self.node_mut(id);
         let builder = Node::builder(CLUSTER, id, node.settings.clone()).limits(limits);
-        let builder = match loopback {
-            Some(loopback) => builder.loopback(&loopback, addresses.into_iter().map(|(id, _)| id)),
-            None => builder.peers(addresses).listener(node.listener.try_clone().expect("a descriptor")),
-        };
+        let builder = builder.peers(addresses).listener(node.listener.try_clone().expect("a descriptor"));
         node.node = Some(builder.start(node.disk.open()).expect("the node starts"));
     }
 

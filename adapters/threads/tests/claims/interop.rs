@@ -18,10 +18,8 @@ fn tokio_and_thread_nodes_form_one_cluster() {
     let addresses = [(ONE, first_address), (TWO, second_address), (THREE, third_address)];
     let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
     let on_tokio = |id: NodeId, listener: TcpListener| {
-        listener.set_nonblocking(true).expect("the socket is open");
         let (addresses, settings) = (addresses.clone(), settings(id, &ALL));
         let starting = async {
-            let listener = tokio::net::TcpListener::from_std(listener).expect("the socket is open");
             let builder = quorate_tokio::Node::<Adder>::builder(CLUSTER, id, settings);
             let builder = builder.peers(addresses).listener(listener);
             builder.start(quorate_tokio::MemoryDisk::default().open()).await
@@ -55,9 +53,7 @@ fn tokio_and_thread_nodes_form_one_cluster() {
 fn tokio_and_thread_nodes_begin_one_managed_cluster() {
     let [Host { listener, config }, second, third] = Host::listed();
     let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
-    listener.set_nonblocking(true).expect("the socket is open");
     let starting = async {
-        let listener = tokio::net::TcpListener::from_std(listener).expect("the socket is open");
         let builder = quorate_tokio::Node::<Store>::managed(config, managed::settings());
         builder.listener(listener).start(MemoryDisk::default().open()).await
     };

@@ -4,8 +4,5 @@ mod driver;
 #[cfg(unix)]
 mod groups;
 mod interop;
-mod loopback;
 #[path = "../../../driver/tests/claims/mod.rs"]
 mod shared;
-#[cfg(target_os = "linux")]
-mod threads;

@@ -8,7 +8,7 @@ use quorate_tokio::{Builder, Limits, MemoryDisk, Node, RequestError, StopReason}
 use tokio::time::timeout;
 
 use crate::shared::adder::{Adder, Outcome, Request};
-use crate::shared::{CLUSTER, ONE, TIMEOUT, machine_records, settings};
+use crate::shared::{CLUSTER, ONE, TIMEOUT, limits_without_timeouts, machine_records, settings};
 
 fn builder() -> Builder<Adder> {
     Node::builder(CLUSTER, ONE, settings(ONE, &[]))
@@ -82,7 +82,7 @@ async fn shutdown_does_not_wait_for_futures_that_nobody_polls() {
 
 #[tokio::test]
 async fn shutdown_continues_after_its_future_is_dropped() {
-    let (node, disk) = start_with_paused_disk(Limits::default()).await;
+    let (node, disk) = start_with_paused_disk(limits_without_timeouts()).await;
     let handle = node.handle().clone();
     let pending = handle.submit(Request::Add(1)).await.expect("the node runs");
     wait_until_taken(&node, 1).await;
@@ -92,6 +92,6 @@ async fn shutdown_continues_after_its_future_is_dropped() {
     }
     disk.set_paused(false);
     assert!(matches!(handle.stopped().await, StopReason::Shutdown));
-    assert!(pending.outcome().await.is_err());
+    assert_eq!(pending.await.expect("the node has taken it"), Outcome::Added(1));
     assert_eq!(machine_records(&disk), 1);
 }

@@ -29,9 +29,7 @@ impl<M: Driven> Builder<M> {
     }
 
     pub fn listener(self, listener: TcpListener) -> Self {
-        let _context = runtime().enter();
-        listener.set_nonblocking(true).expect("the socket is open");
-        Self(self.0.listener(tokio::net::TcpListener::from_std(listener).expect("the socket is open")))
+        Self(self.0.listener(listener))
     }
 
     pub fn limits(self, limits: Limits) -> Self {
@@ -120,7 +118,7 @@ impl<M: Driven> Handle<M> {
     }
 
     pub fn free_storage(&self) {
-        self.runtime.block_on(self.handle.free_storage());
+        self.handle.free_storage();
     }
 
     pub fn hand_over(&self) {
@@ -144,7 +142,7 @@ impl<M: Driven> Handle<M> {
     }
 
     pub fn status(&self) -> Status {
-        self.handle.status().borrow().clone()
+        self.handle.status()
     }
 
     pub fn counters(&self) -> Counters {
@@ -156,7 +154,7 @@ impl<M: Driven> Handle<M> {
     }
 
     fn pending(&self, pending: quorate_tokio::PendingOutcome<M>) -> PendingOutcome<M> {
-        PendingOutcome { outcome: Box::pin(pending.outcome()), runtime: self.runtime }
+        PendingOutcome { outcome: Box::pin(pending), runtime: self.runtime }
     }
 }
 

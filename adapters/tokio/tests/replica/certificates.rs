@@ -9,7 +9,6 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
 
 /// An authority, and the certificates that it has signed.
 struct Authority {
@@ -48,28 +47,28 @@ impl Authority {
 }
 
 /// Connects a node at 127.0.0.2 to one at 127.0.0.1. Returns the errors of both ends.
-async fn connect(from: &Tls, to: &Tls) -> [String; 2] {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    let dialling = async {
-        let socket = TcpStream::connect(&address).await?;
-        Security::connect(from, socket, &address).await
-    };
-    let accepting = async {
-        let (socket, _) = listener.accept().await?;
-        Security::accept(to, socket).await
-    };
-    let (dialled, accepted) = tokio::join!(dialling, accepting);
-    let accepted = match accepted {
-        Ok((_, peer)) if peer.covers("127.0.0.2:7511") => String::new(),
-        Ok(_) => "another address".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    [dialled.err().map(|error| error.to_string()).unwrap_or_default(), accepted]
+fn connect(from: &Tls, to: &Tls) -> [String; 2] {
+    let mut ends = [from.connect("127.0.0.1:7511").expect("a host"), to.accept().expect("valid")];
+    let (mut errors, mut received) = ([String::new(), String::new()], [Vec::new(), Vec::new()]);
+    for at in [0, 1].repeat(3) {
+        let mut bytes = Vec::new();
+        ends[at].encrypt(b"secret", &mut bytes);
+        if let Err(error) = ends[1 - at].decrypt(&bytes, &mut received[1 - at])
+            && errors[1 - at].is_empty()
+        {
+            errors[1 - at] = error.to_string();
+        }
+    }
+    let is_accepted = errors.iter().all(String::is_empty);
+    assert!(received.iter().all(|plain| plain.starts_with(b"secret") == is_accepted), "{errors:?}");
+    if is_accepted && !ends[1].covers("127.0.0.2:7511") {
+        errors[1] = "another address".to_owned();
+    }
+    errors
 }
 
-#[tokio::test]
-async fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
+#[test]
+fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
     let (ours, others) = (Authority::new(), Authority::new());
     let unchanged = |_: &mut CertificateParams| {};
     let expire = |params: &mut CertificateParams| params.not_after = rcgen::date_time_ymd(2020, 1, 1);
@@ -89,7 +88,7 @@ async fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
         (
             "expired",
             ours.issue("expired", "quorate://a/node", "127.0.0.2", expire),
-            ["", "certificate of the other end has ended"],
+            ["CertificateExpired", "certificate of the other end has ended"],
         ),
         (
             "other authority",
@@ -98,7 +97,7 @@ async fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
         ),
     ] {
         let peer = Tls::open(&directory).expect("valid files");
-        let [dialled, accepted] = connect(&peer, &node).await;
+        let [dialled, accepted] = connect(&peer, &node);
         assert!(
             accepted.contains(acceptor) && accepted.is_empty() == acceptor.is_empty(),
             "{name}: {accepted}"
@@ -107,28 +106,31 @@ async fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
     }
     // The dialling node checks the address, too.
     let misplaced = Tls::open(&ours.issue("9", "quorate://a/node", "127.0.0.9", unchanged)).expect("valid");
-    let [refused, _] = connect(&node, &misplaced).await;
+    let [refused, _] = connect(&node, &misplaced);
     assert!(refused.contains("not valid for name"), "{refused}");
 }
 
-#[tokio::test]
-async fn certificate_of_a_user_is_not_that_of_a_node() {
+#[test]
+fn certificate_of_a_user_is_not_that_of_a_node() {
     let ours = Authority::new();
     let user = ours.issue("ann", "quorate://a/user/ann", "127.0.0.2", |_| {});
     let refused = Tls::open(&user).expect_err("it is not for a node");
     assert!(refused.contains("belongs to quorate://a/user/ann, and not to a node"), "{refused}");
     // It does not help to use it with another program.
     let node = Tls::open(&ours.issue("1", "quorate://a/node", "127.0.0.1", |_| {})).expect("valid");
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    let client = async {
-        let socket = TcpStream::connect(&address).await.expect("it listens");
-        let connector = tokio_rustls::TlsConnector::from(tls::client_config(&user).expect("valid"));
-        let _ = connector.connect(tls::server_name(&address).expect("a host"), socket).await;
+    let (settings, host) = (tls::client_config(&user).expect("valid"), tls::server_name("127.0.0.1:1"));
+    let mut client = rustls::ClientConnection::new(settings, host.expect("a host")).expect("valid");
+    let mut server = node.accept().expect("valid");
+    let exchange = |_| {
+        let (mut request, mut answer) = (Vec::new(), Vec::new());
+        while client.write_tls(&mut request).expect("there is memory") > 0 {}
+        let refused = server.decrypt(&request, &mut Vec::new()).err();
+        server.encrypt(&[], &mut answer);
+        client.read_tls(&mut &answer[..]).expect("it is short");
+        client.process_new_packets().expect("the node is trusted");
+        refused
     };
-    let accept = async { Security::accept(&*node, listener.accept().await.expect("a client").0).await.err() };
-    let (_, refused) = tokio::join!(client, accept);
-    let refused = refused.expect("it is refused").to_string();
+    let refused = (0..2).find_map(exchange).expect("it is refused").to_string();
     assert_eq!(refused, "the peer has the certificate of user 'ann', and not of a node");
 }
 
@@ -139,10 +141,10 @@ async fn new_certificate_is_used_without_a_restart() {
     let (node, peer) =
         (Tls::open(&files).expect("valid"), ours.issue("2", "quorate://a/node", "127.0.0.2", |_| {}));
     let peer = Tls::open(&peer).expect("valid");
-    assert_eq!(connect(&peer, &node).await, ["", ""]);
+    assert_eq!(connect(&peer, &node), ["", ""]);
     ours.issue("1", "quorate://a/node", "127.0.0.7", |_| {});
     let replaced = async {
-        while connect(&peer, &node).await[0].is_empty() {
+        while connect(&peer, &node)[0].is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

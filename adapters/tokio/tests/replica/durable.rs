@@ -193,7 +193,7 @@ async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
 }
 
 #[tokio::test]
-async fn node_whose_state_is_lost_or_restored_in_part_heals() {
+async fn node_whose_state_is_lost_or_restored_in_part_is_filled_under_its_id() {
     let damages: [fn(PathBuf); 2] = [
         |state| fs::remove_dir_all(state).expect("it is closed"),
         |state| {
@@ -206,10 +206,11 @@ async fn node_whose_state_is_lost_or_restored_in_part_heals() {
         let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20)).await;
         add_until_snapshot(&nodes[2]).await;
         let sum = add_until_snapshot(&nodes[2]).await;
+        let id = nodes[2].status().id;
         kill(nodes.remove(2)).await;
         damage(state_directory(&machines.directory(2)));
         let healed = ready(machines.builder::<Sum>(2)).await;
         assert_eq!(look(&healed, |state| state.sum).await, sum);
-        assert!(machines.directory(2).join("state-previous").is_dir());
+        assert_eq!(healed.status().id, id);
     }
 }
