@@ -1,5 +1,6 @@
 //! Claims about replicas, locks and transactions, with real sockets and files.
 
+mod application;
 mod backups;
 mod bad_input;
 mod certificates;
