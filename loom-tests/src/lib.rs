@@ -1,16 +1,16 @@
-//! Tests of `quorate-driver` and `quorate-threads` with loom, which runs a test in every interleaving of its
-//! threads. Run them in this directory with `cargo test --release`.
+//! Tests of the channels of `quorate-driver` with loom, which runs a test in every interleaving of its threads.
+//! Run them in this directory with `cargo test --release`.
 //!
-//! The tests run the production code. Under `cfg(loom)`, which `.cargo/config.toml` sets, both crates
-//! synchronise through loom's primitives.
+//! The tests run the production code. Under `cfg(loom)`, which `.cargo/config.toml` sets, the channels use the
+//! mutex of loom. A lost wake-up leaves a thread blocked, which loom reports as a deadlock.
 #![forbid(unsafe_code)]
 
 use std::io::Write;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
-
-pub mod disk;
 
 /// Maximum number of interleavings. A test with more must be made smaller.
 const MAX_EXECUTIONS: usize = 300_000;
@@ -57,4 +57,48 @@ fn check(max_preemptions: Option<usize>, test: impl Fn() + Send + Sync + 'static
         bound.unwrap_or_default(),
         start.elapsed().as_secs_f64()
     );
+}
+
+/// Runs a function on a new thread that shares a value.
+pub fn spawn<T: 'static, R: 'static>(
+    shared: &Arc<T>,
+    run: impl FnOnce(&T) -> R + 'static,
+) -> loom::thread::JoinHandle<R> {
+    let shared = Arc::clone(shared);
+    loom::thread::spawn(move || run(&shared))
+}
+
+/// A task that a test polls by hand. It counts its wake-ups and its wakers.
+#[derive(Default)]
+pub struct Task(Arc<WakeUps>);
+
+#[derive(Default)]
+struct WakeUps(AtomicUsize);
+
+impl Task {
+    /// A new waker of this task.
+    pub fn waker(&self) -> Waker {
+        Waker::from(Arc::clone(&self.0))
+    }
+
+    /// Polls a future once.
+    pub fn poll<F: Future>(&self, future: Pin<&mut F>) -> Poll<F::Output> {
+        future.poll(&mut Context::from_waker(&self.waker()))
+    }
+
+    /// How often the task was woken.
+    pub fn wake_ups(&self) -> usize {
+        self.0.0.load(Ordering::Relaxed)
+    }
+
+    /// How many wakers of this task exist.
+    pub fn wakers(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
+impl Wake for WakeUps {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
 }
