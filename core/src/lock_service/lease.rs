@@ -126,8 +126,15 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         if self.contains(SessionId::NONE) {
             return Err("no session has the ID that stands for none");
         }
+        // A debug build checks after each entry. So a client is only searched for if an earlier one has the
+        // same 11 low bits.
+        let mut seen = [0_u8; 256];
         let twice = |(at, session): (usize, &Session)| {
-            self.sessions.iter().skip(at + 1).any(|other| other.client == session.client)
+            let [low, high, ..] = session.client.to_le_bytes();
+            let bit = 1 << (high % 8);
+            let earlier = seen.get_mut(usize::from(low)).map(|bits| core::mem::replace(bits, *bits | bit));
+            earlier.is_none_or(|bits| bits & bit != 0)
+                && self.sessions.iter().take(at).any(|other| other.client == session.client)
         };
         if self.sessions.iter().enumerate().any(twice) {
             return Err("a client has one session");
