@@ -119,7 +119,12 @@ impl NewBackup {
         let file = self.blocks.finish()?.into_inner()?;
         file.as_file().sync_all()?;
         let file = file.persist(&self.path)?;
-        quorate_disk::sync_directory(directory(&self.path))?;
+        match quorate_disk::sync_directory(directory(&self.path)) {
+            // A directory for backups may allow writing only. On journaling file systems, a sync of the file
+            // includes its new name.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => file.sync_all()?,
+            synced => synced?,
+        }
         Ok(file.metadata()?.len())
     }
 }
@@ -251,6 +256,25 @@ mod tests {
         let mut content = Vec::new();
         decrypt(file, Some(&KEY))?.read_to_end(&mut content)?;
         Ok(content)
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn directory_need_not_be_readable() {
+        use std::os::unix::fs::PermissionsExt;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let set_mode = |mode| {
+            std::fs::set_permissions(&directory, PermissionsExt::from_mode(mode)).expect("it is ours");
+        };
+        set_mode(0o333);
+        let write = || {
+            // Root reads any directory. The call fails for other users, and affects only this thread.
+            let _ = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534));
+            NewBackup::create(&directory.path().join("backup"), None)?.finish()
+        };
+        let written = std::thread::scope(|scope| scope.spawn(write).join().expect("no panic"));
+        set_mode(0o700);
+        written.expect("the directory can be written");
     }
 
     #[test]
