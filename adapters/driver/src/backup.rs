@@ -9,7 +9,8 @@ mod file;
 mod recovery;
 
 pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
-pub use recovery::{FirstNode, from_snapshot, load_snapshot, read_node, wall_clock};
+pub(crate) use recovery::{Body, Survivor};
+pub use recovery::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
 
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;

@@ -11,7 +11,7 @@ pub use data::backup::{BackupHeader, BackupReader, GroupHeader, open_backup};
 pub use data::config_file::ConfigFile;
 pub use data::disk::{create_node, open_disk};
 pub use data::exported_key::ExportedKey;
-pub use data::recovery::{SurvivingState, check_backup, restore_backup};
+pub use data::recovery::{check_backup, read_survivors, recover, restore_backup};
 pub use monitor::http::MAX_HTTP_CONNECTIONS;
 pub use monitor::metrics::METRICS;
 pub use monitor::observed_node::{GroupStatus, HeldLock, held_locks};

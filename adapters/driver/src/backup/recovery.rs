@@ -1,12 +1,16 @@
-//! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or from a backup.
+//! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or
+//! from a backup. Replicas have one group and the server has many, and both follow the rules here.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::path::Path;
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
 use quorate::raft::Record;
-use quorate::replicated::{Settings, WallClock};
+use quorate::replicated::{DetachedState, Settings, StampedOperation, WallClock};
 use quorate::{
     Application, Batch, ClusterId, DurableMachine, GroupId, Instant, NodeId, Output, Position, Replicated,
     Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
@@ -15,14 +19,95 @@ use quorate::{
 use crate::storage::body::{self, WriteError};
 use crate::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 
-/// The identity of a node that does not run, and its machine without the snapshots.
-///
-/// # Errors
-/// The directory has no intact state.
-pub fn read_node<M: DurableMachine>(
-    reader: &DiskReader,
+/// The state of a cluster as far as some of its nodes have it. `G` is the machine of a group.
+#[derive(Debug)]
+pub struct Survivors<G> {
+    /// At least one, all of the same cluster.
+    nodes: Vec<Rc<Survivor>>,
+    /// The highest ID that any of them has or knows of.
+    highest_id: NodeId,
+    /// For each group the log that counts, the node that has it, and the snapshot that it has loaded.
+    pub(crate) groups: BTreeMap<GroupId, (G, Rc<Survivor>, Option<SnapshotId>)>,
+}
+
+/// A node that does not run.
+#[derive(Debug)]
+pub(crate) struct Survivor {
+    pub(crate) directory: PathBuf,
+    pub(crate) reader: DiskReader,
+    pub(crate) identity: Identity,
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Survivors<Replicated<A, S, SESSIONS, REPLIES>>
+{
+    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups. Of each
+    /// group, the log counts that would win an election.
+    ///
+    /// # Errors
+    /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.
+    pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
+        directories: &[PathBuf],
+        split: impl Fn(M) -> I,
+        settings: impl Fn(&Identity) -> M::Settings,
+    ) -> Result<Self, StorageError> {
+        let (mut nodes, mut ids, mut groups) = (Vec::<Rc<Survivor>>::new(), Vec::new(), BTreeMap::new());
+        for directory in directories {
+            let unreadable =
+                |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
+            let (node, machine) = read_node(directory, &settings).map_err(unreadable)?;
+            if nodes.iter().any(|other| other.identity.cluster != node.identity.cluster) {
+                return Err(StorageError::new("the directories belong to different clusters"));
+            }
+            for (group, log) in split(machine) {
+                ids.extend(log.members().iter().map(|member| member.id));
+                let best = groups.get(&group).map(|(best, _, _)| Replicated::last_entry(best));
+                if best < Some(log.last_entry()) {
+                    groups.insert(group, (log, Rc::clone(&node), None));
+                }
+            }
+            ids.push(node.identity.id);
+            nodes.push(node);
+        }
+        for (group, (log, node, snapshot)) in &mut groups {
+            *snapshot = load_snapshot(log, |of| node.reader.read_snapshot(of.in_group(*group)))?;
+            // The snapshot may name members that the log does not.
+            ids.extend(log.members().iter().map(|member| member.id));
+        }
+        let highest_id = ids.into_iter().max().ok_or_else(|| StorageError::new("name a directory"))?;
+        Ok(Self { nodes, highest_id, groups })
+    }
+
+    /// Each directory whose log is not intact, with the damage. What followed it is lost.
+    pub fn damages(&self) -> impl Iterator<Item = (&Path, &quorate_disk::Error)> {
+        self.nodes.iter().filter_map(|node| Some((&*node.directory, node.reader.damage()?)))
+    }
+
+    /// The last entry of each group.
+    pub fn last_entries(&self) -> impl Iterator<Item = (GroupId, Position)> {
+        self.groups.iter().map(|(group, (log, ..))| (*group, log.last_entry()))
+    }
+
+    /// The identity of the [`FirstNode`]. Its ID and version follow from all survivors, whichever logs count.
+    /// `successor` derives the ID of the new cluster from that of the old one.
+    pub fn first_identity(&self, successor: impl FnOnce(ClusterId) -> ClusterId, address: &str) -> Identity {
+        let cluster = successor(self.nodes[0].identity.cluster);
+        let version = self.nodes.iter().map(|node| node.identity.version).max().unwrap_or_default();
+        first_identity([self.highest_id], cluster, address, self.groups.len() as u64, version)
+    }
+
+    /// The log that counts for each group, with its snapshot loaded.
+    pub fn into_logs(self) -> impl Iterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)> {
+        self.groups.into_iter().map(|(group, (log, ..))| (group, log))
+    }
+}
+
+/// A node, and its machine without the snapshots.
+fn read_node<M: DurableMachine>(
+    directory: &Path,
     settings: impl FnOnce(&Identity) -> M::Settings,
-) -> Result<(Identity, M), StorageError> {
+) -> Result<(Rc<Survivor>, M), StorageError> {
+    let reader = DiskReader::open(directory)?;
     let Contents { identity, records, mut snapshots, .. } = reader.load()?;
     let mut identity =
         if let Some(IdentityFile::Member(identity)) = identity { Some(identity) } else { None };
@@ -40,14 +125,12 @@ pub fn read_node<M: DurableMachine>(
     let stored = StoredState { records: of_machine.into_iter(), snapshots: &snapshots };
     // The machine sends nothing, so any seed will do.
     let machine = M::restore(&settings(&identity), 1, Instant::default(), stored);
-    Ok((identity, machine.map_err(StorageError::new)?))
+    let node = Rc::new(Survivor { directory: directory.into(), reader, identity });
+    Ok((node, machine.map_err(StorageError::new)?))
 }
 
 /// Lets a restored machine load its snapshot, and no further. Returns that snapshot, if it has one.
-///
-/// # Errors
-/// `read` fails, or the snapshot cannot be decoded.
-pub fn load_snapshot<M: DurableMachine>(
+fn load_snapshot<M: DurableMachine>(
     machine: &mut M,
     read: impl FnOnce(SnapshotId) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Option<SnapshotId>, StorageError> {
@@ -94,26 +177,31 @@ pub fn wall_clock(written_at: Duration) -> WallClock {
     WallClock { now: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), written_at }
 }
 
-/// The data directory of the only node of a new cluster.
-#[derive(Debug)]
-pub struct FirstNode {
-    identity: Identity,
-    disk: DiskStorage,
+/// The identity of the only node of a new cluster. Its ID is greater than those of the `old` nodes, which the
+/// state may name.
+pub fn first_identity(
+    old: impl IntoIterator<Item = NodeId>,
+    cluster: ClusterId,
+    address: &str,
+    groups: u64,
+    version: u8,
+) -> Identity {
+    let id = old.into_iter().max().unwrap_or_default().next();
+    Identity::first(cluster, id, &[(id, address.to_owned())].into(), groups, version)
 }
 
-impl FirstNode {
-    /// The identity of that node. Its ID is greater than those of the `old` nodes, which the state may name.
-    pub fn identity(
-        old: impl IntoIterator<Item = NodeId>,
-        cluster: ClusterId,
-        address: &str,
-        groups: u64,
-        version: u8,
-    ) -> Identity {
-        let id = old.into_iter().max().unwrap_or_default().next();
-        Identity::first(cluster, id, &[(id, address.to_owned())].into(), groups, version)
-    }
+/// The data directory of the only node of a new cluster, which runs the machine `M`.
+#[derive(Debug)]
+pub struct FirstNode<M> {
+    identity: Identity,
+    disk: DiskStorage,
+    machine: PhantomData<M>,
+}
 
+/// Writes the part of a state that lives outside its machine.
+pub(crate) type Body<'b> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'b>;
+
+impl<M: DurableMachine + 'static> FirstNode<M> {
     /// Creates the directory.
     ///
     /// # Errors
@@ -123,73 +211,44 @@ impl FirstNode {
         directory: &Path,
         options: quorate_disk::Options,
     ) -> Result<Self, StorageError> {
-        Ok(Self { disk: DiskStorage::open(directory, identity.cluster, identity.id, options)?, identity })
+        let disk = DiskStorage::open(directory, identity.cluster, identity.id, options)?;
+        Ok(Self { identity, disk, machine: PhantomData })
     }
 
-    /// The ID of the node.
-    #[must_use]
-    pub const fn id(&self) -> NodeId {
-        self.identity.id
-    }
-
-    /// Writes the first snapshot of a group.
+    /// Writes a group with this node as its only member: a snapshot, and a checkpoint that names it. `wrap`
+    /// turns a record of the group into one of `M`.
     ///
     /// # Errors
-    /// The disk is full, or the device failed.
-    pub fn write_snapshot(
+    /// The disk is full, or the device or the `body` failed.
+    pub fn write_group<'s, A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &mut self,
         group: GroupId,
-        at: Position,
-        state: &dyn Snapshot,
-    ) -> Result<SnapshotId, StorageError> {
-        let mut bytes = Vec::new();
-        state.write(&mut bytes).map_err(StorageError::new)?;
-        let (of, mut writer) =
-            (SnapshotId::of(at, &bytes), self.disk.begin_snapshot(group, at, bytes.len() as u64)?);
-        writer.write(&bytes)?;
-        writer.finish(of.in_group(group)).map(|()| of)
-    }
-
-    /// The same for a single group, with a body.
-    pub(crate) fn write_with_body(
-        &mut self,
-        at: Position,
-        state: &dyn Snapshot,
-        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> Result<SnapshotId, StorageError> {
-        let mut head = Vec::new();
-        state.write(&mut head).map_err(StorageError::new)?;
-        let writer = self.disk.begin_snapshot(GroupId::default(), at, head.len() as u64)?;
-        body::write(writer, SnapshotId::new(at, 0), &head, Some(write), &|| false).map_err(
-            |error| match error {
-                WriteError::Storage(error) => error,
-                WriteError::Body(error) => StorageError::new(error),
-            },
-        )
-    }
-
-    /// Writes the first record of a group of the machine `M`, a checkpoint that names its snapshot.
-    ///
-    /// # Errors
-    /// The disk is full, or the device failed.
-    pub fn write_checkpoint<M: DurableMachine>(
-        &mut self,
-        checkpoint: M::Record<'_>,
-        snapshot: SnapshotId,
+        state: &'s DetachedState<A, S, SESSIONS, REPLIES>,
+        body: Option<Body<'_>>,
+        wrap: impl FnOnce(Record<'s, StampedOperation<A::Command>>) -> M::Record<'s>,
     ) -> Result<(), StorageError> {
-        let (group, mut record) = (M::record_group(&checkpoint), Vec::new());
+        let (at, mut head, mut record) = (state.last_included(), Vec::new(), Vec::new());
+        state.snapshot(self.identity.id).write(&mut head).map_err(StorageError::new)?;
+        let writer = self.disk.begin_snapshot(group, at, head.len() as u64)?;
+        let empty = SnapshotId::new(at, 0).in_group(group);
+        let stored = match body::write(writer, empty, &head, body, &|| false) {
+            Ok(stored) => stored,
+            Err(WriteError::Storage(error)) => return Err(error),
+            Err(WriteError::Body(error)) => return Err(StorageError::new(error)),
+        };
+        // The machine of a group does not know which group it is.
+        let checkpoint = wrap(state.checkpoint(stored.in_group(GroupId::default())));
         Cluster::<M>::encode_record(&cluster::Record::Machine(checkpoint), &mut record)
             .map_err(StorageError::new)?;
-        self.disk.checkpoint(group, &record, Some(snapshot.in_group(group)))
+        self.disk.checkpoint(group, &record, Some(stored))
     }
 
-    /// Stores the identity last, so that an interrupted recovery leaves no directory that starts. Returns the
-    /// ID.
+    /// Stores the identity last, so that no directory starts after an interrupted recovery. Returns the ID.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
     pub fn finish(mut self) -> Result<NodeId, StorageError> {
-        let id = self.id();
+        let id = self.identity.id;
         self.disk.sync()?;
         self.disk.store_identity(&IdentityFile::Member(self.identity)).map(|()| id)
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_channel::oneshot;
 use quorate::cluster::{Configure, Identity};
 use quorate::replicated::DetachedState;
-use quorate::{ClusterId, Position, SnapshotId};
+use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
 use super::builder::{check_directory, claim_directory};
@@ -18,9 +18,9 @@ use super::log::{self, Delivery, Detached, Log};
 use super::service::RequestKind;
 use super::state_directory::{OpenState, state_directory};
 use super::{Builder, Error, ErrorKind, Handle, StateError, StateMachine};
-use crate::backup::{self, BackupKey, FirstNode, NewBackup, wall_clock};
+use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
 use crate::storage::body;
-use crate::{DiskReader, Runtime, random_seed};
+use crate::{Runtime, random_seed};
 
 const FORMAT: u32 = 1;
 /// More than all sessions take.
@@ -99,11 +99,14 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let mut head = Vec::new();
             blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
             let log: Log = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
-            let identity = builder.identity_after(&log, log.application().version())?;
+            let (old, version) = (log.members().iter().map(|member| member.id), log.application().version());
+            let identity =
+                backup::first_identity(old, ClusterId::new(random_seed()), &builder.address, 1, version);
+            check_version::<S>(version)?;
             let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
             let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
             let state = DetachedState::new(log, wall_clock(Duration::from_secs(created)), drop)?;
-            builder.write_first_node(identity, &state, copy)
+            builder.write_node(identity, &state, Box::new(copy))
         })
     }
 
@@ -118,21 +121,16 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
     /// damaged, or belongs to another cluster, or the clock is behind their data.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
+        let directories: Vec<PathBuf> = survivors.into_iter().map(|one| one.as_ref().into()).collect();
         self.begin_cluster(|builder| {
-            let survivors =
-                survivors.into_iter().map(|directory| Survivor::read(directory.as_ref(), &builder.name));
-            let survivors = survivors.collect::<Result<Vec<_>, _>>()?;
-            if survivors.windows(2).any(|pair| pair[0].identity.cluster != pair[1].identity.cluster) {
-                return Err("the directories belong to different clusters".into());
-            }
-            let mut best =
-                survivors.into_iter().max_by_key(|one| one.log.last_entry()).ok_or("name a directory")?;
-            let snapshot = backup::load_snapshot(&mut best.log, |of| best.reader.read_snapshot(of))?;
-            let identity = builder.identity_after(&best.log, best.identity.version)?;
+            let mut survivors = builder.read_survivors(&directories)?;
+            let identity = survivors.first_identity(|_| ClusterId::new(random_seed()), &builder.address);
+            check_version::<S>(identity.version)?;
+            let (_, (log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
             let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
-            let mut open = best.copy_state::<S>(snapshot, &directory)?;
+            let mut open = copy_state::<S>(&node, snapshot, log.application().last(), &directory)?;
             let mut applied = Ok(());
-            let state = DetachedState::new(best.log, wall_clock(Duration::ZERO), |delivery| {
+            let state = DetachedState::new(log, wall_clock(Duration::ZERO), |delivery| {
                 if let (Delivery::Entry(entry, command), Ok(())) = (delivery, &applied) {
                     applied = open.apply(entry, command.as_ref()).map(drop);
                 }
@@ -140,7 +138,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             applied.and_then(|()| open.sync())?;
             let version = state.application().version();
             let identity = Identity { version: identity.version.max(version), ..identity };
-            builder.write_first_node(identity, &state, open.body(Some(version))?)
+            builder.write_node(identity, &state, open.body(Some(version))?)
         })
     }
 
@@ -171,81 +169,83 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         Err(Error::setup(format!("no cluster was begun: {error}")))
     }
 
-    fn identity_after(&self, log: &Log, version: u8) -> Result<Identity, StateError> {
-        if version > S::VERSION {
-            return Err(format!(
-                "the data have version {version} of the application: use a release that knows it"
-            )
-            .into());
+    fn read_survivors(&self, directories: &[PathBuf]) -> Result<Survivors<Log>, StateError> {
+        for directory in directories {
+            if !directory.is_dir() {
+                return Err(format!("there is no directory {}: check the path", directory.display()).into());
+            }
+            check_directory(directory, &self.name)?;
         }
-        let old = log.members().iter().map(|member| member.id);
-        Ok(FirstNode::identity(old, ClusterId::new(random_seed()), &self.address, 1, version))
+        let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
+        let survivors = Survivors::read(directories, |log: Log| [(GroupId::default(), log)], settings)?;
+        for (directory, damage) in survivors.damages() {
+            let directory = directory.display();
+            tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
+        }
+        Ok(survivors)
     }
 
-    fn write_first_node(
-        &self,
-        identity: Identity,
-        state: &Detached,
-        body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> Result<(), StateError> {
-        let mut first = FirstNode::create(identity, &self.directory, log::disk_options())?;
-        let id = first.id();
-        let snapshot = first.write_with_body(state.last_included(), &state.snapshot(id), body)?;
-        first.write_checkpoint::<Log>(state.checkpoint(snapshot), snapshot)?;
+    fn write_node(&self, identity: Identity, state: &Detached, body: Body<'_>) -> Result<(), StateError> {
+        let mut first = FirstNode::<Log>::create(identity, &self.directory, log::disk_options())?;
+        first.write_group(GroupId::default(), state, Some(body), |record| record)?;
         Ok(first.finish().map(drop)?)
     }
 }
 
-/// A node that does not run.
-struct Survivor {
-    directory: PathBuf,
-    reader: DiskReader,
-    identity: Identity,
-    log: Log,
+fn check_version<S: StateMachine>(version: u8) -> Result<(), String> {
+    let newer = || format!("the data have version {version} of the application: use a release that knows it");
+    (version <= S::VERSION).then_some(()).ok_or_else(newer)
 }
 
-impl Survivor {
-    fn read(directory: &Path, name: &str) -> Result<Self, StateError> {
-        if !directory.is_dir() {
-            return Err(format!("there is no directory {}: check the path", directory.display()).into());
-        }
-        check_directory(directory, name)?;
-        let unreadable = |error| format!("cannot read {}: {error}", directory.display());
-        let reader = DiskReader::open(directory).map_err(unreadable)?;
-        if let Some(damage) = reader.damage() {
-            tracing::warn!(
-                code = "Q401",
-                "the log in {} is read only up to its damage: {damage}",
-                directory.display()
-            );
-        }
-        let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
-        let (identity, log) = backup::read_node(&reader, settings).map_err(unreadable)?;
-        Ok(Self { directory: directory.into(), reader, identity, log })
+/// Creates a state in `directory` that has all entries of a node's snapshot, up to `last`, and maybe more.
+fn copy_state<S: StateMachine>(
+    node: &Survivor,
+    snapshot: Option<SnapshotId>,
+    last: Index,
+    directory: &Path,
+) -> Result<OpenState<S>, StateError> {
+    let Some(snapshot) = snapshot else { return OpenState::open(directory) };
+    let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
+    let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
+    if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
+        return Ok(restored);
     }
+    let own = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
+    let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
+    let old = old.as_mut().filter(|old| old.applied >= last);
+    let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
+    let (body, (from, mut to)) = (old.body(Some(S::VERSION))?, io::pipe()?);
+    let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
+    let restored = OpenState::restore(directory, from)?;
+    writer.join().map_err(|_| "the application panicked")??;
+    restored.ok_or_else(|| "the state was not copied".into())
+}
 
-    /// Creates a state in `directory` that has all entries of the loaded snapshot, and maybe more.
-    fn copy_state<S: StateMachine>(
-        &self,
-        snapshot: Option<SnapshotId>,
-        directory: &Path,
-    ) -> Result<OpenState<S>, StateError> {
-        let (Some(snapshot), last) = (snapshot, self.log.application().last()) else {
-            return OpenState::open(directory);
-        };
-        let loaded = body::load(snapshot, self.reader.open_snapshot(snapshot)?)?;
-        let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
-        if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
-            return Ok(restored);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::{DurableMachine, Instant, NodeId, StoredState, replicated::WallClock};
+
+    #[test]
+    fn id_and_version_follow_from_all_survivors_whichever_log_counts() {
+        let root = tempfile::tempdir().expect("a directory");
+        let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
+        // The log of a node that is written later ends at a greater index.
+        let [behind, ahead] = [(9, 2, 0), (3, 1, 1)].map(|(id, version, later)| {
+            let identity = backup::first_identity([NodeId::new(id - 1)], ClusterId::new(7), "", 1, version);
+            let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
+            let log = Log::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
+            let (now, directory) = (Duration::from_secs((1 << 31) + later), root.path().join(id.to_string()));
+            let state = Detached::new(log, WallClock { now, written_at: now }, drop).expect("a right clock");
+            let mut node = FirstNode::<Log>::create(identity, &directory, log::disk_options()).expect("new");
+            node.write_group(GroupId::default(), &state, None, |record| record).expect("there is space");
+            node.finish().map(|_| directory).expect("there is space")
+        });
+        for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
+            let all = Survivors::read(&both, |log: Log| [(GroupId::default(), log)], settings).expect("logs");
+            assert_eq!(all.groups[&GroupId::default()].1.directory, ahead);
+            let identity = all.first_identity(|_| ClusterId::new(8), "");
+            assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));
         }
-        let own = state_directory(&self.directory, (self.identity.cluster, self.identity.id));
-        let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
-        let old = old.as_mut().filter(|old| old.applied >= last);
-        let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
-        let (body, (from, mut to)) = (old.body(Some(S::VERSION))?, io::pipe()?);
-        let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
-        let restored = OpenState::restore(directory, from)?;
-        writer.join().map_err(|_| "the application panicked")??;
-        restored.ok_or_else(|| "the state was not copied".into())
     }
 }

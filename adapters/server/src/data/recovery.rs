@@ -6,102 +6,38 @@ use super::disk::log_options;
 use quorate::cluster::Identity;
 use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::replicated::WallClock;
-use quorate::{ClusterId, GroupId, NodeId, Position};
-use quorate_disk::Error;
+use quorate::{ClusterId, GroupId, Index, NodeId, Position};
 use quorate_front::{Group, GroupState, group_settings};
 use quorate_kv::numbering::Numbering;
-use quorate_tokio::backup::{FirstNode, from_snapshot, load_snapshot, read_node, wall_clock};
-use quorate_tokio::{DiskReader, StorageError};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use quorate_tokio::StorageError;
+use quorate_tokio::backup::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::time::Duration;
 
 /// The election timeout of groups that are only read.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of a cluster as far as some of its nodes have it.
-pub struct SurvivingState {
-    cluster: ClusterId,
-    groups: BTreeMap<GroupId, SurvivingGroup>,
-    /// All nodes that are known so far.
-    nodes: BTreeSet<NodeId>,
-    /// The latest version of the commands that any of the nodes has noted.
-    version: u8,
-    damages: Vec<String>,
+/// Reads the directories of nodes of one cluster.
+///
+/// # Errors
+/// As [`Survivors::read`].
+pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, StorageError> {
+    Survivors::read(directories, MultiRaft::<Group>::into_groups, |node| group_settings(node, ANY_TIMEOUT))
 }
 
-/// The most advanced log of a group, and the directory with its snapshot.
-struct SurvivingGroup {
-    machine: Group,
-    reader: Rc<DiskReader>,
-}
-
-impl SurvivingState {
-    /// Reads the logs of nodes of one cluster. Of each group, the one counts that would win an election.
-    ///
-    /// # Errors
-    /// A directory does not exist, is in use or has no intact state, or they belong to different clusters.
-    pub fn read(directories: &[PathBuf]) -> Result<Self, StorageError> {
-        let (mut groups, mut known) = (BTreeMap::<_, SurvivingGroup>::new(), BTreeSet::new());
-        let (mut cluster, mut version, mut damages) = (None, 0, Vec::new());
-        for directory in directories {
-            let reader = Rc::new(DiskReader::open(directory)?);
-            if let Some(Error::Corrupt { file, offset, evidence }) = reader.damage() {
-                damages.push(format!("{} is damaged at byte {offset}: {evidence}", file.display()));
-            }
-            let read =
-                read_node::<MultiRaft<Group>>(&reader, |identity| group_settings(identity, ANY_TIMEOUT));
-            let (identity, machines) = read.map_err(|error| {
-                StorageError::new(format!("cannot read {}: {error}", directory.display()))
-            })?;
-            if *cluster.get_or_insert(identity.cluster) != identity.cluster {
-                return Err(StorageError::new("the directories belong to different clusters"));
-            }
-            version = version.max(identity.version);
-            known.insert(identity.id);
-            for (id, machine) in machines.into_groups() {
-                known.extend(machine.members().iter().map(|member| member.id));
-                let last = groups.get(&id).map(|group| group.machine.last_entry());
-                if last.is_none_or(|last| last < machine.last_entry()) {
-                    groups.insert(id, SurvivingGroup { machine, reader: Rc::clone(&reader) });
-                }
-            }
-        }
-        Ok(Self { cluster: cluster.unwrap_or_default(), groups, nodes: known, version, damages })
-    }
-
-    /// The damage in each log that is not intact. What followed it is lost.
-    #[must_use]
-    pub fn damages(&self) -> &[String] {
-        &self.damages
-    }
-
-    /// The last entry of each group.
-    pub fn last_entries(&self) -> impl Iterator<Item = (GroupId, Position)> {
-        self.groups.iter().map(|(id, group)| (*id, group.machine.last_entry()))
-    }
-
-    /// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its
-    /// peers. Returns the ID of the node, which no node in the old data has had.
-    ///
-    /// # Errors
-    /// The old data are damaged, the clock is behind them, or the new directory cannot be written.
-    pub fn write(self, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
-        let clock = wall_clock(Duration::ZERO);
-        let cluster = successor(self.cluster, clock, self.last_entries().map(|(_, last)| last))?;
-        let detach = |(id, SurvivingGroup { mut machine, reader })| {
-            load_snapshot(&mut machine, |snapshot| reader.read_snapshot(snapshot.in_group(id)))?;
-            Ok((id, GroupState::new(machine, clock, drop).map_err(StorageError::new)?))
-        };
-        let groups = self.groups.into_iter().map(detach).collect::<Result<BTreeMap<_, _>, StorageError>>()?;
-        let identity = FirstNode::identity(self.nodes, cluster, address, groups.len() as u64, self.version);
-        let mut first = FirstNode::create(identity, directory, log_options())?;
-        groups.into_iter().try_for_each(|(id, state)| add_group(&mut first, id, &state))?;
-        first.finish()
-    }
+/// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its peers.
+/// Returns the ID of the node, which no node in the old data has had.
+///
+/// # Errors
+/// The clock is behind the old data, or the new directory cannot be written.
+pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
+    let clock = wall_clock(Duration::ZERO);
+    let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
+    let identity = survivors.first_identity(|old| Numbering::of(old).successor(index), address);
+    let mut first = FirstNode::create(identity, directory, log_options())?;
+    survivors.into_logs().try_for_each(|(id, machine)| write_group(&mut first, id, machine, clock))?;
+    first.finish()
 }
 
 /// Checks that [`restore_backup`] can load all groups.
@@ -116,7 +52,7 @@ pub fn check_backup(mut backup: BackupReader<impl Read>) -> io::Result<()> {
 }
 
 /// Writes the data directory of a new node, the only one of a new cluster, from a backup. Otherwise as
-/// [`SurvivingState::write`].
+/// [`recover`].
 ///
 /// # Errors
 /// The backup is damaged, the clock is behind it, or the new directory cannot be written.
@@ -129,27 +65,22 @@ pub fn restore_backup(
     let clock = wall_clock(Duration::from_secs(header.created));
     let old = u64::from_str_radix(&header.cluster, 16)
         .map_err(|_| StorageError::new("the backup names no cluster"))?;
-    let cluster = successor(ClusterId::new(old), clock, header.groups.iter().map(|group| group.last))?;
-    let identity =
-        FirstNode::identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
+    let index = index_after(clock, header.groups.iter().map(|group| group.last))?;
+    let cluster = Numbering::of(ClusterId::new(old)).successor(index);
+    let identity = first_identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
     let mut first = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
-        let machine = load_next(&mut backup, &group).map_err(StorageError::new)?;
-        add_group(&mut first, id, &GroupState::new(machine, clock, drop).map_err(StorageError::new)?)?;
+        write_group(&mut first, id, load_next(&mut backup, &group).map_err(StorageError::new)?, clock)?;
     }
     backup.finish().map_err(StorageError::new)?;
     first.finish()
 }
 
-/// The ID of the cluster that begins now with the data of an `old` one, whose logs have these last entries.
-fn successor(
-    old: ClusterId,
-    clock: WallClock,
-    last_entries: impl Iterator<Item = Position>,
-) -> Result<ClusterId, StorageError> {
-    let last = last_entries.map(|last| last.index).max().unwrap_or_default();
-    Ok(Numbering::of(old).successor(clock.index_after(last).map_err(StorageError::new)?))
+/// The index at which a cluster begins now, if the old logs have these last entries.
+fn index_after(clock: WallClock, entries: impl Iterator<Item = Position>) -> Result<Index, StorageError> {
+    let last = entries.map(|last| last.index).max().unwrap_or_default();
+    clock.index_after(last).map_err(StorageError::new)
 }
 
 /// Loads the next group of a backup.
@@ -168,19 +99,15 @@ fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageErr
     from_snapshot(settings, last, state)
 }
 
-/// Writes a group, with the first node as its only member.
-fn add_group(first: &mut FirstNode, group: GroupId, state: &GroupState) -> Result<(), StorageError> {
-    let snapshot = first.write_snapshot(group, state.last_included(), &state.snapshot(first.id()))?;
-    first.write_checkpoint::<MultiRaft<Group>>(
-        WithGroup { group, inner: state.checkpoint(snapshot) },
-        snapshot,
-    )
-}
-
-impl fmt::Debug for SurvivingState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.last_entries()).finish()
-    }
+/// Applies the whole log of a group, and writes the result.
+fn write_group(
+    first: &mut FirstNode<MultiRaft<Group>>,
+    group: GroupId,
+    machine: Group,
+    clock: WallClock,
+) -> Result<(), StorageError> {
+    let state = GroupState::new(machine, clock, drop).map_err(StorageError::new)?;
+    first.write_group(group, &state, None, |inner| WithGroup { group, inner })
 }
 
 #[cfg(test)]

@@ -6,7 +6,10 @@ use crate::cli::endpoint::is_loopback;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use quorate::{NodeId, Position};
-use quorate_server::SurvivingState;
+use quorate_disk::Error;
+use quorate_front::Group;
+use quorate_server::{read_survivors, recover};
+use quorate_tokio::backup::Survivors;
 use std::path::{Path, PathBuf};
 
 /// File in a data directory that each write changes.
@@ -15,7 +18,7 @@ const LAST_WRITTEN_FILE: &str = "mark";
 /// Shows what is left of a cluster, and starts a new one from it if that is accepted.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let RecoverArgs { from, data, accept_data_loss, peer_address, listen } = arguments;
-    let state = SurvivingState::read(from)?;
+    let state = read_survivors(from)?;
     if state.last_entries().all(|(_, last)| last == Position::default()) {
         return Err(format!(
             "{} has no data; choose the directory of a node that still has them",
@@ -50,7 +53,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         security: old.security,
         ..NodeSettings::default()
     };
-    let id = state.write(&settings.peer_address, data)?;
+    let id = recover(state, &settings.peer_address, data)?;
     begin_cluster(data, id, &settings)?;
     println!(
         "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",
@@ -80,7 +83,7 @@ pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) ->
     Ok(())
 }
 
-fn print_assessment(from: &[PathBuf], state: &SurvivingState) {
+fn print_assessment(from: &[PathBuf], state: &Survivors<Group>) {
     println!("The data in {} end with these entries:\n\n group  last entry  term", join(from));
     for (group, last) in state.last_entries() {
         println!("{:>6}  {:>10}  {:>4}", group.get(), last.index.get(), last.term.get());
@@ -89,8 +92,10 @@ fn print_assessment(from: &[PathBuf], state: &SurvivingState) {
         "\nWrites that were acknowledged after these entries are lost, and a transaction over\n\
          several groups may have taken effect in some of them only."
     );
-    for damage in state.damages() {
-        println!("{damage}. What followed it is lost.");
+    for (_, damage) in state.damages() {
+        if let Error::Corrupt { file, offset, evidence } = damage {
+            println!("{} is damaged at byte {offset}: {evidence}. What followed it is lost.", file.display());
+        }
     }
     for directory in from {
         let written = std::fs::metadata(directory.join(LAST_WRITTEN_FILE)).and_then(|file| file.modified());
