@@ -5,16 +5,68 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
-use crate::files::{RealDirectory, create_directory};
+use crate::files::{RealDirectory, create_directory, replace_file};
 use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
 use crate::names::FileName;
-use crate::options::Identity;
+use crate::options::{Identity, Options};
 use crate::system::open_directory;
+use crate::{DiskSpace, Log, Recovered};
 
 /// More than the header of a segment takes.
 const HEADER_BYTES: u64 = 512;
 /// Subdirectories that may hold earlier logs under one name.
 const MAX_SET_ASIDE: usize = 1000;
+
+/// A data directory: a path, or a simulated disk. The functions with these names describe the methods.
+#[allow(missing_docs, clippy::missing_errors_doc, reason = "those functions document them")]
+pub trait DataDirectory: Send + 'static {
+    fn path(&self) -> &Path;
+    /// Takes a [`DirectoryLock`].
+    fn lock(&self) -> Result<Box<dyn Send>, Error>;
+    /// Calls [`Log::open`].
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error>;
+    fn owner(&self) -> Result<Option<Identity>, Error>;
+    fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>>;
+    /// Reads what `replace_file` has written.
+    fn read_file(&self, name: &str) -> io::Result<Vec<u8>>;
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
+    /// Calls [`DiskSpace::of`].
+    fn space(&self) -> io::Result<DiskSpace>;
+}
+
+impl DataDirectory for PathBuf {
+    fn path(&self) -> &Path {
+        self
+    }
+
+    fn lock(&self) -> Result<Box<dyn Send>, Error> {
+        Ok(Box::new(DirectoryLock::new(self)?))
+    }
+
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error> {
+        Log::open(self, identity, options)
+    }
+
+    fn owner(&self) -> Result<Option<Identity>, Error> {
+        owner(self)
+    }
+
+    fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
+        set_aside(self, name, first)
+    }
+
+    fn read_file(&self, name: &str) -> io::Result<Vec<u8>> {
+        fs::read(self.join(name))
+    }
+
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        replace_file(self, name, bytes)
+    }
+
+    fn space(&self) -> io::Result<DiskSpace> {
+        DiskSpace::of(self)
+    }
+}
 
 /// Keeps other processes out of a data directory, as an open [`Log`](crate::Log) does.
 pub struct DirectoryLock(#[allow(dead_code, reason = "unlocks when it is dropped")] RealDirectory);
@@ -41,12 +93,23 @@ impl std::fmt::Debug for DirectoryLock {
 /// # Errors
 /// [`Error::Corrupt`] if a log has left files, and none of them names its owner.
 pub fn owner(directory: &Path) -> Result<Option<Identity>, Error> {
+    let files = log_files(directory).map_err(|source| Error::io(directory, source))?;
+    find_owner(directory, files, |name| {
+        let mut bytes = Vec::new();
+        File::open(directory.join(name))?.take(HEADER_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+    })
+}
+
+pub(crate) fn find_owner(
+    directory: &Path,
+    files: Vec<(String, FileName)>,
+    read_header: impl Fn(&str) -> io::Result<Vec<u8>>,
+) -> Result<Option<Identity>, Error> {
     let mut has_data = false;
-    for (name, kind) in log_files(directory).map_err(|source| Error::io(directory, source))? {
-        let (file, mut bytes) = (directory.join(name), Vec::new());
+    for (name, kind) in files {
         if let FileName::Segment(_) = kind {
-            let read = File::open(&file).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut bytes));
-            read.map_err(|source| Error::io(&file, source))?;
+            let file = directory.join(&name);
+            let bytes = read_header(&name).map_err(|source| Error::io(&file, source))?;
             match SegmentHeader::decode(&bytes) {
                 Ok(header) => return Ok(Some(header.identity)),
                 Err(HeaderError::Version(found)) => return Err(Error::Version { file, found }),
@@ -135,16 +198,17 @@ fn is_left_by_log(file: &Path) -> io::Result<bool> {
     Ok(first_data.is_none() || begin == MARK_MAGIC)
 }
 
+fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
+    let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    names.collect::<io::Result<_>>().map(in_order)
+}
+
 /// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its
 /// newest segments could look intact.
-fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        files.push((name.clone(), FileName::parse(&name)));
-    }
+pub(crate) fn in_order(names: Vec<String>) -> Vec<(String, FileName)> {
+    let mut files = Vec::from_iter(names.into_iter().map(|name| (name.clone(), FileName::parse(&name))));
     files.sort_by_key(|(name, kind)| (!matches!(kind, FileName::Segment(_)), name.clone()));
-    Ok(files)
+    files
 }
 
 #[cfg(test)]

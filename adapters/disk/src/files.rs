@@ -4,7 +4,8 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use crate::direct::DirectFile;
 use crate::directory::check_no_foreign_file;
@@ -40,6 +41,8 @@ pub(crate) trait Directory: Send + Sync {
     fn free_bytes(&self) -> io::Result<u64>;
     /// Returns a random number.
     fn random(&self) -> u64;
+    /// Reads a clock that never goes back.
+    fn now(&self) -> Duration;
     /// Runs a job in the background.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
@@ -197,6 +200,11 @@ impl Directory for RealDirectory {
 
     fn random(&self) -> u64 {
         RandomState::new().hash_one(*locked(&self.usage.bytes))
+    }
+
+    fn now(&self) -> Duration {
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        START.elapsed()
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {

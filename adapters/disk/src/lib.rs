@@ -50,7 +50,7 @@ mod system;
 #[cfg(test)]
 mod tests;
 
-pub use directory::{DirectoryLock, owner, set_aside};
+pub use directory::{DataDirectory, DirectoryLock, owner, set_aside};
 pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, replace_file, sync_directory};
 pub use log::Log;

@@ -3,14 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
+use crate::directory::{find_owner, in_order};
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::log::Log;
+use crate::names::FileName;
 use crate::options::{Identity, Options};
 use crate::recovery::{self, Recovered};
+use crate::space::{DiskSpace, FileSystemBytes};
 use crate::system::OUT_OF_DESCRIPTORS;
 
 /// A write may be torn between two logical sectors.
@@ -41,6 +45,7 @@ struct DiskState {
     capacity: Option<u64>,
     /// The largest number of bytes of a file that waited for a sync.
     max_unsynced_bytes: usize,
+    now: Duration,
 }
 
 #[derive(Clone, Default)]
@@ -118,6 +123,10 @@ impl MemoryDisk {
         self.lock().capacity = capacity;
     }
 
+    pub fn set_time(&self, now: Duration) {
+        self.lock().now = now;
+    }
+
     pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
     }
@@ -172,6 +181,11 @@ impl MemoryDisk {
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().unwrap()
     }
+}
+
+/// The error of this system for a process without file descriptors.
+pub fn out_of_descriptors() -> io::Error {
+    io::Error::from_raw_os_error(OUT_OF_DESCRIPTORS[0])
 }
 
 /// Returns a deterministic random choice function.
@@ -232,7 +246,7 @@ impl DiskState {
     fn count_open(&mut self) -> io::Result<()> {
         let fails = self.failing_opens.contains(&self.opens);
         self.opens += 1;
-        if fails { Err(io::Error::from_raw_os_error(OUT_OF_DESCRIPTORS[0])) } else { Ok(()) }
+        if fails { Err(out_of_descriptors()) } else { Ok(()) }
     }
 
     fn used_bytes(&self) -> u64 {
@@ -320,9 +334,66 @@ impl Directory for MemoryDisk {
         self.lock().operations as u64
     }
 
+    fn now(&self) -> Duration {
+        self.lock().now
+    }
+
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         job();
         Ok(())
+    }
+}
+
+/// It has no subdirectories, so what is set aside is deleted, in the same order.
+impl crate::DataDirectory for Arc<MemoryDisk> {
+    fn path(&self) -> &Path {
+        Directory::path(&**self)
+    }
+
+    fn lock(&self) -> Result<Box<dyn Send>, Error> {
+        Ok(Box::new(()))
+    }
+
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error> {
+        MemoryDisk::open_log(self, identity, options)
+    }
+
+    fn owner(&self) -> Result<Option<Identity>, Error> {
+        let names = self.list().map_err(|source| Error::io(self.path(), source))?;
+        find_owner(self.path(), in_order(names), |name| self.read_file(name))
+    }
+
+    fn set_aside(&self, _: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
+        let files = in_order(self.list()?);
+        let first = files.iter().filter(|(name, _)| Some(&**name) == first);
+        for (name, _) in first.chain(files.iter().filter(|(_, kind)| !matches!(kind, FileName::Other))) {
+            self.remove(name)?;
+            self.sync()?;
+        }
+        Ok(None)
+    }
+
+    fn read_file(&self, name: &str) -> io::Result<Vec<u8>> {
+        self.open(name).map(|_| self.read(name))
+    }
+
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = format!("{name}.new");
+        if self.file_bytes(&temporary).is_ok() {
+            self.remove(&temporary)?;
+        }
+        let file = self.create(&temporary)?;
+        file.write_at(bytes, 0)?;
+        file.sync()?;
+        self.rename(&temporary, name)?;
+        self.sync()
+    }
+
+    fn space(&self) -> io::Result<DiskSpace> {
+        let file = |name: String| Ok((FileName::parse(&name), self.file_bytes(&name)?));
+        let files = self.list()?.into_iter().map(file).collect::<io::Result<_>>()?;
+        let total = MemoryDisk::lock(self).capacity.unwrap_or(u64::MAX);
+        Ok(DiskSpace::of_files(FileSystemBytes { total, free: self.free_bytes()? }, files))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::error::{Error, is_full, is_out_of_descriptors};
 use crate::files::{DataFile, Directory, SYNC_INTERVAL_BYTES};
@@ -83,7 +83,7 @@ struct AllocationState {
     /// `true` if an allocation lacked a file descriptor.
     is_interrupted: bool,
     /// Time at which the disk was full, unless a checkpoint has freed space since.
-    full_since: Option<Instant>,
+    full_since: Option<Duration>,
 }
 
 impl Preallocation {
@@ -157,7 +157,7 @@ impl Preallocation {
                 continue;
             }
             if purpose == Purpose::Append
-                && state.full_since.is_some_and(|since| since.elapsed() < RETRY_INTERVAL)
+                && state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL)
             {
                 return Err(Error::DiskFull { file: self.directory.path().into() });
             }
@@ -228,7 +228,7 @@ impl Preallocation {
         let enough = state.ready.len() >= MIN_READY_SEGMENTS && state.reserve != Reserve::Missing;
         if state.is_allocating
             || enough
-            || state.full_since.is_some_and(|since| since.elapsed() < RETRY_INTERVAL)
+            || state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL)
         {
             return;
         }
@@ -252,7 +252,7 @@ impl Preallocation {
         let mut state = self.lock();
         let was_available = std::mem::replace(&mut state.reserve, Reserve::Released) == Reserve::Available;
         // Keeps the released space for the snapshot, instead of allocating segments.
-        state.full_since = Some(Instant::now());
+        state.full_since = Some(self.directory.now());
         let mut released =
             was_available && self.reserve_bytes > 0 && self.directory.remove(names::RESERVE).is_ok();
         while state.ready.len() > MIN_READY_SEGMENTS
@@ -330,7 +330,7 @@ impl Preallocation {
         // On a small disk, a segment takes a quarter of the space, so that preallocation alone never fills it.
         let bytes = state.next_bytes.min((room / 4).max(self.first_segment_bytes).max(min_bytes));
         if bytes > room {
-            state.full_since = Some(Instant::now());
+            state.full_since = Some(self.directory.now());
             return Err(io::ErrorKind::StorageFull.into());
         }
         let name = names::preallocated(state.next_number);
@@ -352,7 +352,7 @@ impl Preallocation {
             self.write_zeros(&unfinished, bytes).and_then(|()| self.directory.rename(&unfinished, name));
         if let Err(error) = &result {
             if is_full(error) {
-                self.lock().full_since = Some(Instant::now());
+                self.lock().full_since = Some(self.directory.now());
             }
             self.lock().is_interrupted |= is_out_of_descriptors(error);
             // If this fails, the file is deleted when the log is opened.

@@ -1,5 +1,6 @@
 //! Free space on the disk of a data directory.
 
+use std::fs::DirEntry;
 use std::io;
 use std::path::Path;
 
@@ -25,20 +26,30 @@ impl DiskSpace {
     /// # Errors
     /// The directory cannot be read.
     pub fn of(directory: &Path) -> io::Result<Self> {
-        let FileSystemBytes { total, mut free } = file_system_bytes(directory)?;
-        let (mut snapshot_bytes, mut old_log_bytes, mut newest) = (0, 0, (0, 0));
-        for entry in std::fs::read_dir(directory)? {
-            let entry = entry?;
+        let file = |entry: DirEntry| {
             // The file may be gone.
-            let len = || entry.metadata().map_or(0, |metadata| metadata.len());
-            match entry.file_name().to_str().map_or(FileName::Other, FileName::parse) {
-                FileName::Snapshot(_) => snapshot_bytes += len(),
+            let len = entry.metadata().map_or(0, |metadata| metadata.len());
+            (entry.file_name().to_str().map_or(FileName::Other, FileName::parse), len)
+        };
+        let disk = file_system_bytes(directory)?;
+        let files = std::fs::read_dir(directory)?.map(|entry| entry.map(file));
+        Ok(Self::of_files(disk, files.collect::<io::Result<_>>()?))
+    }
+
+    pub(crate) fn of_files(
+        FileSystemBytes { total, mut free }: FileSystemBytes,
+        files: Vec<(FileName, u64)>,
+    ) -> Self {
+        let (mut snapshot_bytes, mut old_log_bytes, mut newest) = (0, 0, (0, 0));
+        for (name, len) in files {
+            match name {
+                FileName::Snapshot(_) => snapshot_bytes += len,
                 FileName::Segment(number) => {
-                    let segment = (number, len());
+                    let segment = (number, len);
                     old_log_bytes += segment.min(newest).1;
                     newest = segment.max(newest);
                 }
-                FileName::PartialSnapshot(_) | FileName::Unfinished => free = free.saturating_add(len()),
+                FileName::PartialSnapshot(_) | FileName::Unfinished => free = free.saturating_add(len),
                 FileName::Preallocated(_)
                 | FileName::HighWaterMark
                 | FileName::Reserve
@@ -46,7 +57,7 @@ impl DiskSpace {
                 | FileName::Other => {}
             }
         }
-        Ok(Self { total_bytes: total, free_bytes: free, snapshot_bytes, old_log_bytes })
+        Self { total_bytes: total, free_bytes: free, snapshot_bytes, old_log_bytes }
     }
 }
 

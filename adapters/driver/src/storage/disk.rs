@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
-use quorate_disk::{DirectoryLock, Error, Identity, Log, LogReader, Options, owner, replace_file, set_aside};
+use quorate_disk::{DataDirectory, Error, Identity, Log, LogReader, Options, owner};
 use tracing::info;
 
 use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError, body};
@@ -18,7 +18,7 @@ pub const IDENTITY_FILE: &str = "identity.json";
 /// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID,
 /// the data of its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
 pub struct DiskStorage {
-    directory: PathBuf,
+    directory: Box<dyn DataDirectory>,
     options: Options,
     state: State,
 }
@@ -31,7 +31,7 @@ enum State {
     },
     /// There is no log, or only a damaged one.
     Closed {
-        _lock: Option<DirectoryLock>,
+        _lock: Option<Box<dyn Send>>,
         damage: Option<StorageError>,
     },
 }
@@ -47,8 +47,9 @@ impl DiskStorage {
         node: NodeId,
         options: Options,
     ) -> Result<Self, StorageError> {
-        let state = State::open(directory, to_owner(cluster, node), options)?;
-        Ok(Self { directory: directory.into(), options, state })
+        let directory = Box::new(directory.to_owned());
+        let state = State::open(&*directory, to_owner(cluster, node), options)?;
+        Ok(Self { directory, options, state })
     }
 
     /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if
@@ -57,13 +58,20 @@ impl DiskStorage {
     /// # Errors
     /// The directory is in use, has another version, or cannot be read.
     pub fn open_managed(directory: &Path, options: Options) -> Result<Self, StorageError> {
-        let lock = DirectoryLock::new(directory)?;
-        let owner = owner(directory);
+        Self::open_managed_in(directory.to_owned(), options)
+    }
+
+    /// As [`open_managed`](Self::open_managed), also for a simulated directory.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn open_managed_in(directory: impl DataDirectory, options: Options) -> Result<Self, StorageError> {
+        let lock = directory.lock()?;
+        let owner = directory.owner();
         drop(lock);
-        let closed =
-            |damage| DirectoryLock::new(directory).map(|lock| State::Closed { _lock: Some(lock), damage });
+        let closed = |damage| directory.lock().map(|lock| State::Closed { _lock: Some(lock), damage });
         let state = match owner
-            .and_then(|owner| owner.map(|owner| State::open(directory, owner, options)).transpose())
+            .and_then(|owner| owner.map(|owner| State::open(&directory, owner, options)).transpose())
         {
             Ok(Some(state)) => state,
             Ok(None) => closed(None)?,
@@ -73,7 +81,7 @@ impl DiskStorage {
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(Self { directory: directory.into(), options, state })
+        Ok(Self { directory: Box::new(directory), options, state })
     }
 
     /// Options for a machine whose largest log has this many bytes in memory. A checkpoint writes all of it
@@ -92,7 +100,7 @@ impl DiskStorage {
     /// The data directory.
     #[must_use]
     pub fn directory(&self) -> &Path {
-        &self.directory
+        self.directory.path()
     }
 
     fn log(&mut self) -> Result<&mut Log, StorageError> {
@@ -104,8 +112,8 @@ impl DiskStorage {
 }
 
 impl State {
-    fn open(directory: &Path, owner: Identity, options: Options) -> Result<Self, Error> {
-        let (log, recovered) = Log::open(directory, owner, options)?;
+    fn open(directory: &dyn DataDirectory, owner: Identity, options: Options) -> Result<Self, Error> {
+        let (log, recovered) = directory.open_log(owner, options)?;
         if let Some(bytes) = recovered.truncated_bytes {
             info!(bytes, "truncated an incomplete write at the end of the log; it was never acknowledged");
         }
@@ -119,8 +127,12 @@ impl State {
 /// # Errors
 /// The device failed, or this process may not read the file.
 pub fn read_identity(directory: &Path) -> Result<Option<IdentityFile>, StorageError> {
-    let file = directory.join(IDENTITY_FILE);
-    match std::fs::read(&file) {
+    read_identity_in(&directory.to_owned())
+}
+
+fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile>, StorageError> {
+    let file = directory.path().join(IDENTITY_FILE);
+    match directory.read_file(IDENTITY_FILE) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(explain(format_args!("cannot read {}", file.display()), &error)),
@@ -178,14 +190,14 @@ impl DiskReader {
 
 impl Storage for DiskStorage {
     fn load(&mut self) -> Result<Contents, StorageError> {
-        let identity = read_identity(&self.directory)?;
+        let identity = read_identity_in(&*self.directory)?;
         let named = identity.as_ref().and_then(named_owner);
         let (log, owner, snapshots) = match &self.state {
             State::Open { log, owner, snapshots } => (log, *owner, snapshots.clone()),
             State::Closed { damage, .. } => {
                 // Rule storage.log.missing: An ID whose log is missing does not start with an empty one.
-                let missing =
-                    named.map(|_| StorageError::damaged(format!("{} has no log", self.directory.display())));
+                let missing = named
+                    .map(|_| StorageError::damaged(format!("{} has no log", self.directory().display())));
                 return Ok(Contents { identity, damage: damage.clone().or(missing), ..Contents::default() });
             }
         };
@@ -202,23 +214,25 @@ impl Storage for DiskStorage {
 
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
         let bytes = serde_json::to_vec_pretty(file).map_err(StorageError::new)?;
-        let path = self.directory.join(IDENTITY_FILE);
-        replace_file(&self.directory, IDENTITY_FILE, &bytes)
+        let path = self.directory().join(IDENTITY_FILE);
+        self.directory
+            .replace_file(IDENTITY_FILE, &bytes)
             .map_err(|error| explain(format_args!("cannot write {}", path.display()), &error))
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
         self.state = State::Closed { _lock: None, damage: None };
-        let (directory, lock) = (&self.directory, DirectoryLock::new(&self.directory)?);
-        let stored = read_identity(directory)?;
-        let previous = owner(directory).ok().flatten().or(stored.as_ref().and_then(named_owner));
+        let (directory, lock) = (&*self.directory, self.directory.lock()?);
+        let stored = read_identity_in(directory)?;
+        let previous = directory.owner().ok().flatten().or(stored.as_ref().and_then(named_owner));
         let name =
             previous.map_or_else(|| "damaged".to_owned(), |previous| format!("node-{}", previous.node));
         // The nonce of an empty directory has to outlast a crash in between.
         let first = (!matches!(stored, Some(IdentityFile::Empty { .. }))).then_some(IDENTITY_FILE);
-        let failed =
-            |error| explain(format_args!("cannot set the log in {} aside", directory.display()), &error);
-        if let Some(moved) = set_aside(directory, &name, first).map_err(failed)? {
+        let failed = |error| {
+            explain(format_args!("cannot set the log in {} aside", directory.path().display()), &error)
+        };
+        if let Some(moved) = directory.set_aside(&name, first).map_err(failed)? {
             info!("the data of the previous ID are in {}; delete them when you like", moved.display());
         }
         self.state = match named_owner(file) {
@@ -273,7 +287,7 @@ impl Storage for DiskStorage {
 
     fn space(&mut self) -> Option<DiskSpace> {
         let quorate_disk::DiskSpace { total_bytes, free_bytes, snapshot_bytes, old_log_bytes } =
-            quorate_disk::DiskSpace::of(&self.directory).ok()?;
+            self.directory.space().ok()?;
         Some(DiskSpace {
             total_bytes,
             free_bytes,
