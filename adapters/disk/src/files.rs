@@ -20,6 +20,10 @@ const SPARE_BYTES: usize = 1 << 10;
 /// so a single sync at the end of the file would delay the log by hundreds of milliseconds.
 pub(crate) const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
+/// Bytes of one write through the page cache. Larger ones make large folios on ext4, and each later sync of a
+/// sector walks a whole one.
+const CACHED_WRITE_BYTES: usize = 64 << 10;
+
 /// A directory. Tests use one in memory that crashes and fails.
 ///
 /// Only `list`, `create`, `open` and `open_direct` need a file descriptor.
@@ -55,7 +59,7 @@ pub(crate) trait DataFile: Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes written bytes and the length of the file durable.
     fn sync(&self) -> io::Result<()>;
-    /// Overwrites [aligned](crate::direct::align) sectors, and makes them durable.
+    /// Writes [aligned](crate::direct::align) sectors, and makes them durable.
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()>;
     /// Reads aligned sectors from the disk itself. Returns the number of bytes, or `None` if the system
     /// cannot bypass its cache.
@@ -323,12 +327,16 @@ impl DataFile for RealFile {
     }
 
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
-        if let Some(direct) = &self.direct
-            && direct.write(sectors, offset)?.is_some()
-        {
-            return Ok(());
+        if let Some(direct) = &self.direct {
+            self.reserve_growth(offset + sectors.len() as u64)?;
+            if direct.write(sectors, offset).inspect_err(|_| self.release_unused_growth())?.is_some() {
+                return Ok(());
+            }
         }
-        self.write_at(sectors, offset)?;
+        for (piece, offset) in sectors.chunks(CACHED_WRITE_BYTES).zip((offset..).step_by(CACHED_WRITE_BYTES))
+        {
+            self.write_at(piece, offset)?;
+        }
         self.sync()
     }
 

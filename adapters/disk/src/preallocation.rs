@@ -6,8 +6,10 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::direct::align;
 use crate::error::{Error, is_full, is_out_of_descriptors};
 use crate::files::{DataFile, Directory, SYNC_INTERVAL_BYTES};
+use crate::format::SECTOR_BYTES;
 use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
@@ -17,9 +19,6 @@ use crate::snapshot_index::SnapshotIndex;
 const MIN_READY_SEGMENTS: usize = 2;
 /// Preallocated segments to keep. Obsolete segments are reused up to this number, which saves writing zeros.
 const MAX_READY_SEGMENTS: usize = 4;
-/// Zeros to write at once. Larger writes make larger pages in the cache of Linux, and each later sync of a
-/// buffered write walks a whole one.
-const FILL_BYTES: u64 = 64 << 10;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -366,17 +365,20 @@ impl Preallocation {
         if self.directory.free_bytes()? < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let file = self.directory.create(name)?;
-        let zeros = vec![0; FILL_BYTES.min(bytes) as usize];
-        let mut filled = 0;
-        while filled < bytes {
+        drop(self.directory.create(name)?);
+        // Nobody reads these zeros, so pages of the cache would only cost time and displace others.
+        let file = self.directory.open_direct(name)?;
+        let mut buffer = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
+        let zeros = &*align(&mut buffer);
+        for offset in (0..bytes).step_by(SYNC_INTERVAL_BYTES as usize) {
             if self.lock().is_closing {
                 return Err(io::Error::other("the log is closing"));
             }
-            let chunk = zeros.len().min((bytes - filled) as usize);
-            file.write_at(&zeros[..chunk], filled)?;
-            filled += chunk as u64;
-            if filled == bytes || filled.is_multiple_of(SYNC_INTERVAL_BYTES) {
+            let chunk = &zeros[..SYNC_INTERVAL_BYTES.min(bytes - offset) as usize];
+            if (chunk.len() as u64).is_multiple_of(SECTOR_BYTES) {
+                file.write_durably(chunk, offset)?;
+            } else {
+                file.write_at(chunk, offset)?;
                 file.sync()?;
             }
         }
