@@ -46,6 +46,8 @@ struct Cluster {
     lagging: Option<NodeId>,
     /// Chunks of snapshots are lost.
     drop_chunks: bool,
+    /// Chunks are lost after this many, and a store asks for a checkpoint after each one.
+    chunks_with_checkpoints: Option<usize>,
     now: Instant,
     incarnations: u64,
     settings: fn(u64) -> Settings<Space>,
@@ -80,6 +82,7 @@ impl Cluster {
             drop_acknowledgements: false,
             lagging: None,
             drop_chunks: false,
+            chunks_with_checkpoints: None,
             now: Instant::from_micros(1),
             incarnations: 10,
             settings,
@@ -255,12 +258,17 @@ impl Cluster {
             let chunk = matches!(&message, Message::Raft(quorate::raft::Message::InstallSnapshot { .. }));
             if append && self.lagging == Some(to)
                 || accepted && self.drop_acknowledgements
-                || chunk && self.drop_chunks
+                || chunk && (self.drop_chunks || self.chunks_with_checkpoints == Some(0))
             {
                 continue;
             }
             self.hosts[to.get() as usize - 1].node.handle(self.now, Input::Message { from, message });
             self.drain(to.get());
+            if let Some(left) = self.chunks_with_checkpoints.as_mut().filter(|_| chunk) {
+                *left -= 1;
+                self.hosts[to.get() as usize - 1].node.checkpoint(self.now);
+                self.drain(to.get());
+            }
         }
         panic!("the cluster exchanges messages endlessly");
     }
@@ -1160,6 +1168,23 @@ fn trailing_entries_yield_their_places_to_new_ones() {
     cluster.partitioned.clear();
     cluster.advance(Duration::from_secs(2));
     assert_eq!(cluster.add(follower, 0), 100);
+}
+
+#[test]
+fn checkpoint_ends_a_transfer_only_if_that_stands_still() {
+    let mut cluster = Cluster::new();
+    let follower = leave_behind(&mut cluster, 40);
+    (cluster.partitioned, cluster.chunks_with_checkpoints) = (Vec::new(), Some(1));
+    cluster.advance(Duration::from_secs(1));
+    let stored = |cluster: &Cluster| cluster.hosts[follower as usize - 1].snapshots.len();
+    assert_eq!(stored(&cluster), 1, "the first chunk is kept");
+    cluster.hosts[follower as usize - 1].node.checkpoint(cluster.now);
+    cluster.drain(follower);
+    assert_eq!(stored(&cluster), 0, "no further one has arrived");
+
+    cluster.chunks_with_checkpoints = Some(100);
+    cluster.advance(Duration::from_secs(2));
+    assert_eq!(cluster.add(follower, 0), 40);
 }
 
 fn with_durable_state(id: u64) -> Settings<Space> {

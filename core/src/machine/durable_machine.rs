@@ -402,7 +402,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     ///
     /// A checkpoint deletes other snapshots, so this call has no effect while one is being written. The
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
-    /// snapshot, it has to call this method again.
+    /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
+    /// receives a snapshot that has advanced since the last one.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.

@@ -38,6 +38,8 @@ pub(super) struct IncomingSnapshot<S: Space> {
     is_read_due: bool,
     /// The term of the leader that sent the first chunk. Unknown after a restart.
     sender_term: Option<Term>,
+    /// A chunk has arrived since a checkpoint was last put off.
+    has_advanced: bool,
 }
 
 impl<S: Space> IncomingSnapshot<S> {
@@ -53,6 +55,7 @@ impl<S: Space> IncomingSnapshot<S> {
             checked: SnapshotId::new(id.last_included, 0),
             is_read_due: false,
             sender_term: None,
+            has_advanced: false,
         }
     }
 
@@ -194,6 +197,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.assert_invariants();
     }
 
+    /// Returns true if a snapshot is being received, and has advanced since the last call.
+    pub(crate) fn take_transfer_progress(&mut self) -> bool {
+        S::IS_ON_HEAP && self.incoming.as_mut().is_some_and(|it| core::mem::take(&mut it.has_advanced))
+    }
+
     /// Returns true while a checkpoint is not durable.
     pub(crate) const fn is_checkpointing(&self) -> bool {
         !self.ledger.is_durable(self.checkpoint_epoch)
@@ -277,7 +285,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         (incoming.offset, incoming.checked, incoming.sender_term) = (offset, checked, Some(self.term));
         incoming.chunk = S::Chunk::from_items(bytes.iter().copied());
-        incoming.is_chunk_saved = false;
+        (incoming.is_chunk_saved, incoming.has_advanced) = (false, S::IS_ON_HEAP);
         incoming.epoch = self.ledger.stage();
         follower.snapshot_reply_due = false;
     }

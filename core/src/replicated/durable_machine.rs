@@ -169,7 +169,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.advance_clock(now);
         // A checkpoint would delete the unfinished snapshot. Completing the snapshot writes a checkpoint as
         // well.
-        if !self.is_writing_snapshot {
+        // Rule replicated.checkpoint.transfer: A checkpoint does not end a transfer that advances.
+        if !self.is_writing_snapshot && !self.raft.take_transfer_progress() {
             self.raft.checkpoint(now);
         }
     }
@@ -180,6 +181,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         if self.applied.index > base {
             self.is_snapshot_requested = true;
         } else {
+            // A transfer has to give way to a lack of space.
+            self.raft.take_transfer_progress();
             self.checkpoint(now);
         }
     }
