@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 /// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the
 /// lock.
@@ -60,17 +60,25 @@ impl Acquisition {
     /// Executes the calls of a holder until it has finished.
     async fn drive(self: Arc<Self>, state: &watch::Sender<State>) {
         let (mut calls, mut changes) = (JoinSet::new(), state.subscribe());
+        let mut waits = Vec::new();
         loop {
             state.send_modify(|state| {
                 while let Some(call) = state.holder.poll(now()) {
                     let this = Arc::clone(&self);
-                    calls.spawn(async move { (call, this.execute(call.action).await) });
+                    let task = calls.spawn(async move { (call, this.execute(call.action).await) });
+                    waits.extend(matches!(call.action, Action::Acquire(_)).then_some(task));
                 }
+                // Closing its connection cancels a wait, also while the session cannot be closed.
+                let has_ended = state.holder.status().reason().is_some();
+                waits.iter().filter(|_| has_ended).for_each(AbortHandle::abort);
+                waits.retain(|task| !task.is_finished());
             });
             let Some(deadline) = changes.borrow_and_update().holder.deadline() else { return };
             tokio::select! {
-                Some(Ok((call, result))) = calls.join_next() => {
-                    state.send_modify(|state| state.on_result(call, result));
+                Some(joined) = calls.join_next() => {
+                    if let Ok((call, result)) = joined {
+                        state.send_modify(|state| state.on_result(call, result));
+                    }
                 }
                 () = clock::sleep_until(deadline.since(Instant::default())) => (),
                 _ = changes.changed() => (),
@@ -130,7 +138,8 @@ impl State {
             Err(_) => (Input::Refused(call), true),
         };
         // A closing holder keeps the error for which it has ended.
-        if self.holder.status().reason().is_none() {
+        let is_first_of_close = matches!(call.action, Action::Close(_)) && self.error.is_none();
+        if self.holder.status().reason().is_none() || is_first_of_close {
             self.error = result.err();
         }
         self.holder.handle(now(), input);
