@@ -110,22 +110,33 @@ impl Handle<Locks> {
         released: oneshot::Receiver<Releasing>,
     ) {
         let (mut calls, mut released, mut _releasing) = (FuturesUnordered::new(), released.fuse(), None);
+        let mut news = None;
         loop {
-            calls.extend(
-                std::iter::from_fn(|| holder.poll(self.node.now())).map(|call| self.call(call, &name, wait)),
-            );
-            status.0.update(|status| *status = Some(holder.status()));
+            // The clock is read under the lock, here and by the guard. So a lease that a guard has seen run
+            // out is never renewed.
+            status.0.update(|status| {
+                let now = self.node.now();
+                match news.take() {
+                    Some(Either::Left(input)) => holder.handle(now, input),
+                    Some(Either::Right(releasing)) => {
+                        _releasing = releasing;
+                        holder.release(now);
+                    }
+                    None => {}
+                }
+                calls
+                    .extend(std::iter::from_fn(|| holder.poll(now)).map(|call| self.call(call, &name, wait)));
+                *status = Some(holder.status());
+            });
             let Some(deadline) = holder.deadline() else { return };
             let outcome =
                 async { if let Some(input) = calls.next().await { input } else { pending().await } };
-            match self.node.until(deadline, select(pin!(outcome), &mut released)).await {
-                Some(Either::Left((input, _))) => holder.handle(self.node.now(), input),
-                Some(Either::Right((releasing, _))) => {
-                    _releasing = releasing.ok();
-                    holder.release(self.node.now());
-                }
-                None => {}
-            }
+            news = self.node.until(deadline, select(pin!(outcome), &mut released)).await.map(
+                |news| match news {
+                    Either::Left((input, _)) => Either::Left(input),
+                    Either::Right((releasing, _)) => Either::Right(releasing.ok()),
+                },
+            );
         }
     }
 
@@ -167,8 +178,7 @@ impl LockRequest {
 
     fn remaining(&self) -> Duration {
         self.status
-            .read(|status| *status)
-            .map_or(Duration::ZERO, |status| status.remaining(self.locks.node.now()))
+            .read(|status| status.map_or(Duration::ZERO, |status| status.remaining(self.locks.node.now())))
     }
 
     async fn lost(&self) -> Error {
