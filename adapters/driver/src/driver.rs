@@ -71,6 +71,11 @@ pub trait Io {
 
     /// Runs a task on another thread, as [`system::Workers`] do. Returns it if that is not possible now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
+
+    /// Wakes the context for another turn, which has to see what the sockets have received meanwhile.
+    fn yield_turn(&mut self, context: &mut Context<'_>) {
+        context.waker().wake_by_ref();
+    }
 }
 
 /// A [`Job`](crate::Job), and the way back to its driver.
@@ -169,7 +174,7 @@ impl<S: Service, I: Io> Driver<S, I> {
             return Poll::Ready(());
         }
         if has_more {
-            context.waker().wake_by_ref();
+            self.io.yield_turn(context);
         }
         Poll::Pending
     }

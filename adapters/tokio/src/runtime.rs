@@ -70,7 +70,7 @@ async fn run<S: Service>(mut driver: Box<Driver<S, TokioIo>>) {
             held_since = None;
         } else if held_since.get_or_insert_with(std::time::Instant::now).elapsed() < MAX_HOLD {
             std::thread::yield_now();
-            let _ = pin!(yield_now()).poll(context);
+            driver.io_mut().yield_turn(context);
         }
         polled
     })
@@ -129,5 +129,10 @@ impl Io for TokioIo {
 
     fn run(&mut self, task: Task) -> Result<(), Task> {
         self.workers.run(task)
+    }
+
+    /// Tokio looks at its sockets only after 61 turns of a task that wakes itself.
+    fn yield_turn(&mut self, context: &mut Context<'_>) {
+        let _ = pin!(yield_now()).poll(context);
     }
 }

@@ -6,3 +6,4 @@ mod cluster;
 mod driver;
 #[path = "../../../driver/tests/claims/mod.rs"]
 mod shared;
+mod turns;
