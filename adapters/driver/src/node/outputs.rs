@@ -112,7 +112,13 @@ impl<S: Service> Outputs<S> {
         let snapshots = &mut self.store.snapshots;
         let task = match request {
             SnapshotRequest::Write { group, last_included, snapshot } => {
-                snapshots.begin_write((group, last_included), snapshot, is_of_service && S::HAS_STATE)?
+                let has_body = is_of_service && S::HAS_STATE;
+                // Rule node.snapshot.body: Only a snapshot that begins now gets a body. The copy for one that
+                // has to wait would end up in a later snapshot, which would lack entries.
+                if has_body && !snapshots.is_writing() {
+                    self.service.copy_body(snapshot.needs_state());
+                }
+                snapshots.begin_write((group, last_included), snapshot, has_body)?
             }
             SnapshotRequest::Read { to, snapshot: of, offset, len } => {
                 let read = ChunkRead { to, of, offset, len };

@@ -89,6 +89,10 @@ pub trait Service: Sized + Send + 'static {
         true
     }
 
+    /// A snapshot begins after the events so far, and waits for one [`Order::Body`]. That may leave out a
+    /// durable state, unless it `needs_state`.
+    fn copy_body(&mut self, needs_state: bool) {}
+
     /// The machine is about to load the head of a snapshot that has this body.
     fn on_body(&mut self, body: StoredBody) {}
 
@@ -129,7 +133,7 @@ impl Work for std::convert::Infallible {
 pub enum Order<J> {
     /// Run this job in the queue of the application.
     Run(J),
-    /// Add this body to the snapshot that the machine has asked for last, or give that snapshot up.
+    /// Add this body to the snapshot that [waits for it](Service::copy_body), or give that snapshot up.
     Body(io::Result<Body>),
 }
 

@@ -266,6 +266,10 @@ impl Snapshots {
         if let Some(Writing { stage: Stage::Paused(until), .. }) = self.writing { Some(until) } else { None }
     }
 
+    pub(super) const fn is_writing(&self) -> bool {
+        self.writing.is_some()
+    }
+
     pub(super) const fn has_job(&self) -> bool {
         self.running_job.is_some()
     }

@@ -356,13 +356,11 @@ impl<S: StateMachine> Service for StateService<S> {
                     .into_iter()
                     .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last, body)));
             }
-            replicated::Event::WriteSnapshot { snapshot, .. } => {
-                self.copy_state(snapshot.needs_state(), Purpose::Snapshot)
-            }
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
             replicated::Event::SnapshotLoaded { .. }
             | replicated::Event::SnapshotRefused(_)
             | replicated::Event::Status(_)
+            | replicated::Event::WriteSnapshot { .. }
             | replicated::Event::LoadSnapshot { .. }
             | replicated::Event::ReadSnapshot { .. } => {}
         }
@@ -427,6 +425,10 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn has_room(&self) -> bool {
         self.backlog.has_room()
+    }
+
+    fn copy_body(&mut self, needs_state: bool) {
+        self.copy_state(needs_state, Purpose::Snapshot);
     }
 
     fn on_body(&mut self, body: StoredBody) {
