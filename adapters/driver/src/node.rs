@@ -259,7 +259,11 @@ impl<S: Service> Node<S> {
             Stored::Loaded(snapshot, loaded) => {
                 store.snapshots.end_read(ChunkRead::load(snapshot), loaded.is_some());
                 if let Some((bytes, body)) = loaded {
-                    body.into_iter().for_each(|body| service.on_body(body));
+                    if let Some(body) = body {
+                        // The log is replaced all the same, and no own snapshot may be due for a long time.
+                        store.snapshots.body_error = None;
+                        service.on_body(body);
+                    }
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &bytes })?;
                 }
             }
