@@ -82,13 +82,19 @@ pub trait Io {
 pub struct Task {
     /// The class of the job.
     pub queue: Queue,
-    run: Box<dyn FnOnce() + Send>,
+    run: Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>,
 }
 
 impl Task {
     /// Runs the job, which may block, and passes its result to the driver.
     pub fn run(self) {
-        (self.run)();
+        self.run_and_hold()();
+    }
+
+    /// Runs the job, and returns the call that passes its result on. A simulator lets time pass in between.
+    #[must_use = "the node waits for the result"]
+    pub fn run_and_hold(self) -> Box<dyn FnOnce()> {
+        (self.run)()
     }
 }
 
@@ -314,8 +320,11 @@ impl<S: Service, I: Io> Driver<S, I> {
                 Action::Close(id) => _ = self.sockets.remove(&id),
                 Action::Run(job) => {
                     let (queue, shared) = (job.queue(), Arc::clone(&self.end.shared));
-                    // After the end of the node, the thread closes what the result has.
-                    let run = Box::new(move || drop(shared.inbox.send(Input::Done(job.run()))));
+                    let run = Box::new(move || {
+                        let done = Input::Done(job.run());
+                        // After the end of the node, the thread closes what the result has.
+                        Box::new(move || drop(shared.inbox.send(done))) as _
+                    });
                     self.running_tasks += 1;
                     self.start(Task { queue, run }, now);
                 }

@@ -24,6 +24,8 @@ pub struct Limits {
     /// Bytes of records that wait for storage. The machine gets no requests or messages while there are as
     /// many.
     pub storage_bytes: usize,
+    /// Bytes of entries that wait for the application of a replica. Further ones wait in the log.
+    pub backlog_bytes: usize,
     /// Concurrent handshakes of accepted connections. A further one displaces one of
     /// them. After the handshake, each peer has one connection for each lane and for each name under which it
     /// knows this node.
@@ -52,6 +54,7 @@ impl Default for Limits {
             frame_bytes: 4 << 20,
             outgoing_bytes: 8 << 20,
             storage_bytes: 64 << 20,
+            backlog_bytes: 16 << 20,
             handshakes: 64,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(4),

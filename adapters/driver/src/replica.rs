@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them in
-//! jobs, so its work never delays a heartbeat. It falls behind by 16 MiB at most. Beyond that the entries
+//! jobs, so its work never delays a heartbeat. It falls behind by `backlog_bytes` at most. Beyond that the entries
 //! wait in the log, and then the node needs a snapshot like any other that is behind.
 
 mod applier;

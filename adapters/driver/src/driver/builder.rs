@@ -12,7 +12,7 @@ use quorate::cluster::{Members, Settings};
 use quorate::{Machine, NodeId};
 
 use super::clock::random_seed;
-use super::system::Listen;
+use super::system::{self, Listen};
 use crate::replica::{self, StateMachine};
 use crate::{
     Clock, Control, DiskStorage, Driver, Handle, Io, Limits, Node, Security, Service, Setup, StartError,
@@ -34,6 +34,21 @@ pub trait Runtime: Sized + 'static {
 
     /// A clock that begins at zero.
     fn clock() -> Clock;
+
+    /// A random number for each start of a node, and for each new cluster.
+    #[must_use]
+    fn seed() -> u64 {
+        random_seed()
+    }
+
+    /// Binds an address, and may block. Returns `None` if the connections of this runtime are not those of the
+    /// system.
+    ///
+    /// # Errors
+    /// Those of the system.
+    fn bind(address: &str) -> std::io::Result<Option<TcpListener>> {
+        system::bind(address).map(Some)
+    }
 
     /// Returns the output of a future.
     fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T>;
@@ -159,10 +174,10 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     ) -> Result<Running<S, R>, StartError> {
         let (Self { setup, service, listen, .. }, clock) = (self, R::clock());
         let restore = move || {
-            let (listener, limits) = (listen.map(Listen::open).transpose()?, setup.limits);
+            let (listener, limits) = (listen.map(Listen::open::<R>).transpose()?.flatten(), setup.limits);
             let mut storage = open().map_err(StartError::Storage)?;
             let contents = storage.load().map_err(StartError::Storage)?;
-            let node = Box::new(Node::new(setup, service, (storage, contents), random_seed(), clock.now())?);
+            let node = Box::new(Node::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
             Ok(Launch { handle: Handle::new(&node, &limits, clock, address), listener, limits, node })
         };

@@ -10,7 +10,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use super::Task;
 use crate::network::admission::BACKLOG;
-use crate::{Limits, Queue, StartError};
+use crate::{Limits, Queue, Runtime, StartError};
 
 /// The time for which a port may be in use after its node has stopped. A child process has a copy of each
 /// socket until it has loaded its program.
@@ -94,21 +94,22 @@ pub(crate) enum Listen {
 
 impl Listen {
     /// Returns a listener that does not block.
-    pub(crate) fn open(self) -> Result<TcpListener, StartError> {
+    pub(crate) fn open<R: Runtime>(self) -> Result<Option<TcpListener>, StartError> {
         let (listener, address) = match self {
-            Self::Socket(listener) => (Ok(listener), "a socket".into()),
-            Self::Address(address) => (bind(&address), address),
+            Self::Socket(listener) => (Ok(Some(listener)), "a socket".into()),
+            Self::Address(address) => (R::bind(&address), address),
         };
-        let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-        let listener = listener.map_err(|source| StartError::Listen { address, source })?;
+        let failed = |source| StartError::Listen { address: address.clone(), source };
+        let Some(listener) = listener.map_err(failed)? else { return Ok(None) };
+        listener.set_nonblocking(true).map_err(failed)?;
         // A longer queue than the usual one. The listener also works without it.
         let _ = SockRef::from(&listener).listen(BACKLOG);
-        Ok(listener)
+        Ok(Some(listener))
     }
 }
 
 /// Binds an address. Blocks for a moment if it is in use.
-pub(crate) fn bind(address: &str) -> io::Result<TcpListener> {
+pub(super) fn bind(address: &str) -> io::Result<TcpListener> {
     let began = Instant::now();
     loop {
         match TcpListener::bind(address) {

@@ -15,11 +15,10 @@ use super::log::Encoded;
 use super::{Error, StateMachine};
 use crate::Reply;
 
-/// The size of the entries that wait for the application. The machine applies no further one beyond it.
-const MAX_BYTES: usize = 16 << 20;
-/// What an entry counts without its command, and what any other step counts.
+/// What an entry counts without its command.
 const ENTRY_BYTES: usize = 128;
-const TASK_BYTES: usize = MAX_BYTES / 4;
+/// Any other step counts as this part of the limit.
+const MAX_TASKS: usize = 4;
 /// Commands that are taken as the pace of an application which has not applied any.
 const FIRST_PACE: usize = 64;
 /// Jobs into which the commands of one period are divided, so that their replies do not wait for each other.
@@ -33,8 +32,9 @@ pub(super) struct Backlog<S: StateMachine> {
     applier: Place<S>,
     /// Each with the time since which it waits.
     steps: VecDeque<(Instant, Step<S>)>,
-    /// Of these and of those in the job.
+    /// Of these and of those in the job. The machine applies no further entry beyond `max_bytes`.
     size_bytes: usize,
+    max_bytes: usize,
     /// The number of steps that jobs have taken.
     taken: u64,
     /// In the order of their entries.
@@ -78,11 +78,12 @@ struct Lent {
 }
 
 impl<S: StateMachine> Backlog<S> {
-    pub(super) fn new(period: Duration) -> Self {
+    pub(super) fn new(period: Duration, max_bytes: usize) -> Self {
         Self {
             applier: Place::Here(Box::new(Applier::new())),
             steps: VecDeque::new(),
             size_bytes: 0,
+            max_bytes,
             taken: 0,
             commands: VecDeque::new(),
             reads: VecDeque::new(),
@@ -101,7 +102,7 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     fn add(&mut self, now: Instant, step: Step<S>) {
-        self.size_bytes += step.size_bytes();
+        self.size_bytes += step.size_bytes(self.max_bytes);
         self.steps.push_back((now, step));
     }
 
@@ -154,7 +155,7 @@ impl<S: StateMachine> Backlog<S> {
 
     fn take_task(&mut self, lent: &mut Lent) -> Task<S> {
         let Some((_, Step::Task(task))) = self.steps.pop_front() else { unreachable!("a task is next") };
-        (self.taken, lent.size_bytes) = (self.taken + 1, TASK_BYTES);
+        (self.taken, lent.size_bytes) = (self.taken + 1, self.max_bytes / MAX_TASKS);
         if let Task::Restore(last, _) = task {
             lent.through = last;
         }
@@ -167,7 +168,7 @@ impl<S: StateMachine> Backlog<S> {
             self.steps.iter().take(limit).take_while(|(_, step)| matches!(step, Step::Entry(..))).count();
         self.taken += count as u64;
         let take = |(_, step): (_, Step<S>)| {
-            lent.size_bytes += step.size_bytes();
+            lent.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(entry, command) = step else { unreachable!("only entries were counted") };
             lent.through = entry.index;
             (entry, command)
@@ -210,7 +211,8 @@ impl<S: StateMachine> Backlog<S> {
         }
         match outcome {
             Ok(Outcome::Postponed(task)) => {
-                (self.taken, self.size_bytes) = (self.taken - 1, self.size_bytes + TASK_BYTES);
+                (self.taken, self.size_bytes) =
+                    (self.taken - 1, self.size_bytes + self.max_bytes / MAX_TASKS);
                 self.steps.push_front((lent.due_since, Step::Task(task)));
                 self.retry_at = Some(now.after(RETRY_DELAY));
                 Ok(Outcome::Unchanged)
@@ -261,7 +263,8 @@ impl<S: StateMachine> Backlog<S> {
 
     /// Drops all work for a machine that has ended, and closes its state.
     pub(super) fn close(&mut self, now: Instant) {
-        self.size_bytes -= self.steps.drain(..).map(|(_, step)| step.size_bytes()).sum::<usize>();
+        self.size_bytes -=
+            self.steps.drain(..).map(|(_, step)| step.size_bytes(self.max_bytes)).sum::<usize>();
         self.retry_at = None;
         if let Place::Lent(lent) = &self.applier {
             lent.is_cancelled.store(true, Ordering::Relaxed);
@@ -282,7 +285,7 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     pub(super) const fn has_room(&self) -> bool {
-        self.size_bytes < MAX_BYTES
+        self.size_bytes < self.max_bytes
     }
 
     pub(super) fn waiting_commands(&self) -> usize {
@@ -311,12 +314,12 @@ impl<T> Waiter<T> {
 }
 
 impl<S> Step<S> {
-    fn size_bytes(&self) -> usize {
+    fn size_bytes(&self, max_bytes: usize) -> usize {
         match self {
             Self::Entry(_, command) => {
                 ENTRY_BYTES + command.as_ref().map_or(0, |command| command.bytes.len())
             }
-            Self::Task(_) => TASK_BYTES,
+            Self::Task(_) => max_bytes / MAX_TASKS,
         }
     }
 }

@@ -18,13 +18,12 @@ use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
 use super::{Error, Handle, Replica, StateMachine, StateService};
-use crate::driver::system::{Listen, bind};
+use crate::driver::system::Listen;
 use crate::sync::Monitor;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::{
-    DiskStorage, IDENTITY_FILE, Limits, Runtime, Setup, StartError, Storage, StorageError, random_seed,
-    read_identity,
+    DiskStorage, IDENTITY_FILE, Limits, Runtime, Setup, StartError, Storage, StorageError, read_identity,
 };
 
 /// The file in a data directory that names its application.
@@ -58,6 +57,7 @@ pub struct Builder<S, R> {
     timeout: Duration,
     election_timeout: Duration,
     snapshot_entries: Option<usize>,
+    limits: Limits,
     #[cfg(feature = "tls")]
     certificates: Option<PathBuf>,
     types: PhantomData<fn() -> (S, R)>,
@@ -82,6 +82,11 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             timeout: Duration::from_secs(5),
             election_timeout: Duration::from_millis(300),
             snapshot_entries: None,
+            limits: Limits {
+                queued_requests: MAX_WAITERS,
+                max_backoff: Duration::from_secs(1),
+                ..Limits::default()
+            },
             #[cfg(feature = "tls")]
             certificates: None,
             types: PhantomData,
@@ -166,6 +171,12 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
+    /// Changes the sizes of queues and buffers, as in `limits(|limits| limits.backlog_bytes = 1 << 20)`.
+    pub fn limits(mut self, change: impl FnOnce(&mut Limits)) -> Self {
+        change(&mut self.limits);
+        self
+    }
+
     /// Keeps the log in another storage than files in the directory.
     pub fn storage(mut self, storage: impl Storage) -> Self {
         self.storage = Some(Box::new(storage));
@@ -182,7 +193,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     pub fn init(mut self) -> Result<Self, Error> {
         self.check_start()?;
         claim_directory(&self.directory, &self.name)?;
-        let identity = first_identity(&self.address, S::VERSION);
+        let identity = first_identity::<R>(&self.address, S::VERSION);
         match &mut self.storage {
             Some(storage) => storage.init(identity)?,
             None => DiskStorage::open_managed(&self.directory, log::disk_options())?.init(identity)?,
@@ -218,12 +229,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             version_of: log::version_of,
             ..cluster::Settings::managed(config, machine)
         });
-        setup.limits = Limits {
-            queued_requests: MAX_WAITERS,
-            max_backoff: Duration::from_secs(1),
-            shutdown_timeout: self.timeout.max(setup.limits.shutdown_timeout),
-            ..setup.limits
-        };
+        setup.limits =
+            Limits { shutdown_timeout: self.timeout.max(self.limits.shutdown_timeout), ..self.limits };
         setup.application = SnapshotId::of(Position::ORIGIN, self.name.as_bytes()).digest;
         #[cfg(feature = "tls")]
         tls.iter().for_each(|tls| setup.security = Some(Arc::clone(tls) as _));
@@ -236,7 +243,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         };
         let published = Arc::new(Published::new());
         let publisher = Box::new(Publisher(Arc::clone(&published)));
-        let service = StateService::new(self.directory.clone(), self.timeout, publisher);
+        let service =
+            StateService::new(self.directory.clone(), self.timeout, self.limits.backlog_bytes, publisher);
         let mut node = crate::Builder::with_service(setup, service);
         node.listen = self
             .listener
@@ -256,7 +264,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             return Ok(());
         }
         let address = self.listen.as_ref().unwrap_or(&self.address);
-        match bind(address) {
+        match R::bind(address) {
             Err(source) if source.kind() == ErrorKind::AddrInUse => {
                 Err(StartError::Listen { address: address.clone(), source }.into())
             }
@@ -321,15 +329,15 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
                     "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` or `init`"
                 )));
             }
-            storage.init(first_identity(&self.address, S::VERSION))?;
+            storage.init(first_identity::<R>(&self.address, S::VERSION))?;
         }
         Ok(storage)
     }
 }
 
-fn first_identity(address: &str, version: u8) -> Identity {
+fn first_identity<R: Runtime>(address: &str, version: u8) -> Identity {
     let id = NodeId::new(1);
-    Identity::first(ClusterId::new(random_seed()), id, &[(id, address.to_owned())].into(), 1, version)
+    Identity::first(ClusterId::new(R::seed()), id, &[(id, address.to_owned())].into(), 1, version)
 }
 
 /// Creates a data directory for an application, or checks that it belongs to that one.

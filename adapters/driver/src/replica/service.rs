@@ -107,7 +107,12 @@ pub(super) struct Report {
 }
 
 impl<S: StateMachine> StateService<S> {
-    pub(super) fn new(directory: PathBuf, timeout: Duration, observer: Box<dyn Observer<S>>) -> Self {
+    pub(super) fn new(
+        directory: PathBuf,
+        timeout: Duration,
+        backlog_bytes: usize,
+        observer: Box<dyn Observer<S>>,
+    ) -> Self {
         Self {
             directory,
             timeout,
@@ -119,7 +124,7 @@ impl<S: StateMachine> StateService<S> {
             is_queue_due: false,
             pending: BTreeMap::new(),
             pending_commands: 0,
-            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT),
+            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT, backlog_bytes),
             orders: VecDeque::new(),
             facts: Vec::new(),
             member: None,
