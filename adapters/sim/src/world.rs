@@ -6,6 +6,7 @@ pub(crate) mod disk_store;
 pub(crate) mod driver;
 pub(crate) mod faults;
 pub(crate) mod health;
+pub(crate) mod nemesis;
 pub(crate) mod panics;
 pub(crate) mod rng;
 pub(crate) mod script;
@@ -14,7 +15,6 @@ pub(crate) mod workload;
 
 mod disk;
 mod event_queue;
-mod nemesis;
 mod network;
 mod node;
 mod process;

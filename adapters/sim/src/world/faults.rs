@@ -153,6 +153,25 @@ pub enum ProcessFault {
     LargeFrameLoss,
     /// All frames from and to a node take up to 450 ms longer.
     FarNode,
+    /// No call of the application of a replica begins for a while. Like those below, this has no effect on a
+    /// machine alone.
+    ApplicationHang,
+    /// Each call of it takes up to 30 ms.
+    SlowApplication,
+    /// A call of it fails.
+    ApplicationFailure,
+    /// No snapshot is written for a while.
+    SnapshotHang,
+    /// A process gets no file descriptors for a while, and not always a thread.
+    Shortage,
+    /// A disk is full for a while.
+    FullDisk,
+    /// A node is shut down, and started again.
+    Shutdown,
+    /// A node loses its disk or its state on disk, or its snapshots are damaged.
+    DataLoss,
+    /// A member is removed, and joins again.
+    Removal,
 }
 
 impl ProcessFault {
@@ -175,8 +194,21 @@ impl ProcessFault {
     ];
 
     /// The faults that leave a node half working.
-    const GRAY: [Self; 5] =
+    pub(crate) const GRAY: [Self; 5] =
         [Self::DiskCrawl, Self::DiskHang, Self::SlowDisks, Self::LargeFrameLoss, Self::FarNode];
+
+    /// The faults of jobs, processes and data that need a whole node.
+    pub(crate) const OF_A_REPLICA: [Self; 9] = [
+        Self::ApplicationHang,
+        Self::SlowApplication,
+        Self::ApplicationFailure,
+        Self::SnapshotHang,
+        Self::Shortage,
+        Self::FullDisk,
+        Self::Shutdown,
+        Self::DataLoss,
+        Self::Removal,
+    ];
 
     /// The other faults that leave a majority healthy.
     const OF_A_MINORITY: [Self; 6] = [

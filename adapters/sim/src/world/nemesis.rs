@@ -193,6 +193,15 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
                 Ok(())
             }
+            ProcessFault::ApplicationHang
+            | ProcessFault::SlowApplication
+            | ProcessFault::ApplicationFailure
+            | ProcessFault::SnapshotHang
+            | ProcessFault::Shortage
+            | ProcessFault::FullDisk
+            | ProcessFault::Shutdown
+            | ProcessFault::DataLoss
+            | ProcessFault::Removal => Ok(()),
             ProcessFault::Partition
             | ProcessFault::MinorityPartition
             | ProcessFault::OneWayPartition
@@ -294,45 +303,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     fn partition(&mut self, kind: ProcessFault, victim: usize, span_micros: u64) {
         let sides = self.environment.rng.next_u64();
-        let side = |node: usize| sides >> node & 1;
-        let network = &mut self.environment.network;
-        let mut flaps_left = 0;
-        let fault = match kind {
-            ProcessFault::OneWayPartition => {
-                let mute = sides & 1 == 0;
-                network.partition(|from, to| if mute { from == victim } else { to == victim });
-                Fault::OneWay
-            }
-            ProcessFault::BridgePartition => {
-                network.partition(|from, to| from != victim && to != victim && side(from) != side(to));
-                Fault::Bridge
-            }
-            ProcessFault::MinorityPartition => {
-                // The victim keeps its next or its previous nodes: as many as a minority has room for, or none.
-                let count = self.nodes.len();
-                let size = if sides.is_multiple_of(4) { 1 } else { ((count - 1) / 2).max(1) };
-                let distance =
-                    |node| if side(2) == 0 { node + count - victim } else { victim + count - node };
-                let is_cut_off = |node| distance(node) % count < size;
-                network.partition(|from, to| is_cut_off(from) != is_cut_off(to));
-                Fault::Minority
-            }
-            ProcessFault::QuorumLoss => {
-                // Isolates all nodes, or leaves pairs connected if two nodes are no majority.
-                let together = usize::from(sides & 1 == 0 && self.nodes.len() > 4);
-                network.partition(|from, to| from >> together != to >> together);
-                Fault::QuorumLost
-            }
-            ProcessFault::FlappingPartition => {
-                network.partition(|from, to| from == victim || to == victim);
-                flaps_left = 2 * (2 + (sides % 8) as u8);
-                Fault::Flapping
-            }
-            _ => {
-                network.partition(|from, to| side(from) != side(to));
-                Fault::Split
-            }
-        };
+        let (fault, is_cut) = partition(kind, victim, self.nodes.len(), sides);
+        self.environment.network.partition(is_cut);
+        let flaps_left = if fault == Fault::Flapping { 2 * (2 + (sides % 8) as u8) } else { 0 };
         self.environment.hit(fault);
         self.environment.partition_generation += 1;
         let lasts = if flaps_left > 0 { 20_000 + self.environment.rng.below(150_000) } else { span_micros };
@@ -395,5 +368,40 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         self.apply_context()?;
         self.observe();
         Ok(())
+    }
+}
+
+/// Tells whether a link from one node to another is cut.
+pub(crate) type Cut = Box<dyn Fn(usize, usize) -> bool>;
+
+/// A partition of `count` nodes. The random bits of `sides` decide its details.
+pub(crate) fn partition(kind: ProcessFault, victim: usize, count: usize, sides: u64) -> (Fault, Cut) {
+    let side = move |node: usize| sides >> node & 1;
+    match kind {
+        ProcessFault::OneWayPartition => (
+            Fault::OneWay,
+            Box::new(move |from, to| if side(0) == 0 { from == victim } else { to == victim }),
+        ),
+        ProcessFault::BridgePartition => (
+            Fault::Bridge,
+            Box::new(move |from, to| from != victim && to != victim && side(from) != side(to)),
+        ),
+        ProcessFault::MinorityPartition => {
+            // The victim keeps its next or its previous nodes: as many as a minority has room for, or none.
+            let size = if sides.is_multiple_of(4) { 1 } else { ((count - 1) / 2).max(1) };
+            let distance =
+                move |node| if side(2) == 0 { node + count - victim } else { victim + count - node };
+            let is_cut_off = move |node| distance(node) % count < size;
+            (Fault::Minority, Box::new(move |from, to| is_cut_off(from) != is_cut_off(to)))
+        }
+        ProcessFault::QuorumLoss => {
+            // Isolates all nodes, or leaves pairs connected if two nodes are no majority.
+            let together = usize::from(side(0) == 0 && count > 4);
+            (Fault::QuorumLost, Box::new(move |from, to| from >> together != to >> together))
+        }
+        ProcessFault::FlappingPartition => {
+            (Fault::Flapping, Box::new(move |from, to| from == victim || to == victim))
+        }
+        _ => (Fault::Split, Box::new(move |from, to| side(from) != side(to))),
     }
 }

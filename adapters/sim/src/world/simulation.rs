@@ -1,7 +1,7 @@
 //! The parameters and the result of one run, without the types of its machine.
 
 use crate::trace::TraceEvent;
-use crate::world::faults::Faults;
+use crate::world::faults::{Faults, ProcessFault};
 use crate::world::rng::SimRng;
 use crate::world::workload::Workload;
 use crate::world::{MAX_STEPS, Report, Violation, World};
@@ -17,7 +17,7 @@ pub struct Simulation {
     pub(crate) faults: Faults,
     pub(crate) forks: Vec<(u64, u64)>,
     pub(crate) max_steps: u64,
-    is_recorded: bool,
+    pub(crate) is_recorded: bool,
 }
 
 impl Simulation {
@@ -86,6 +86,26 @@ impl Simulation {
         self.faults.duration *= 2;
         self.faults.minority_stays_down = false;
         self.with_more_nodes(1).with_slowness()
+    }
+
+    /// The same run with the faults that only [whole nodes](crate::Checker::simulate) can have.
+    #[must_use]
+    pub fn for_replicas(mut self) -> Self {
+        if !self.faults.processes.is_empty() {
+            let Self { faults, rng, .. } = &mut self;
+            let share = rng.choose(&[2, 5, 8]);
+            faults.processes.extend(ProcessFault::OF_A_REPLICA.into_iter().filter(|_| rng.below(10) < share));
+            faults.processes.extend(ProcessFault::GRAY.into_iter().filter(|_| rng.below(8) == 0));
+            faults.max_batch_micros = rng.choose(&[0, 100, 3_000]);
+            faults.duration = faults.duration * 3 / 2;
+        }
+        self
+    }
+
+    /// Its seed.
+    #[must_use]
+    pub const fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// Runs a world with the workload that `new` makes from the seed.
