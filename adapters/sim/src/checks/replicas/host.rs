@@ -1,0 +1,149 @@
+//! A computer with a disk, its faults, and what the checks know about it. Times are in microseconds.
+
+use super::network::Listener;
+use super::{Fault, Site};
+use crate::checks::state::directory::Image;
+use quorate::{ClusterId, Index, NodeId};
+use quorate_disk::memory::MemoryDisk;
+use quorate_driver::Queue;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+#[derive(Default)]
+pub(super) struct Host {
+    /// Has the name of the application, and its state. The log is on `disk`.
+    pub(super) directory: PathBuf,
+    pub(super) disk: Arc<MemoryDisk>,
+    pub(super) state: StateFiles,
+    pub(super) process: Process,
+    pub(super) sockets: usize,
+    /// It answers nothing, not even with a reset.
+    pub(super) is_off: bool,
+    /// The time until which nothing arrives at each other host.
+    pub(super) cut_until: Vec<u64>,
+    pub(super) paused_until: u64,
+    /// The time until which no job of a class begins.
+    pub(super) hung_until: BTreeMap<Queue, u64>,
+    /// The process gets no descriptors and no threads before this time.
+    pub(super) short_until: u64,
+    pub(super) full_until: u64,
+    /// Further delays: of each segment, of each turn of the driver, of each job of the disk, and of each call
+    /// of the application.
+    pub(super) far: Delay,
+    pub(super) slow: Delay,
+    pub(super) slow_disk: Delay,
+    pub(super) slow_application: Delay,
+    /// The last identity that its node has shown.
+    pub(super) member: Option<(ClusterId, NodeId)>,
+    /// What the nemesis has done to its data, until that has healed.
+    pub(super) loss: Option<Loss>,
+}
+
+/// A delay that lasts for a while.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Delay {
+    pub(super) micros: u64,
+    pub(super) until: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// The state on disk is deleted. It has healed once it has synced this entry.
+    State(Index),
+    /// The node may give up this identity.
+    Identity(Option<(ClusterId, NodeId)>),
+}
+
+/// The files of a state on disk.
+#[derive(Default)]
+pub(super) struct StateFiles {
+    /// The directory that was last opened.
+    pub(super) directory: Option<PathBuf>,
+    /// Its files at the last sync, and the last entry in them.
+    pub(super) synced: (Image, Index),
+    /// A restore has begun, and has not reached its sync.
+    pub(super) is_partial: bool,
+}
+
+/// One run of the program.
+#[derive(Default)]
+pub(super) struct Process {
+    pub(super) listener: Option<Listener>,
+    /// Wakes the task that polls the driver.
+    pub(super) waker: Option<Waker>,
+    pub(super) jobs: BTreeSet<Queue>,
+    pub(super) crash: Option<Crash>,
+    /// It loses power once its disk has done this many operations.
+    pub(super) last_operation: Option<usize>,
+    pub(super) fuse: Option<Fuse>,
+    /// Its disk or its application was made to fail.
+    pub(super) has_failed: bool,
+    pub(super) is_shutting_down: bool,
+    /// Lives as long as the state is open.
+    pub(super) open_state: Weak<()>,
+    /// The present job of the application has found no open state.
+    pub(super) lacked_state: bool,
+    /// A restore has begun, and may have to be repeated.
+    pub(super) is_restore_due: bool,
+    /// The calls of the application so far, and how many of them were restores.
+    pub(super) calls: u64,
+    pub(super) restores: u64,
+    /// The last entry that the application has seen.
+    pub(super) applied: Index,
+}
+
+/// Ends a process after some more calls of its application. Each call counts before and after it.
+#[derive(Clone, Copy)]
+pub(super) enum Fuse {
+    Crash(u64),
+    Failure(u64),
+}
+
+/// What the disks had at the moment of a crash. Whatever the process writes while it is dropped is lost.
+pub(super) struct Crash {
+    pub(super) disk: Arc<MemoryDisk>,
+    pub(super) state: Option<Image>,
+    /// The time of the next start, unless that comes soon.
+    pub(super) restart_at: Option<u64>,
+}
+
+impl Host {
+    pub(super) fn new(directory: PathBuf, hosts: usize) -> Self {
+        Self { directory, cut_until: vec![0; hosts], ..Self::default() }
+    }
+}
+
+impl Delay {
+    pub(super) const fn at(self, now: u64) -> u64 {
+        if now < self.until { self.micros } else { 0 }
+    }
+}
+
+impl Site {
+    /// Ends the process of a host, if it has one. Its task cleans up.
+    pub(super) fn crash(&self, at: usize, loses_power: bool, restart_at: Option<u64>) {
+        let mut host = self.host(at);
+        let Some(waker) = host.process.waker.take() else { return };
+        let disk = match loses_power {
+            true if self.faults.disk.loses_synced_writes => MemoryDisk::new(),
+            true => host.disk.after_power_failure(&mut |choices| self.below(choices as u64) as usize),
+            false => host.disk.after_process_death(),
+        };
+        let StateFiles { directory, synced: (synced, _), .. } = &host.state;
+        let state = directory.as_deref().map(|directory| {
+            let written = Image::of(directory);
+            if loses_power && written != *synced && self.below(2) == 0 {
+                self.reach(super::Path::CommitsUndone);
+                return synced.clone();
+            }
+            written
+        });
+        (host.process.crash, host.is_off) = (Some(Crash { disk, state, restart_at }), loses_power);
+        waker.wake();
+        if loses_power {
+            self.hit(Fault::RecordsLost);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The simulated world as a runtime: what `quorate-tokio` is for a real one.
+
+use super::network::{Listener, Socket, address_of};
+use super::{Cluster, Fault, Path};
+use crate::checks::state::Checkable;
+use quorate_disk::memory::out_of_descriptors;
+use quorate_driver::replica::{self, StateMachine};
+use quorate_driver::{Clock, Handle, Io, Launch, Runtime, Service, Task};
+use std::any::Any;
+use std::cell::RefCell;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+pub(super) enum Simulated {}
+
+/// What a node gets while it starts, and what it leaves.
+struct Start {
+    clock: Clock,
+    seed: u64,
+    launch: Option<Box<dyn Any>>,
+}
+
+thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
+
+/// Starts a node, which waits for nothing here.
+pub(super) fn start<S: Service, T>(
+    clock: Clock,
+    seed: u64,
+    start: impl Future<Output = T>,
+) -> (T, Option<Box<Launch<S>>>) {
+    START.set(Some(Start { clock, seed, launch: None }));
+    let Poll::Ready(started) = pin!(start).poll(&mut Context::from_waker(Waker::noop())) else {
+        unreachable!("a start only waits for `unblock`")
+    };
+    (started, START.take().and_then(|start| start.launch?.downcast().ok()))
+}
+
+fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
+    START.with_borrow_mut(|start| call(start.as_mut().expect("a node is starting")))
+}
+
+impl Runtime for Simulated {
+    type Output<T: Send + 'static> = Pin<Box<dyn Future<Output = T>>>;
+    type Handle<S: Service> = Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+
+    fn clock() -> Clock {
+        with_start(|start| start.clock.clone())
+    }
+
+    fn seed() -> u64 {
+        with_start(|start| start.seed)
+    }
+
+    fn bind(_: &str) -> io::Result<Option<TcpListener>> {
+        Ok(None)
+    }
+
+    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T> {
+        Box::pin(future)
+    }
+
+    async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+        call()
+    }
+
+    fn spawn<S: Service>(launch: Launch<S>) -> io::Result<()> {
+        with_start(|start| start.launch = Some(Box::new(launch)));
+        Ok(())
+    }
+}
+
+pub(super) struct SimulatedIo<S: Checkable> {
+    pub(super) cluster: Rc<Cluster<S>>,
+    pub(super) at: usize,
+    /// The time of the timer, and the one for which the task is woken.
+    pub(super) timer: (u64, u64),
+}
+
+impl<S: Checkable> SimulatedIo<S> {
+    fn check_descriptors(&self) -> io::Result<()> {
+        let is_short = self.cluster.now() < self.cluster.host(self.at).short_until;
+        if is_short { Err(out_of_descriptors()) } else { Ok(()) }
+    }
+}
+
+impl<S: Checkable> Io for SimulatedIo<S> {
+    type Socket = Socket;
+
+    fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
+        let (descriptors, mut host) = (self.check_descriptors(), self.cluster.host(self.at));
+        let Some(Listener(waiting)) = &mut host.process.listener else { return Poll::Pending };
+        let Some(first) = waiting.iter().position(|(at, _)| *at <= self.cluster.now()) else {
+            return Poll::Pending;
+        };
+        descriptors?;
+        let (_, socket) = waiting.remove(first);
+        let from = SocketAddr::new(address_of(socket.there).ip(), 50_000);
+        Poll::Ready(Ok((socket, from)))
+    }
+
+    fn connect(&mut self, address: SocketAddr) -> io::Result<Socket> {
+        self.check_descriptors()?;
+        Ok(Socket::connect(&self.cluster, self.at, address, self.cluster.settings.window_bytes))
+    }
+
+    fn poll_read(
+        &mut self,
+        socket: &mut Socket,
+        context: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        socket.poll_read(context, into)
+    }
+
+    fn poll_write(
+        &mut self,
+        socket: &mut Socket,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        socket.poll_write(context, bytes)
+    }
+
+    fn set_timer(&mut self, delay: Duration) {
+        let site = &self.cluster;
+        let late = if site.is_calm() { 0 } else { site.below(site.faults.max_wake_delay_micros) };
+        if late > 0 {
+            site.hit(Fault::WokenLate);
+        }
+        self.timer.0 =
+            site.now().saturating_add(delay.as_micros().try_into().unwrap_or(u64::MAX)).saturating_add(late);
+    }
+
+    fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.cluster.tasks.poll_time(self.timer.0, &mut self.timer.1, context)
+    }
+
+    fn run(&mut self, task: Task) -> Result<(), Task> {
+        if self.check_descriptors().is_err() && self.cluster.below(4) == 0 {
+            self.cluster.reach(Path::ThreadRefused);
+            return Err(task);
+        }
+        self.cluster.begin_job(self.at, task);
+        Ok(())
+    }
+}
