@@ -1,0 +1,249 @@
+//! Simulates the [`Replica`](quorate_driver::replica::Replica) that programs run.
+//!
+//! Its builder, handles, driver, node, handshakes and record log are the real ones. Only the runtime and the
+//! disk are simulated. A state on disk has real files, which a crash puts back to an earlier moment.
+//!
+//! ```text
+//!  clients, nemesis, trials      tasks of one executor, on simulated time
+//!       |
+//!  Replica<Probe<S>>             the probe tells the history about each call of the application
+//!       |
+//!  host: sockets, timer, jobs    slow, hung, failing, or cut off by a crash
+//! ```
+
+mod clients;
+mod executor;
+mod host;
+mod nemesis;
+mod network;
+mod path;
+mod probe;
+mod process;
+mod runtime;
+mod trials;
+
+use super::state::directory::Scratch;
+use super::state::{Checkable, Inspect};
+use crate::trace::Trace;
+use crate::world::panics;
+use crate::{
+    BrokenInvariant, Check, Coverage, Fault, Faults, MicrosRange, Outcome, Report, SimRng, Simulation,
+    Violation, ensure,
+};
+use executor::Executor;
+use host::Host;
+use path::Path;
+use probe::History;
+use process::Node;
+use quorate::Instant;
+use std::cell::{Cell, RefCell, RefMut};
+use std::ops::Deref;
+use std::rc::Rc;
+
+const SECOND: u64 = 1_000_000;
+/// No correct run has more steps.
+const MAX_STEPS: u64 = 3_000_000;
+
+/// Hosts and their network, whatever they run.
+struct Site {
+    tasks: Executor,
+    rng: RefCell<SimRng>,
+    faults: Faults,
+    /// The time at which all faults end.
+    calm_at: u64,
+    hosts: Vec<RefCell<Host>>,
+    trace: RefCell<Trace>,
+    /// The number of segments that were sent.
+    segments: Cell<u32>,
+    faults_hit: RefCell<Coverage>,
+    paths: RefCell<Coverage>,
+    /// Set at the first violation, or after the last trial.
+    end: RefCell<Option<Check>>,
+}
+
+/// The replicas of an application on a site.
+struct Cluster<S: Checkable> {
+    site: Rc<Site>,
+    settings: Settings,
+    /// `None` while a host has no process.
+    nodes: Vec<RefCell<Option<Node<S>>>>,
+    commands: Rc<[S::Command]>,
+    inspect: Inspect<S>,
+    history: RefCell<History>,
+}
+
+/// What all nodes of a run are started with.
+struct Settings {
+    /// The first node begins the cluster, and the others join it.
+    is_initialized: bool,
+    timeout_micros: u64,
+    election_micros: u64,
+    snapshot_entries: usize,
+    backlog_bytes: usize,
+    storage_bytes: usize,
+    outgoing_bytes: usize,
+    /// The bytes that a connection holds.
+    window_bytes: usize,
+}
+
+/// Runs replicas whose clients choose among these commands.
+pub(super) fn run<S: Checkable>(
+    simulation: Simulation,
+    commands: Rc<[S::Command]>,
+    inspect: Inspect<S>,
+) -> Outcome {
+    let (scratch, is_recorded) = (Scratch::new(), simulation.is_recorded);
+    let Simulation { mut rng, seed, nodes, faults, forks, max_steps, .. } = simulation;
+    let settings = Settings {
+        is_initialized: nodes < 3 || rng.below(3) == 0,
+        timeout_micros: rng.choose(&[SECOND, 2 * SECOND]),
+        election_micros: rng.choose(&[150_000, 300_000]),
+        snapshot_entries: rng.choose(&[8, 16, 48]),
+        backlog_bytes: rng.choose(&[1 << 10, 4 << 10, 16 << 20]),
+        storage_bytes: rng.choose(&[1 << 10, 64 << 20]),
+        outgoing_bytes: rng.choose(&[2 << 10, 8 << 20]),
+        window_bytes: rng.choose(&[1 << 10, 1 << 20]),
+    };
+    let site = Rc::new(Site {
+        tasks: Executor::default(),
+        rng: rng.into(),
+        calm_at: (faults.duration + faults.outage).as_micros() as u64,
+        faults,
+        hosts: (0..nodes).map(|at| Host::new(scratch.path().join(format!("n{at}")), nodes).into()).collect(),
+        trace: RefCell::default(),
+        segments: Cell::new(0),
+        faults_hit: Coverage::of(Fault::NAMES).into(),
+        paths: Coverage::of(Path::NAMES).into(),
+        end: RefCell::default(),
+    });
+    site.trace.borrow_mut().recorder = is_recorded.then(Box::default);
+    let nodes = (0..nodes).map(|_| RefCell::default()).collect();
+    let history = RefCell::default();
+    let cluster = Rc::new(Cluster { site: Rc::clone(&site), settings, nodes, commands, inspect, history });
+
+    cluster.begin();
+    let result = panics::catch(|| site.run(&forks, max_steps.min(MAX_STEPS)));
+    // Tasks and sockets refer to the site.
+    let _ = panics::catch(|| {
+        site.tasks.abort(|_| true);
+        cluster.nodes.iter().for_each(|node| drop(node.take()));
+        Ok(())
+    });
+    site.outcome(seed, result)
+}
+
+impl<S: Checkable> Cluster<S> {
+    fn begin(self: &Rc<Self>) {
+        (0..self.hosts.len()).for_each(|at| self.spawn(Rc::clone(self).supervise(at)));
+        self.spawn(Rc::clone(self).send_requests());
+        self.spawn(Rc::clone(self).cause_faults());
+        let this = Rc::clone(self);
+        self.spawn(async move {
+            this.tasks.sleep_until(this.calm_at).await;
+            this.try_calm_cluster().await?;
+            this.end.borrow_mut().get_or_insert(Ok(()));
+            Ok(())
+        });
+    }
+}
+
+impl<S: Checkable> Deref for Cluster<S> {
+    type Target = Rc<Site>;
+
+    fn deref(&self) -> &Rc<Site> {
+        &self.site
+    }
+}
+
+impl Site {
+    /// Each step polls one task.
+    fn run(&self, mut forks: &[(u64, u64)], max_steps: u64) -> Check {
+        for step in 1..max_steps {
+            let task = self.tasks.next().expect("the trials wait for a time");
+            self.trace.borrow_mut().step(self.now());
+            if let Some((_, seed)) = forks.first().filter(|(at, _)| *at <= step) {
+                self.rng.replace(SimRng::seeded(*seed));
+                forks = &forks[1..];
+            }
+            if self.is_calm() {
+                self.rng.borrow_mut().end_tape();
+            }
+            self.tasks.poll(task);
+            if let Some(end) = self.end.take() {
+                return end;
+            }
+        }
+        ensure(false, "a run ends within the limit of steps", || "too many steps".into())
+    }
+
+    fn outcome(&self, seed: u64, result: Check) -> Outcome {
+        let (mut trace, now) = (self.trace.take(), Instant::from_micros(self.now()));
+        let violation = result.err().map(|BrokenInvariant { invariant, detail }| {
+            trace.record(|recorder| recorder.violation(invariant, &detail));
+            Violation { invariant, detail, seed, step: trace.steps(), now }
+        });
+        let report = Report {
+            events: trace.steps(),
+            simulated: now.since(Instant::default()),
+            faults: self.faults_hit.borrow().clone(),
+            paths: self.paths.borrow().clone(),
+            digest: trace.digest(),
+        };
+        let events = trace.recorder.map(|recorder| recorder.events).unwrap_or_default();
+        Outcome { report, violation, known_violation: None, history: None, events }
+    }
+
+    /// Runs a task, whose error ends the run.
+    fn spawn(self: &Rc<Self>, task: impl Future<Output = Check> + 'static) {
+        let site = Rc::clone(self);
+        self.tasks.spawn(None, async move { site.expect(task.await) });
+    }
+
+    fn expect(&self, check: Check) {
+        if check.is_err() {
+            self.end.borrow_mut().get_or_insert(check);
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.tasks.now()
+    }
+
+    fn is_calm(&self) -> bool {
+        self.now() >= self.calm_at
+    }
+
+    fn host(&self, at: usize) -> RefMut<'_, Host> {
+        self.hosts[at].borrow_mut()
+    }
+
+    fn below(&self, bound: u64) -> u64 {
+        self.rng.borrow_mut().below(bound)
+    }
+
+    fn choose<T: Copy>(&self, items: &[T]) -> T {
+        self.rng.borrow_mut().choose(items)
+    }
+
+    fn any_host(&self) -> usize {
+        self.below(self.hosts.len() as u64) as usize
+    }
+
+    /// A delay from this range, or a short one after the faults.
+    fn delay(&self, range: MicrosRange) -> u64 {
+        if self.is_calm() { MicrosRange::new(100, 600) } else { range }.draw(&mut self.rng.borrow_mut())
+    }
+
+    /// Returns true with this probability, until the faults end.
+    fn happens(&self, parts_per_million: u32) -> bool {
+        parts_per_million > 0 && !self.is_calm() && self.below(1_000_000) < parts_per_million.into()
+    }
+
+    fn hit(&self, fault: Fault) {
+        self.faults_hit.borrow_mut().hit(fault as usize);
+    }
+
+    fn reach(&self, path: Path) {
+        self.paths.borrow_mut().hit(path as usize);
+    }
+}

@@ -1,0 +1,328 @@
+//! Stands between a node and its application: it checks each call against the one history of the cluster, and
+//! lets the process fail or crash between any two calls.
+
+use super::host::{Fuse, Loss, StateFiles};
+use super::{Cluster, Path};
+use crate::checks::state::directory::Image;
+use crate::checks::state::{Checkable, failed};
+use crate::trace::Trace;
+use crate::world::panics;
+use crate::{BrokenInvariant, Check, ProcessFault, ensure};
+use quorate::{EntryMeta, Index, Timestamp};
+use quorate_disk::memory::out_of_descriptors;
+use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use std::any::Any;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// What the applications of all nodes have seen, and what their clients were told.
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) entries: BTreeMap<Index, Entry>,
+    /// The entry of each command, by its number.
+    pub(super) indexes: BTreeMap<u64, Index>,
+    pub(super) last_number: u64,
+    /// The commands whose errors have said that they have no effect, and that they had one.
+    pub(super) refused: BTreeSet<u64>,
+    pub(super) unanswered: BTreeSet<u64>,
+    /// The latest entry that a reply or a read has shown.
+    pub(super) acknowledged: Index,
+    /// The requests and the watchers that have not ended.
+    pub(super) open_requests: usize,
+}
+
+/// An entry, as the first node that has applied it saw it. A text comes with its hash.
+pub(super) struct Entry {
+    pub(super) time: Timestamp,
+    /// Its number and its reply.
+    pub(super) command: Option<(u64, (u64, String))>,
+    state: Option<(u64, String)>,
+    pub(super) deadline: Option<Timestamp>,
+}
+
+pub(super) struct Probe<S> {
+    state: S,
+    /// The last entry that it has. Unknown between a restore and its commit.
+    pub(super) applied: Option<Index>,
+    pub(super) committed: Index,
+    /// A change has failed, and may have been made in part.
+    is_broken: bool,
+    _open: Arc<()>,
+}
+
+thread_local!(static HOST: RefCell<Option<(Rc<dyn Any>, usize)>> = const { RefCell::new(None) });
+
+/// Runs a job of a host.
+pub(super) fn with_host<S: Checkable, T>(cluster: &Rc<Cluster<S>>, at: usize, job: impl FnOnce() -> T) -> T {
+    HOST.set(Some((Rc::clone(cluster) as _, at)));
+    let result = job();
+    HOST.take();
+    result
+}
+
+fn host<S: Checkable>() -> (Rc<Cluster<S>>, usize) {
+    let (cluster, at) = HOST.with_borrow(Clone::clone).expect("only jobs call the application");
+    (cluster.downcast().unwrap_or_else(|_| unreachable!("a run has one application")), at)
+}
+
+/// Makes a call, unless a fault comes before. Its error is a violation.
+fn call<S: Checkable, T>(
+    call: impl FnOnce(&Cluster<S>, usize) -> Result<T, BrokenInvariant>,
+) -> Result<T, StateError> {
+    let (cluster, at) = host::<S>();
+    cluster.burn_fuse(at)?;
+    cluster.host(at).process.calls += 1;
+    let result = panics::catch(|| call(&cluster, at)).map_err(|broken| cluster.expect(Err(broken)));
+    cluster.burn_fuse(at)?;
+    result.map_err(|()| "the run has ended".into())
+}
+
+/// The calls that open files fail while their process has no descriptors, and now and then in such a run.
+fn check_descriptors<S: Checkable>() -> io::Result<()> {
+    let (cluster, at) = host::<S>();
+    let is_short = cluster.now() < cluster.host(at).short_until;
+    if S::IS_DURABLE
+        && (is_short
+            || cluster.faults.processes.contains(&ProcessFault::Shortage) && cluster.happens(100_000))
+    {
+        cluster.reach(Path::StatePostponed);
+        return Err(out_of_descriptors());
+    }
+    Ok(())
+}
+
+impl<S: Checkable> Probe<S> {
+    fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self, &Cluster<S>, usize) -> Result<T, BrokenInvariant>,
+    ) -> Result<T, StateError> {
+        let result = call(|cluster, at| {
+            ensure(!self.is_broken, "a state that has failed is not used again", || format!("n{}", at + 1))?;
+            change(self, cluster, at)
+        });
+        self.is_broken = result.is_err();
+        result
+    }
+}
+
+impl<S: Checkable> StateMachine for Probe<S> {
+    const IS_DURABLE: bool = S::IS_DURABLE;
+    const VERSION: u8 = S::VERSION;
+    /// With a number that no other command has.
+    type Command = (u64, S::Command);
+    type Reply = (Index, S::Reply);
+
+    fn open(directory: &std::path::Path) -> Result<Self, StateError> {
+        check_descriptors::<S>()?;
+        call(|cluster: &Cluster<S>, at| {
+            let synced = cluster.note_directory(at, directory);
+            let is_partial = cluster.host(at).state.is_partial;
+            ensure(!is_partial, "a state that was restored in part is not opened", || {
+                format!("n{}", at + 1)
+            })?;
+            let state = S::open(directory).map_err(failed("open"))?;
+            let applied = state.applied();
+            ensure(applied >= synced, "a state has what it has synced", || {
+                format!("n{} has synced {synced}, and opens with {applied}", at + 1)
+            })?;
+            cluster.check_state(at, applied, &state)?;
+            Ok(Self {
+                state,
+                applied: Some(applied),
+                committed: applied,
+                is_broken: false,
+                _open: cluster.note_open(at),
+            })
+        })
+    }
+
+    fn applied(&self) -> Index {
+        self.state.applied()
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        self.change(|this, cluster, at| {
+            cluster.history.borrow_mut().on_entry(at, this.applied.replace(entry.index), entry)?;
+            cluster.host(at).process.applied = entry.index;
+            this.state.tick(entry).map_err(failed("tick"))
+        })
+    }
+
+    fn apply(
+        &mut self,
+        entry: EntryMeta,
+        (number, command): &Self::Command,
+    ) -> Result<Self::Reply, StateError> {
+        self.change(|this, cluster, at| {
+            ensure(this.applied == Some(entry.index), "time passes before a command", || {
+                format!("{entry:?}")
+            })?;
+            let reply = this.state.apply(entry, command).map_err(failed("apply"))?;
+            cluster.history.borrow_mut().on_command(at, entry.index, *number, format!("{reply:?}"))?;
+            Ok((entry.index, reply))
+        })
+    }
+
+    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+        self.change(|this, cluster, at| {
+            let known = *this.applied.get_or_insert(applied);
+            ensure(known == applied, "a commit names the last entry", || format!("{applied} after {known}"))?;
+            (this.committed, cluster.host(at).process.applied) = (applied, applied);
+            this.state.commit(applied).map_err(failed("commit"))?;
+            cluster.check_state(at, applied, &this.state)
+        })
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        check_descriptors::<S>()?;
+        call(|cluster: &Cluster<S>, at| {
+            self.state.sync().map_err(failed("sync"))?;
+            let mut host = cluster.host(at);
+            (host.state.is_partial, host.process.is_restore_due) = (false, false);
+            host.state.synced =
+                (host.state.directory.as_deref().map(Image::of).unwrap_or_default(), self.committed);
+            Ok(())
+        })
+    }
+
+    fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
+        let write = call(|_: &Cluster<S>, _| {
+            ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
+            self.state.snapshot(version).map_err(failed("snapshot"))
+        })?;
+        Ok(Box::new(|to| {
+            let (cluster, _) = host::<S>();
+            if cluster.happens(cluster.faults.disk.snapshot_failure / 4) {
+                cluster.reach(Path::SnapshotFailed);
+                return Err("the application has a fault".into());
+            }
+            write(to)
+        }))
+    }
+
+    fn restore(directory: &std::path::Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError> {
+        let (cluster, at) = host::<S>();
+        cluster.note_directory(at, directory);
+        cluster.host(at).state.is_partial = S::IS_DURABLE;
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        cluster.expect(cluster.note_restore(at));
+        check_descriptors::<S>()?;
+        call(|cluster: &Cluster<S>, at| {
+            let state = S::restore(directory, version, &mut &*bytes).map_err(failed("restore"))?;
+            Ok(Self {
+                state,
+                applied: None,
+                committed: Index::default(),
+                is_broken: false,
+                _open: cluster.note_open(at),
+            })
+        })
+    }
+
+    fn version_of((_, command): &Self::Command) -> u8 {
+        S::version_of(command)
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.state.deadline()
+    }
+}
+
+impl<S: Checkable> Cluster<S> {
+    /// Fails if the process has ended, or its application has to fail now.
+    fn burn_fuse(&self, at: usize) -> Result<(), StateError> {
+        let mut host = self.host(at);
+        match &mut host.process.fuse {
+            Some(Fuse::Crash(0)) => {
+                drop(host);
+                self.reach(Path::CrashInApplication);
+                self.crash(at, self.below(2) == 0, None);
+            }
+            Some(Fuse::Failure(0)) => (host.process.fuse, host.process.has_failed) = (None, true),
+            Some(Fuse::Crash(left) | Fuse::Failure(left)) => return Ok(*left -= 1),
+            None => return Ok(()),
+        }
+        Err("the application has a fault".into())
+    }
+
+    /// Returns the last entry that was synced in the directory.
+    fn note_directory(&self, at: usize, directory: &std::path::Path) -> Index {
+        let state = &mut self.host(at).state;
+        if state.directory.as_deref() != Some(directory) || Image::of(directory) == Image::default() {
+            *state =
+                StateFiles { directory: S::IS_DURABLE.then(|| directory.into()), ..StateFiles::default() };
+        }
+        state.synced.1
+    }
+
+    fn note_open(&self, at: usize) -> Arc<()> {
+        let open = Arc::default();
+        self.host(at).process.open_state = Arc::downgrade(&open);
+        open
+    }
+
+    /// A leader fills a lost state again, which would hide that a node has lost it by itself.
+    fn note_restore(&self, at: usize) -> Check {
+        let mut host = self.host(at);
+        host.process.restores += 1;
+        if std::mem::replace(&mut host.process.is_restore_due, true) {
+            return Ok(());
+        }
+        self.reach(if host.process.lacked_state { Path::Refilled } else { Path::Restored });
+        let is_intact = !host.process.lacked_state || matches!(host.loss, Some(Loss::State(_)));
+        ensure(is_intact, "the log has all entries that a state lacks", || {
+            format!("n{} needs a copy", at + 1)
+        })
+    }
+
+    fn check_state(&self, at: usize, applied: Index, state: &S) -> Check {
+        let (found, mut history) = ((self.inspect)(state)?, self.history.borrow_mut());
+        let Some(entry) = history.entries.get_mut(&applied) else {
+            return ensure(applied == Index::default(), "a state has applied entries", || {
+                format!("it names {applied}")
+            });
+        };
+        entry.deadline = state.deadline();
+        let first = entry.state.get_or_insert_with(|| found.clone());
+        ensure(first.0 == found.0, "replicas have the same state", || {
+            format!("after {applied}, n{} has {}, and another node had {}", at + 1, found.1, first.1)
+        })
+    }
+}
+
+impl History {
+    /// The last entry that any node has applied.
+    pub(super) fn last(&self) -> Index {
+        self.entries.last_key_value().map(|(index, _)| *index).unwrap_or_default()
+    }
+
+    fn on_entry(&mut self, at: usize, after: Option<Index>, EntryMeta { index, time }: EntryMeta) -> Check {
+        let before = self.entries.range(..index).next_back().map(|(index, _)| *index).unwrap_or_default();
+        let is_in_order = after == Some(before) && (self.entries.contains_key(&index) || self.last() < index);
+        ensure(is_in_order, "a state gets each entry once, in order", || {
+            format!("n{} gets {index} after {after:?}, and others after {before}", at + 1)
+        })?;
+        let first =
+            self.entries.entry(index).or_insert(Entry { time, command: None, state: None, deadline: None });
+        ensure(first.time == time, "nothing that was applied is lost", || {
+            format!("{index} has another time at n{}", at + 1)
+        })
+    }
+
+    fn on_command(&mut self, at: usize, index: Index, number: u64, reply: String) -> Check {
+        let detail = || format!("n{} applies command {number} at {index}", at + 1);
+        ensure(!self.refused.contains(&number), "a refused command has no effect", detail)?;
+        ensure(*self.indexes.entry(number).or_insert(index) == index, "no command is applied twice", detail)?;
+        let (entry, hash) =
+            (self.entries.get_mut(&index).expect("time has passed"), Trace::hash_of_debug(&reply));
+        let (first_number, first) = entry.command.get_or_insert_with(|| (number, (hash, reply.clone())));
+        ensure(*first_number == number, "nothing that was applied is lost", detail)?;
+        ensure(first.0 == hash, "replicas give the same replies", || {
+            format!("{}, and replies {reply}; another node has replied {}", detail(), first.1)
+        })
+    }
+}

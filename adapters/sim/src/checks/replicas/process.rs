@@ -1,0 +1,299 @@
+//! The life of the program on a host: its starts, the turns of its driver, its jobs, and its ends.
+
+use super::host::{Crash, Loss, Process};
+use super::network::{Listener, address_of};
+use super::probe::{self, Probe};
+use super::runtime::{self, Simulated, SimulatedIo};
+use super::{Cluster, Fault, Path, SECOND};
+use crate::checks::state::Checkable;
+use crate::world::clock::SkewedClock;
+use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
+use quorate::cluster::Rejection;
+use quorate::codec::encoded_bytes;
+use quorate_disk::Options;
+use quorate_disk::memory::InjectedFault;
+use quorate_driver::replica::{Error, Replica, StateService};
+use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
+use std::future::poll_fn;
+use std::io::ErrorKind;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// A driver that takes this many turns within [`SPIN_MICROS`] waits for nothing.
+const MAX_TURNS: u64 = 5_000;
+const SPIN_MICROS: u64 = 50_000;
+
+pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
+
+/// The task of a driver.
+struct Runner<S: Checkable> {
+    driver: Driver<StateService<Probe<S>>, SimulatedIo<S>>,
+    /// The simulated time, as the clock of the node reads it.
+    time: Arc<Mutex<u64>>,
+    /// The earliest time of the next turn, and the one for which the task is woken.
+    next_turn: (u64, u64),
+    /// The turns since a time.
+    turns: (u64, u64),
+}
+
+impl<S: Checkable> Cluster<S> {
+    /// Starts the program again whenever it has ended.
+    pub(super) async fn supervise(self: Rc<Self>, at: usize) -> Check {
+        // Bounded by the run.
+        loop {
+            poll_fn(|context| Poll::Ready(self.host(at).process.waker = Some(context.waker().clone()))).await;
+            self.host(at).is_off = false;
+            if let Some(mut runner) = self.start(at)? {
+                self.spawn(Rc::clone(&self).watch_changes(at));
+                poll_fn(|context| self.poll_turn(at, &mut runner, context)).await?;
+                let has_crashed = self.host(at).process.crash.is_some();
+                let node = self.node(at).expect("it has started");
+                let process = &self.hosts[at];
+                let has_work = !process.borrow().process.jobs.is_empty()
+                    || process.borrow().process.open_state.strong_count() > 0;
+                self.crash(at, false, None);
+                drop(runner);
+                if !has_crashed {
+                    self.check_stop(at, &node.node().stopped().await, has_work)?;
+                }
+            }
+            let restart_at = self.clean_up(at);
+            self.tasks.sleep_until(restart_at).await;
+        }
+    }
+
+    pub(super) fn node(&self, at: usize) -> Option<Node<S>> {
+        self.nodes[at].borrow().clone()
+    }
+
+    /// Returns `None` if a fault has prevented the start.
+    fn start(self: &Rc<Self>, at: usize) -> Result<Option<Runner<S>>, BrokenInvariant> {
+        self.trace.borrow_mut().note(at, || Happening::Start);
+        let (now, disk, drift) = (self.now(), Arc::clone(&self.host(at).disk), self.faults.max_drift_ppm);
+        let drift = self.below(2 * u64::from(drift) + 1) as i32 - drift as i32;
+        if drift != 0 {
+            self.hit(Fault::ClockDrifted);
+        }
+        if now > 0 && self.happens(self.faults.aimed / 2) {
+            self.cut_power_after(at, self.below(20) as usize);
+        }
+        let (time, skew) = (Arc::new(Mutex::new(now)), SkewedClock::new(now, 0, drift));
+        let read = Arc::clone(&time);
+        let clock = Clock::new(move || skew.read(*read.lock().expect("no panic holds it")));
+        disk.set_time(Duration::from_micros(now));
+        let seed = self.rng.borrow_mut().next_u64();
+        let started = runtime::start(clock, seed, self.build(at));
+        let is_cut_off = self.check_power(at, Path::CrashInStart);
+        match started {
+            (Ok(node), Some(launch)) => {
+                self.nodes[at].replace(Some(node));
+                self.host(at).process.listener = Some(Listener::default());
+                let driver = launch.driver(SimulatedIo { cluster: Rc::clone(self), at, timer: (0, 0) });
+                Ok(Some(Runner { driver, time, next_turn: (0, 0), turns: (0, now) }))
+            }
+            (failed, _) => {
+                let is_excused = is_cut_off || now < self.host(at).full_until;
+                ensure(is_excused, "a node starts", || format!("n{}: {failed:?}", at + 1))?;
+                self.crash(at, false, None);
+                Ok(None)
+            }
+        }
+    }
+
+    /// As a program does it, but with small segments and queues.
+    async fn build(&self, at: usize) -> Result<Node<S>, Error> {
+        let (settings, directory) = (&self.settings, self.host(at).directory.clone());
+        let command_bytes = self.commands.iter().map(encoded_bytes).max().unwrap_or(0) as u64;
+        let options = Options {
+            first_segment_bytes: 32 << 10,
+            reserve_bytes: 16 << 10,
+            max_record_bytes: (2_000 * (64 + command_bytes)).min(80 << 20) as u32,
+            ..Options::default()
+        };
+        let options = Options { segment_bytes: u64::from(options.max_record_bytes) + (16 << 10), ..options };
+        let storage = DiskStorage::open_managed_in(Arc::clone(&self.host(at).disk), options)?;
+        let listed = (0..self.hosts.len()).filter(|other| *other != at || !settings.is_initialized);
+        let builder = Node::at(address_of(at).to_string(), directory)
+            .cluster(listed.map(|host| address_of(host).to_string()))
+            .storage(storage)
+            .rejoin()
+            .timeout(Duration::from_micros(settings.timeout_micros))
+            .election_timeout(Duration::from_micros(settings.election_micros))
+            .snapshot_entries(settings.snapshot_entries)
+            .limits(|limits| {
+                limits.backlog_bytes = settings.backlog_bytes;
+                limits.storage_bytes = settings.storage_bytes;
+                limits.outgoing_bytes = settings.outgoing_bytes;
+            });
+        let is_first = settings.is_initialized && at == 0 && self.now() == 0;
+        if is_first { builder.init()? } else { builder }.start().await
+    }
+
+    /// Returns `Ready` when the process has ended.
+    fn poll_turn(&self, at: usize, runner: &mut Runner<S>, context: &mut Context<'_>) -> Poll<Check> {
+        let (now, paused_until) = (self.now(), self.host(at).paused_until);
+        *runner.time.lock().expect("no panic holds it") = now;
+        if self.host(at).process.crash.is_some() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.tasks.poll_time(runner.next_turn.0.max(paused_until), &mut runner.next_turn.1, context));
+        let batch = if self.is_calm() { 0 } else { self.below(self.faults.max_batch_micros) };
+        runner.next_turn.0 = now + 1 + batch + self.host(at).slow.at(now);
+        let (turns, since) = runner.turns;
+        runner.turns = if now < since + SPIN_MICROS { (turns + 1, since) } else { (0, now) };
+        ensure(turns < MAX_TURNS, "a node does not spin", || format!("{:?}", runner.driver))?;
+        let polled = runner.driver.poll(context);
+        self.observe(at)?;
+        polled.map(Ok)
+    }
+
+    /// A cluster heals the loss of data by a new ID, which would hide that a node has lost them by itself.
+    fn observe(&self, at: usize) -> Check {
+        let node = self.nodes[at].borrow();
+        let Some(node) = &*node else { return Ok(()) };
+        self.trace.borrow_mut().record(|recorder| {
+            let (status, applied) = (node.status(), self.host(at).process.applied);
+            let view = NodeView::labelled(if status.is_leader { "Leader" } else { "Follower" });
+            let view = view.field("id", &status.id).field("applied", &applied);
+            recorder.state(at as u8 + 1, view.field("problems", &status.problems));
+        });
+        let (mut host, id) = (self.host(at), node.node().id());
+        if id.get() == 0 || host.member.is_some_and(|(_, known)| known == id) {
+            return Ok(());
+        }
+        let member = node.node().status().member;
+        let Some(before) = std::mem::replace(&mut host.member, member) else { return Ok(()) };
+        self.reach(if host.process.calls > 0 { Path::NewIdWhileRunning } else { Path::NewId });
+        ensure(matches!(host.loss, Some(Loss::Identity(_))), "a node with its data keeps its ID", || {
+            format!("n{} was {before:?}, and is {member:?}", at + 1)
+        })
+    }
+
+    fn check_stop(&self, at: usize, reason: &StopReason, has_work: bool) -> Check {
+        let host = self.host(at);
+        let Process { has_failed, is_shutting_down, .. } = host.process;
+        // The node gives up after five seconds.
+        let was_held =
+            host.hung_until.values().chain([&host.paused_until]).any(|until| *until + SECOND > self.now())
+                || host.slow_application.at(self.now()) > 0;
+        let path = match reason {
+            StopReason::Shutdown if is_shutting_down => {
+                ensure(!has_work, "a node has closed its files when it has shut down", || {
+                    format!("n{}", at + 1)
+                })?;
+                Path::ShutDown
+            }
+            StopReason::Storage(_) if has_failed || is_shutting_down && was_held => Path::StorageFailed,
+            // A new log needs space.
+            StopReason::Storage(error)
+                if error.is_full() && (host.loss.is_some() || host.member.is_none()) =>
+            {
+                Path::StorageFailed
+            }
+            StopReason::Application(_) if has_failed || is_shutting_down && was_held => {
+                Path::ApplicationFailed
+            }
+            StopReason::Rejected(Rejection::Removed) if host.loss.is_some() => Path::Removed,
+            _ => return ensure(false, "a node stops only for a reason", || format!("n{}: {reason}", at + 1)),
+        };
+        self.reach(path);
+        Ok(())
+    }
+
+    /// Drops all that the process had, and leaves the disks as they were at its end. Returns the time of the
+    /// next start.
+    fn clean_up(&self, at: usize) -> u64 {
+        self.tasks.abort(|owner| owner == Some(at));
+        drop(self.nodes[at].take());
+        let process = std::mem::take(&mut self.host(at).process);
+        let Crash { disk, state, restart_at } = process.crash.expect("each end counts as a crash");
+        drop(process.listener);
+        self.trace.borrow_mut().note(at, || Happening::Crash { lost: 0 });
+        let mut host = self.host(at);
+        host.disk = disk;
+        state.iter().zip(&host.state.directory).for_each(|(image, directory)| image.put_back(directory));
+        restart_at.unwrap_or_else(|| self.now() + self.delay(MicrosRange::new(1_000, 400_000)))
+    }
+
+    /// Runs a job as a thread would: some time after it was handed over, and with its result some time later.
+    pub(super) fn begin_job(self: &Rc<Self>, at: usize, task: Task) {
+        let (this, queue) = (Rc::clone(self), task.queue);
+        let is_alone = self.host(at).process.jobs.insert(queue);
+        self.expect(ensure(is_alone, "a node has one job of a class at a time", || format!("{queue:?}")));
+        self.tasks.spawn(Some(at), async move {
+            let is_of_disk = queue != Queue::Application;
+            let usual = if is_of_disk { this.faults.disk.sync_time } else { MicrosRange::new(1, 200) };
+            let slow = if is_of_disk { this.host(at).slow_disk.at(this.now()) } else { 0 };
+            this.tasks.sleep(this.delay(usual) + slow).await;
+            this.until_free(at, queue).await;
+            let calls = this.host(at).process.calls;
+            let Some(pass_on) = this.run_job(at, task) else { return };
+            let calls = this.host(at).process.calls - calls;
+            let late = match is_of_disk {
+                true => this.delay(this.faults.disk.receipt_delay),
+                false => calls * this.host(at).slow_application.at(this.now()),
+            };
+            this.tasks.sleep(late).await;
+            this.host(at).process.jobs.remove(&queue);
+            pass_on();
+        });
+    }
+
+    async fn until_free(&self, at: usize, queue: Queue) {
+        let until = || {
+            let host = self.host(at);
+            host.paused_until.max(host.hung_until.get(&queue).copied().unwrap_or(0))
+        };
+        while until() > self.now() {
+            self.tasks.sleep_until(until()).await;
+        }
+    }
+
+    /// Returns `None` if the process has crashed.
+    fn run_job(self: &Rc<Self>, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
+        let (queue, now, mut host) = (task.queue, self.now(), self.host(at));
+        host.process.waker.as_ref()?;
+        host.process.lacked_state = host.process.open_state.strong_count() == 0;
+        host.disk.set_time(Duration::from_micros(now));
+        host.disk.fail_opens(if now < host.short_until { 0..usize::MAX } else { 0..0 });
+        if queue != Queue::Application
+            && host.process.last_operation.is_none()
+            && self.happens(self.faults.disk.sync_failure)
+        {
+            let after_operation = host.disk.operations() + self.below(3) as usize;
+            host.disk.inject_fault(Some(InjectedFault {
+                after_operation,
+                kind: ErrorKind::Other,
+                once: true,
+            }));
+            host.process.has_failed = true;
+            self.hit(Fault::SyncFailed);
+        }
+        drop(host);
+        let pass_on = probe::with_host(self, at, || task.run_and_hold());
+        self.check_power(at, if queue == Queue::Log { Path::CrashInLog } else { Path::CrashInSnapshot });
+        Some(pass_on)
+    }
+
+    /// Makes a host lose power in the midst of the work on its disk.
+    pub(super) fn cut_power_after(&self, at: usize, operations: usize) {
+        let mut host = self.host(at);
+        let after_operation = host.disk.operations() + operations;
+        host.disk.inject_fault(Some(InjectedFault { after_operation, kind: ErrorKind::Other, once: false }));
+        host.process.last_operation = Some(after_operation);
+    }
+
+    /// Returns true if that has happened now.
+    fn check_power(&self, at: usize, path: Path) -> bool {
+        let host = self.host(at);
+        let is_cut_off = host.process.last_operation.is_some_and(|last| host.disk.operations() > last);
+        drop(host);
+        if is_cut_off {
+            self.reach(path);
+            self.crash(at, true, None);
+        }
+        is_cut_off
+    }
+}
