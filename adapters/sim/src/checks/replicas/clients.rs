@@ -1,0 +1,184 @@
+//! The requests of programs to their replicas, and what must hold for the answers.
+
+use super::probe::Probe;
+use super::process::Node;
+use super::{Cluster, Path, SECOND};
+use crate::checks::state::Checkable;
+use crate::{BrokenInvariant, Check, Happening, ensure};
+use quorate::Index;
+use quorate_driver::replica::{Change, Error, ErrorKind};
+use std::fmt::Debug;
+use std::rc::Rc;
+
+/// What a client was told, unless that violates an invariant.
+pub(super) type Answer = Result<Result<(), Error>, BrokenInvariant>;
+
+/// The time by which an answer may be later than promised: timers are late, and a node looks at its callers
+/// only now and then.
+const SLACK_MICROS: u64 = SECOND;
+
+impl<S: Checkable> Cluster<S> {
+    /// Sends requests to any node while there are faults.
+    pub(super) async fn send_requests(self: Rc<Self>) -> Check {
+        let interval = self.choose(&[20_000, 60_000, 300_000]);
+        while !self.is_calm() {
+            let (at, count) = (self.any_host(), if self.below(25) == 0 { 1 + self.below(30) } else { 1 });
+            for node in std::iter::repeat_n(self.node(at), count as usize).flatten() {
+                self.spawn(Rc::clone(&self).send_request(at, node));
+            }
+            self.tasks.sleep(self.below(interval)).await;
+        }
+        Ok(())
+    }
+
+    async fn send_request(self: Rc<Self>, at: usize, node: Node<S>) -> Check {
+        self.history.borrow_mut().open_requests += 1;
+        match self.below(20) {
+            0..11 => drop(self.command(at, &node).await?),
+            11..16 => drop(self.read(at, &node).await?),
+            16 => drop(self.in_time(at, "Stale", node.read_stale(look)).await?.ok().transpose()?),
+            17 => {
+                let last = self.history.borrow().last();
+                drop(self.wait_for(&node, last).await?);
+            }
+            _ => {
+                let request = async {
+                    if self.below(3) == 0 {
+                        self.read(at, &node).await
+                    } else {
+                        self.command(at, &node).await
+                    }
+                };
+                let answer = self.tasks.within(self.choose(&[100, 3_000, 100_000]), request).await;
+                answer.transpose()?.is_none().then(|| self.reach(Path::Dropped));
+            }
+        }
+        self.history.borrow_mut().open_requests -= 1;
+        Ok(())
+    }
+
+    pub(super) async fn command(&self, at: usize, node: &Node<S>) -> Answer {
+        let command = self.commands[self.below(self.commands.len() as u64) as usize].clone();
+        self.history.borrow_mut().last_number += 1;
+        let (number, seen) = (self.history.borrow().last_number, self.history.borrow().acknowledged);
+        let name = format!("Command({number})");
+        let result = self.in_time(at, &name, node.command((number, command))).await?;
+        let mut history = self.history.borrow_mut();
+        let applied = history.indexes.get(&number).copied();
+        let detail = || {
+            format!("n{} answers {name} with {result:?}; it was applied at {applied:?}, after {seen}", at + 1)
+        };
+        match &result {
+            Ok((index, _)) => {
+                ensure(applied == Some(*index), "a caller gets the reply to its own command", detail)?;
+                ensure(*index > seen, "replies are linearizable", detail)?;
+                history.acknowledged = history.acknowledged.max(*index);
+            }
+            Err(error) if error.kind() == ErrorKind::ReplyLost => {
+                self.reach(Path::ReplyLost);
+                let host = self.host(at);
+                let has_skipped =
+                    host.process.restores > 0 || host.loss.is_some() || host.process.waker.is_none();
+                ensure(has_skipped, "only a snapshot loses a reply", detail)?;
+                history.unanswered.insert(number);
+            }
+            Err(error) if error.may_have_taken_effect() => self.reach(Path::InDoubt),
+            Err(error) => {
+                self.reach(Path::Refused);
+                ensure(is_passing(error), "a valid request is not refused", detail)?;
+                ensure(applied.is_none(), "a refused command has no effect", detail)?;
+                history.refused.insert(number);
+            }
+        }
+        Ok(result.map(drop))
+    }
+
+    pub(super) async fn read(&self, at: usize, node: &Node<S>) -> Answer {
+        let seen = self.history.borrow().acknowledged;
+        let result = self.in_time(at, "Read", node.read(look)).await?;
+        let detail = || format!("n{} reads {result:?}, after {seen}", at + 1);
+        match result.clone() {
+            Ok(index) => {
+                let (index, mut history) = (index?, self.history.borrow_mut());
+                ensure(index >= seen, "reads are linearizable", detail)?;
+                history.acknowledged = history.acknowledged.max(index);
+            }
+            Err(error) => ensure(is_passing(&error), "a valid request is not refused", detail)?,
+        }
+        Ok(result.map(drop))
+    }
+
+    /// Waits until a node has an entry.
+    pub(super) async fn wait_for(&self, node: &Node<S>, last: Index) -> Answer {
+        let has_all = move |probe: &Probe<S>| {
+            Some(look(probe)).filter(|seen| !seen.as_ref().is_ok_and(|seen| *seen < last))
+        };
+        match self.tasks.lazily(self.below(4_000), node.wait_for(has_all)).await {
+            Ok(seen) => seen.map(|_| Ok(())),
+            Err(error) => Ok(Err(error)),
+        }
+    }
+
+    /// Follows the changes of a node until it stops.
+    pub(super) async fn watch_changes(self: Rc<Self>, at: usize) -> Check {
+        let Some(mut changes) = self.node(at).map(|node| node.changes()) else { return Ok(()) };
+        self.history.borrow_mut().open_requests += 1;
+        let (mut last, pause) = (None, self.choose(&[0, 3_000, 100_000]));
+        while let Some(change) = changes.next().await {
+            self.tasks.sleep_until(self.calm_at.min(self.now() + pause)).await;
+            let Change::Applied { entry, command: (number, _), reply: (index, _) } = change else {
+                self.reach(Path::Skipped);
+                last = None;
+                continue;
+            };
+            let history = self.history.borrow();
+            let before = history.entries.range(..index).rfind(|(_, entry)| entry.command.is_some());
+            let is_next = last.is_none_or(|last| before.is_some_and(|(before, _)| *before == last));
+            let is_real = entry.index == index && history.indexes.get(&number) == Some(&index);
+            ensure(is_next && is_real, "a watcher sees each command, or a gap", || {
+                format!("n{} shows command {number} at {index}, after {last:?}", at + 1)
+            })?;
+            last = Some(index);
+        }
+        self.history.borrow_mut().open_requests -= 1;
+        Ok(())
+    }
+
+    /// A request has its answer after twice the timeout, whatever hangs, unless the process does.
+    async fn in_time<T: Debug>(
+        &self,
+        at: usize,
+        name: &str,
+        request: impl Future<Output = T>,
+    ) -> Result<T, BrokenInvariant> {
+        let began = self.now();
+        self.trace.borrow_mut().record(|recorder| recorder.request(at as u8 + 1, name, Ok(name.into())));
+        let answer = request.await;
+        let text = || format!("{name}: {answer:?}");
+        self.trace.borrow_mut().note(at, || Happening::Event {
+            name: "Answer".into(),
+            text: text(),
+            ends: None,
+        });
+        let (took, was_paused) = (self.now() - began, self.host(at).paused_until > began);
+        ensure(
+            was_paused || took <= 2 * self.settings.timeout_micros + SLACK_MICROS,
+            "a request is answered in time",
+            || format!("n{} takes {took} us for {}", at + 1, text()),
+        )?;
+        Ok(answer)
+    }
+}
+
+/// The last entry that a read sees.
+fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
+    let Probe { applied, committed, .. } = *probe;
+    ensure(applied == Some(committed), "a read sees a committed state", || {
+        format!("{applied:?} after {committed}")
+    })?;
+    Ok(committed)
+}
+
+const fn is_passing(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Stopped)
+}

@@ -1,0 +1,320 @@
+//! After the faults: the cluster has to heal, and then keeps the promises that only a calm one can keep. One
+//! thing goes wrong at a time here.
+
+use super::clients::Answer;
+use super::host::Delay;
+use super::nemesis::SHUTDOWN_MICROS;
+use super::process::Node;
+use super::{Cluster, Path, SECOND};
+use crate::checks::state::Checkable;
+use crate::{BrokenInvariant, Check, ensure};
+use futures_util::future::{Either, select};
+use quorate::cluster::Problem;
+use quorate::groups::Stall;
+use quorate_driver::Queue;
+use quorate_driver::replica::{Error, ErrorKind, Log};
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+
+const HEALING_MICROS: u64 = 60 * SECOND;
+/// A node that has handed over refuses to lead for a while.
+const RESIGNATION_MICROS: u64 = 3 * SECOND;
+/// What an entry counts at least in the backlog of a node.
+const ENTRY_BYTES: usize = 128;
+
+/// The answers to commands that were sent at once.
+type Answers = Rc<RefCell<Vec<Result<(), Error>>>>;
+
+impl<S: Checkable> Cluster<S> {
+    pub(super) async fn try_calm_cluster(self: &Rc<Self>) -> Check {
+        for host in &self.hosts {
+            let host = &mut *host.borrow_mut();
+            (host.process.fuse, host.process.last_operation) = (None, None);
+            host.disk.inject_fault(None);
+        }
+        self.heal().await?;
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(9) } {
+            0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
+            1 => self.try_hung_application().await?,
+            2 => self.try_slow_jobs().await?,
+            3 => self.try_overload().await?,
+            4 => self.try_shutdown().await?,
+            5 => self.try_snapshots().await?,
+            6 => self.try_hung_shutdown().await?,
+            7 => self.try_absence().await?,
+            _ => self.try_deadline().await?,
+        }
+        self.heal().await?;
+        let history = self.history.borrow();
+        let missing = history.unanswered.iter().find(|number| !history.indexes.contains_key(number));
+        ensure(missing.is_none(), "a command whose reply is lost has taken effect", || format!("{missing:?}"))
+    }
+
+    /// Waits until each node serves and is healthy, has all entries, and has answered all requests.
+    async fn heal(&self) -> Check {
+        let (limit, mut missing) = (self.now() + HEALING_MICROS, String::new());
+        while self.now() < limit {
+            self.tasks.sleep(self.settings.election_micros).await;
+            match self.tasks.within(10 * SECOND, self.missing()).await {
+                Some(found) => {
+                    missing = match found? {
+                        Some(found) => found,
+                        None => return Ok(()),
+                    }
+                }
+                None => missing = "a wait does not end".into(),
+            }
+        }
+        let statuses = (0..self.hosts.len())
+            .map(|at| format!("\nn{}:\n{}", at + 1, self.node(at).map(|it| it.status()).unwrap_or_default()));
+        ensure(false, "the cluster makes progress after the faults", || {
+            missing + &String::from_iter(statuses)
+        })
+    }
+
+    async fn missing(&self) -> Result<Option<String>, BrokenInvariant> {
+        let Some(nodes) = (0..self.hosts.len()).map(|at| self.node(at)).collect::<Option<Vec<_>>>() else {
+            return Ok(Some("a node is down".into()));
+        };
+        // Without further commands, whose snapshots could end a problem that is only left over.
+        for (at, node) in nodes.iter().enumerate() {
+            if let Err(error) = node.ready().await.and(node.health().await) {
+                return Ok(Some(format!("n{}: {error}", at + 1)));
+            }
+        }
+        for (at, node) in nodes.iter().enumerate() {
+            if let Err(error) = self.serves(at, node).await? {
+                return Ok(Some(format!("n{}: {error}", at + 1)));
+            }
+        }
+        self.tasks.sleep(self.settings.election_micros).await;
+        if let Some(at) = (0..nodes.len()).find(|at| self.host(*at).sockets > 4 * (nodes.len() - 1)) {
+            return Ok(Some(format!("n{} has more than two connections to and from each peer", at + 1)));
+        }
+        // Each node has one watcher.
+        let open = self.history.borrow().open_requests.saturating_sub(nodes.len());
+        Ok((open > 0 || !(0..nodes.len()).all(|at| self.sees_all(at)))
+            .then(|| format!("{open} requests are open, or members are missing")))
+    }
+
+    /// The next node waits for a command of this one, which no further entry may follow.
+    async fn serves(&self, at: usize, node: &Node<S>) -> Answer {
+        let next = (at + 1) % self.hosts.len();
+        let (Some(other), last) = (self.node(next), self.history.borrow().last()) else {
+            return self.read(at, node).await;
+        };
+        let (mut wait, mut written) =
+            (pin!(self.wait_for(&other, last.next())), pin!(self.command(at, node)));
+        let waited = match select(&mut wait, &mut written).await {
+            Either::Left((waited, _)) => waited?.and(written.await?),
+            Either::Right((written, _)) => {
+                self.tasks.sleep(5_000).await;
+                let has_entry =
+                    self.host(next).process.applied > last && self.host(next).process.jobs.is_empty();
+                let waited = self.tasks.within(50_000, wait).await;
+                ensure(waited.is_some() || !has_entry, "a wait ends when its state has come", || {
+                    format!("n{}", next + 1)
+                })?;
+                written?.and(waited.unwrap_or_else(|| {
+                    Ok(Err(Error::new(ErrorKind::Unavailable, "the next node is behind")))
+                })?)
+            }
+        };
+        Ok(waited.and(self.read(at, node).await?))
+    }
+
+    /// The node says so, does not lead, and keeps only so many entries for it. The others serve.
+    async fn try_hung_application(self: &Rc<Self>) -> Check {
+        let at = self.leader().filter(|_| self.below(3) > 0).unwrap_or_else(|| self.any_host());
+        let (node, other) = (self.running(at)?, (at + 1) % self.hosts.len());
+        let noticed_at = self.now() + self.settings.timeout_micros + 3 * SECOND;
+        self.hang(at, Queue::Application, noticed_at + 3 * SECOND);
+        self.send_commands(at, 1)?;
+        self.tasks.sleep_until(noticed_at).await;
+        let status = node.status();
+        let is_stall =
+            |problem: &Problem| matches!(problem, Problem::Stalled { stall: Stall::Application, .. });
+        let is_reported = status.problems.iter().any(is_stall) && node.health().await.is_err();
+        ensure(is_reported, "a node says that its application hangs", || status.to_string())?;
+        self.reach(Path::Stalled);
+        if other != at {
+            ensure(!status.is_leader, "a leader whose application hangs hands over", || status.to_string())?;
+            let answers = self.send_commands(other, 40)?;
+            self.tasks.sleep(2 * SECOND).await;
+            all_succeed(&answers, 40, "a slow application holds back no other node")?;
+        }
+        let delivered = node.node().inspect(Log::applied).await.unwrap_or_default();
+        let applied = self.host(at).process.applied.min(delivered);
+        let waiting = self.history.borrow().entries.range(applied..delivered).count();
+        ensure(
+            waiting <= self.settings.backlog_bytes / ENTRY_BYTES + 1,
+            "the backlog of a node is bounded",
+            || format!("n{} keeps {waiting} entries", at + 1),
+        )
+    }
+
+    /// Applications and snapshots that take longer than an election timeout cause no election.
+    async fn try_slow_jobs(self: &Rc<Self>) -> Check {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let node = self.running(leader)?;
+        let term = || node.node().inspect(|log| log.status().term);
+        self.tasks.sleep(RESIGNATION_MICROS).await;
+        let before = term().await.ok();
+        for at in 0..self.hosts.len() {
+            self.hang(at, Queue::Application, self.now() + self.settings.timeout_micros * 4 / 5);
+            self.hang(at, Queue::Snapshot, self.now() + 3 * SECOND);
+        }
+        let count = self.settings.snapshot_entries + 1;
+        let answers = self.send_commands(self.any_host(), count)?;
+        self.tasks.sleep(3 * SECOND).await;
+        let after = term().await.ok();
+        ensure(before == after, "slow jobs cause no election", || {
+            format!("the term was {before:?}, and is {after:?}")
+        })?;
+        all_succeed(&answers, count, "slow jobs fail no command")
+    }
+
+    /// A node that cannot apply all commands in time refuses some, and leaves none in doubt.
+    async fn try_overload(self: &Rc<Self>) -> Check {
+        let (at, timeout) = (self.any_host(), self.settings.timeout_micros);
+        self.host(at).slow_application = Delay { micros: timeout / 250, until: self.now() + 4 * timeout };
+        // No node can foresee that its application slows down.
+        drop(self.command(at, &self.running(at)?).await?);
+        let answers = self.send_commands(at, 300)?;
+        self.tasks.sleep(3 * timeout).await;
+        answers.borrow().iter().any(Result::is_err).then(|| self.reach(Path::Overloaded));
+        none_in_doubt(&answers, 300, "overload is refused before it has an effect")
+    }
+
+    async fn try_shutdown(self: &Rc<Self>) -> Check {
+        let at = self.leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
+        self.tasks.sleep(RESIGNATION_MICROS).await;
+        let was_leader = self.running(at)?.status().is_leader;
+        self.host(at).slow_application = Delay { micros: self.below(2_000), until: self.now() + SECOND };
+        let answers = self.send_commands(at, 12)?;
+        self.tasks.sleep(self.below(3_000)).await;
+        let began = self.now();
+        let is_clean = self.shut_down(at).await?;
+        let took = self.now() - began;
+        ensure(is_clean && took < 4 * SECOND, "a healthy node shuts down soon", || {
+            format!("n{} takes {took} us", at + 1)
+        })?;
+        self.tasks.sleep(self.settings.election_micros / 4).await;
+        let has_successor = !was_leader || self.hosts.len() < 3 || self.leader().is_some();
+        ensure(has_successor, "a leader hands over when it is shut down", || format!("n{}", at + 1))?;
+        none_in_doubt(&answers, 12, "a shutdown answers the commands that it has taken")
+    }
+
+    /// The others serve while a node is down or its disk hangs, and it serves soon after its return.
+    async fn try_absence(self: &Rc<Self>) -> Check {
+        let (at, until) = (
+            self.leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host()),
+            self.now() + 12 * SECOND,
+        );
+        match self.below(3) {
+            0 => self.hang(at, Queue::Log, until),
+            way => self.crash(at, way == 1, Some(until)),
+        }
+        let other = (at + 1) % self.hosts.len();
+        if self.hosts.len() >= 3 {
+            self.send_commands(other, 1)?;
+            self.tasks.sleep_until(until - 2 * SECOND).await;
+            let count = 2 * self.settings.snapshot_entries;
+            let answers = self.send_commands(other, count)?;
+            self.tasks.sleep_until(until).await;
+            all_succeed(&answers, count, "a healthy majority serves")?;
+        }
+        self.tasks.sleep_until(until + 4 * SECOND).await;
+        let answer = self.command(at, &self.running(at)?).await?;
+        ensure(answer.is_ok(), "a node serves soon after its return", || format!("n{}: {answer:?}", at + 1))
+    }
+
+    /// A shutdown gives up on a job that hangs, and says so.
+    async fn try_hung_shutdown(self: &Rc<Self>) -> Check {
+        let (at, queue) = (self.any_host(), self.choose(&[Queue::Application, Queue::Log]));
+        self.hang(at, queue, self.now() + 2 * SHUTDOWN_MICROS);
+        self.send_commands(at, 1)?;
+        self.tasks.sleep(1_000).await;
+        let is_clean = self.shut_down(at).await?;
+        self.host(at).hung_until.clear();
+        ensure(!is_clean, "a shutdown reports a job that hangs", || format!("{queue:?} of n{}", at + 1))
+    }
+
+    /// Each node replaces its log by a snapshot in time.
+    async fn try_snapshots(self: &Rc<Self>) -> Check {
+        let snapshots = |at| {
+            let names = self.host(at).disk.file_names();
+            Vec::from_iter(names.into_iter().filter(|name| name.ends_with(".snapshot")))
+        };
+        let before = Vec::from_iter((0..self.hosts.len()).map(snapshots));
+        for _ in 0..2 {
+            let (at, count) = (self.any_host(), self.settings.snapshot_entries);
+            let answers = self.send_commands(at, count)?;
+            self.tasks.sleep(2 * SECOND).await;
+            all_succeed(&answers, count, "a calm cluster serves")?;
+        }
+        let stuck =
+            (0..self.hosts.len()).find(|at| snapshots(*at) == before[*at] || snapshots(*at).len() > 4);
+        ensure(stuck.is_none(), "snapshots replace the log", || {
+            format!("{:?}", stuck.map(|at| (at + 1, snapshots(at))))
+        })
+    }
+
+    /// Without a command, the application gets an entry when its deadline has passed.
+    async fn try_deadline(self: &Rc<Self>) -> Check {
+        let due = || {
+            let history = self.history.borrow();
+            let (_, last) = history.entries.last_key_value()?;
+            last.deadline
+                .filter(|due| *due > last.time && due.as_micros() < last.time.as_micros() + 2 * SECOND)
+        };
+        for _ in 0..8 {
+            drop(self.command(0, &self.running(0)?).await?);
+            let Some(due) = due() else { continue };
+            self.tasks.sleep(3 * SECOND).await;
+            self.reach(Path::DeadlineServed);
+            let is_served =
+                self.history.borrow().entries.values().next_back().is_some_and(|last| last.time >= due);
+            return ensure(is_served, "a deadline of the application gets an entry", || format!("{due:?}"));
+        }
+        Ok(())
+    }
+
+    fn running(&self, at: usize) -> Result<Node<S>, BrokenInvariant> {
+        self.node(at)
+            .ok_or_else(|| BrokenInvariant::new("a calm cluster serves", format!("n{} is down", at + 1)))
+    }
+
+    fn send_commands(self: &Rc<Self>, at: usize, count: usize) -> Result<Answers, BrokenInvariant> {
+        let answers = Answers::default();
+        for _ in 0..count {
+            let (this, node, answers) = (Rc::clone(self), self.running(at)?, Rc::clone(&answers));
+            self.spawn(async move {
+                this.command(at, &node).await.map(|answer| answers.borrow_mut().push(answer))
+            });
+        }
+        Ok(answers)
+    }
+}
+
+fn all_succeed(answers: &Answers, count: usize, invariant: &'static str) -> Check {
+    check_answers(answers, count, invariant, |_| true)
+}
+
+fn none_in_doubt(answers: &Answers, count: usize, invariant: &'static str) -> Check {
+    check_answers(answers, count, invariant, Error::may_have_taken_effect)
+}
+
+fn check_answers(
+    answers: &Answers,
+    count: usize,
+    invariant: &'static str,
+    is_wrong: fn(&Error) -> bool,
+) -> Check {
+    let answers = answers.borrow();
+    let wrong = answers.iter().filter_map(|answer| answer.as_ref().err()).find(|error| is_wrong(error));
+    ensure(answers.len() == count && wrong.is_none(), invariant, || {
+        format!("{} of {count} commands are answered; {wrong:?}", answers.len())
+    })
+}
