@@ -4,6 +4,8 @@ pub(crate) mod availability;
 pub(crate) mod cluster;
 #[cfg(feature = "workloads")]
 pub(crate) mod raft;
+#[cfg(not(target_family = "wasm"))]
+mod replicas;
 #[cfg(feature = "workloads")]
 pub(crate) mod replicated;
 #[cfg(not(target_family = "wasm"))]

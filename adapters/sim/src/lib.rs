@@ -52,7 +52,7 @@ mod world;
 
 pub use checks::availability::Availability;
 #[cfg(not(target_family = "wasm"))]
-pub use checks::state::{Checker, Failure, check, fuzz};
+pub use checks::state::{Checkable, Checker, Failure, check, fuzz};
 pub use report::simulate;
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::coverage::{Coverage, Fault};

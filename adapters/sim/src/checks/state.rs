@@ -2,20 +2,19 @@
 
 mod commands;
 mod copies;
+pub(super) mod directory;
 mod failure;
 mod shrink;
 
 pub use failure::Failure;
 
-use super::cluster::{Group, Guest, Site};
+use super::replicas;
 use crate::report::{self, Page};
-use crate::{Simulation, Violation};
+use crate::{BrokenInvariant, Outcome, Simulation, Violation};
 use commands::Step;
 use copies::{Copies, Flaw};
 use quickcheck::{Arbitrary, Gen};
-use quorate::Application;
-use quorate::cluster::Cluster;
-use quorate::space::Heap;
+use quorate_driver::replica::{StateError, StateMachine};
 use std::any::Any;
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -24,10 +23,23 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// The machine around an application. It has room for large states and commands.
-type Machine<A> = Group<A, Heap<20, 64, { 64 << 10 }>>;
+/// One input of a fuzzer in this many also runs in a cluster, which takes as long as a thousand others.
+const INPUTS_PER_CLUSTER: u64 = 512;
 
-/// Checks a [`State`](quorate::State), or any other [`Application`], with commands from [`Arbitrary`]. The
+/// A [`State`](quorate::State) or a [`StateMachine`] that implements `Debug`, as do its commands and replies.
+pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
+
+impl<S: StateMachine<Command: Debug, Reply: Debug> + Debug> Checkable for S {}
+
+/// Checks a state. Returns a hash that equal states share, and its text.
+pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<(u64, String), BrokenInvariant>>;
+
+/// The error of a method of the application, as a violation.
+pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
+    move |error| BrokenInvariant::new("no call of the application fails", format!("`{method}`: {error}"))
+}
+
+/// Checks a [`State`](quorate::State), or a [`StateMachine`] on disk, with commands from [`Arbitrary`]. The
 /// check runs at the end of its statement.
 ///
 /// ```
@@ -50,16 +62,17 @@ type Machine<A> = Group<A, Heap<20, 64, { 64 << 10 }>>;
 /// ```
 ///
 /// First, copies of the application apply lists of up to 1,000 commands. They must agree, also a second
-/// later, and also if one restarts from a snapshot after each command. Then clusters run it under the faults
-/// of each seed: those of networks, disks, clocks and processes, and an operator who empties disks and
-/// replaces nodes. Replicas must agree, no acknowledged command may be lost or applied twice, and replies and
-/// reads must be linearizable.
+/// later, and also if one restarts from a snapshot after each command, or crashes before a commit. Then real
+/// replicas run it under the faults of each seed: those of networks, disks, jobs and processes, crashes between
+/// any two calls, and lost data. Replicas must agree, no acknowledged command may be lost or applied twice, and
+/// replies and reads must be linearizable.
 ///
-/// States and replies are equal if their `Debug` texts are, with maps and sets in any order.
+/// States and replies are equal if their `Debug` texts are, with maps and sets in any order. States on disk are
+/// compared only by what [`compare`](Checker::compare) reads from them.
 ///
 /// # Panics
 /// With the first [`Failure`], after it is shrunk. The environment variable `QUORATE_SEED` repeats one seed.
-pub fn check<A: Application<Command: Arbitrary>>() -> Checker<A> {
+pub fn check<A: Checkable + StateMachine<Command: Arbitrary>>() -> Checker<A> {
     Checker {
         copies: Some(Copies::new(A::Command::shrink)),
         generate: A::Command::arbitrary,
@@ -68,7 +81,7 @@ pub fn check<A: Application<Command: Arbitrary>>() -> Checker<A> {
     }
 }
 
-/// Checks an application with the input of a fuzzer, as [`check`] does before its clusters.
+/// Checks an application with the input of a fuzzer, as [`check`] does. Few inputs also run in a cluster.
 ///
 /// ```ignore
 /// libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_sim::fuzz::<Seats>(bytes));
@@ -80,12 +93,12 @@ pub fn check<A: Application<Command: Arbitrary>>() -> Checker<A> {
 /// # Panics
 /// With the [`Failure`], after it is shrunk.
 #[track_caller]
-pub fn fuzz<A: Application>(bytes: &[u8]) {
-    Copies::<A>::new(|_| quickcheck::empty_shrinker()).fuzz(bytes);
+pub fn fuzz<A: Checkable>(bytes: &[u8]) {
+    Arc::new(Copies::<A>::new(|_| quickcheck::empty_shrinker())).fuzz(bytes);
 }
 
 /// The settings of a [`check`], which runs when this value is dropped.
-pub struct Checker<A: Application> {
+pub struct Checker<A: Checkable> {
     /// `None` once the check has run.
     copies: Option<Copies<A>>,
     generate: fn(&mut Gen) -> A::Command,
@@ -93,7 +106,7 @@ pub struct Checker<A: Application> {
     patience: Duration,
 }
 
-impl<A: Application> Checker<A> {
+impl<A: Checkable> Checker<A> {
     /// Adds a claim that holds for the first state, and after each command.
     pub fn invariant(
         mut self,
@@ -134,7 +147,7 @@ impl<A: Application> Checker<A> {
     /// With the [`Failure`].
     #[track_caller]
     pub fn fuzz(mut self, bytes: &[u8]) {
-        self.copies.take().into_iter().for_each(|copies| copies.fuzz(bytes));
+        self.copies.take().into_iter().for_each(|copies| Arc::new(copies).fuzz(bytes));
     }
 
     /// Repeats the commands of a [`Failure`], or an input of a fuzzer. This takes a second, to notice a
@@ -154,6 +167,13 @@ impl<A: Application> Checker<A> {
         }
     }
 
+    /// Runs only replicas, once. Their commands follow from the seed of the simulation.
+    #[must_use]
+    pub fn simulate(mut self, simulation: Simulation) -> Outcome {
+        let copies = Arc::new(self.copies.take().expect("a check runs once"));
+        copies.simulate(commands::pool(simulation.seed, self.generate, copies.shrink).into(), simulation)
+    }
+
     /// Runs the check, and returns its failure instead of a panic.
     #[must_use]
     pub fn find(mut self) -> Option<Failure> {
@@ -163,9 +183,10 @@ impl<A: Application> Checker<A> {
     fn run(&mut self) -> Option<Failure> {
         let (seeds, generate) = (report::selected(0..self.seeds), self.generate);
         self.watch(move |copies, origin| {
-            let mut early = Vec::new();
+            // Each copy of a state on disk takes milliseconds.
+            let (mut early, skipped) = (Vec::new(), if A::IS_DURABLE { 38 } else { 0 });
             for seed in seeds.clone() {
-                for steps in commands::lists(seed, generate, copies.shrink) {
+                for steps in commands::lists(seed, generate, copies.shrink).skip(skipped) {
                     if let Some(flaw) = copies.examine(&steps, 1) {
                         return Some(Failure::of(copies, flaw, origin, Some(seed)));
                     }
@@ -175,7 +196,10 @@ impl<A: Application> Checker<A> {
             if let Some(flaw) = copies.examine_later(early) {
                 return Some(Failure::of(copies, flaw, origin, seeds.clone().next()));
             }
-            seeds.clone().find_map(|seed| in_cluster(copies, generate, seed, origin))
+            seeds.clone().find_map(|seed| {
+                let commands = commands::pool(seed, generate, copies.shrink);
+                copies.examine_cluster(commands.into(), &Simulation::random(seed, 3).for_replicas(), origin)
+            })
         })
     }
 
@@ -206,7 +230,7 @@ impl<A: Application> Checker<A> {
     }
 }
 
-impl<A: Application> Drop for Checker<A> {
+impl<A: Checkable> Drop for Checker<A> {
     fn drop(&mut self) {
         if let Some(failure) = (!std::thread::panicking()).then(|| self.run()).flatten() {
             panic!("{failure}");
@@ -214,41 +238,48 @@ impl<A: Application> Drop for Checker<A> {
     }
 }
 
-impl<A: Application> Debug for Checker<A> {
+impl<A: Checkable> Debug for Checker<A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Checker").field("seeds", &self.seeds).finish_non_exhaustive()
     }
 }
 
-fn in_cluster<A: Application>(
-    copies: &Arc<Copies<A>>,
-    generate: fn(&mut Gen) -> A::Command,
-    seed: u64,
-    origin: &failure::Origin,
-) -> Option<Failure> {
-    let commands: Rc<[_]> = commands::pool(seed, generate, copies.shrink).into();
-    let run = |simulation: Simulation| {
-        copies.begin::<A::Command>(&[]);
-        let (commands, copies) = (Rc::clone(&commands), Arc::clone(copies));
-        let guest = Guest { commands, inspect: Box::new(move |state| copies.inspect(state)) };
-        simulation.workload::<Cluster<Machine<A>>, _>(|seed| Site::with_guest(seed, guest))
-    };
-    let simulation = Simulation::random(seed, 3).for_operator();
-    let violation: Violation = run(simulation.clone()).violation?;
-    let mut page = Page::investigate(&origin.test, &run, &simulation, "");
-    page.runs.iter_mut().for_each(|run| run.test.clear());
-    Some(Failure::in_cluster(&violation, page, origin))
-}
-
 /// Commands that a fuzzer has tried, when, and with which result.
-type Remembered<A> = (Instant, Vec<Step<<A as Application>::Command>>, Vec<copies::Observation>);
+type Remembered<A> = (Instant, Vec<Step<<A as StateMachine>::Command>>, Vec<copies::Observation>);
 
-impl<A: Application> Copies<A> {
+impl<A: Checkable> Copies<A> {
+    fn simulate(self: &Arc<Self>, commands: Rc<[A::Command]>, simulation: Simulation) -> Outcome {
+        self.begin::<A::Command>(&[]);
+        let copies = Arc::clone(self);
+        replicas::run(simulation, commands, Box::new(move |state| copies.inspect(state)))
+    }
+
+    fn examine_cluster(
+        self: &Arc<Self>,
+        commands: Rc<[A::Command]>,
+        simulation: &Simulation,
+        origin: &failure::Origin,
+    ) -> Option<Failure> {
+        let run = |simulation| self.simulate(Rc::clone(&commands), simulation);
+        let violation: Violation = run(simulation.clone()).violation?;
+        let mut page = Page::investigate(&origin.test, &run, simulation, "");
+        page.runs.iter_mut().for_each(|run| run.test.clear());
+        Some(Failure::in_cluster(&violation, page, origin))
+    }
+
     #[track_caller]
-    fn fuzz(&self, bytes: &[u8]) {
-        let steps = commands::decode(bytes);
-        if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps)) {
-            panic!("{}", Failure::of(self, flaw, &failure::Origin::of::<A>(), None));
+    fn fuzz(self: &Arc<Self>, bytes: &[u8]) {
+        let (steps, origin) = (commands::decode(bytes), failure::Origin::of::<A>);
+        if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps.clone())) {
+            panic!("{}", Failure::of(self, flaw, &origin(), None));
+        }
+        let hash = quorate::SnapshotId::of(quorate::Position::ORIGIN, bytes).digest;
+        if hash.is_multiple_of(INPUTS_PER_CLUSTER) && !steps.is_empty() {
+            let commands = steps.into_iter().map(|step| step.command).collect();
+            let simulation = Simulation::random(hash / INPUTS_PER_CLUSTER, 3).for_replicas();
+            if let Some(failure) = self.examine_cluster(commands, &simulation, &origin()) {
+                panic!("{failure}");
+            }
         }
     }
 

@@ -2,17 +2,21 @@
 //! shrink.
 
 use super::commands::{self, Shrink, Step};
+use super::directory::{Image, Scratch};
+use super::{Checkable, failed};
 use crate::trace::{Trace, Value};
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
-use quorate::{Application, EntryMeta, Index, Timestamp, codec};
+use quorate::{EntryMeta, Index, Timestamp, codec};
 use serde::Serialize;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 pub(super) const DETERMINISTIC: &str = "the application is deterministic";
 pub(super) const WHOLE_SNAPSHOT: &str = "a snapshot contains the whole state";
+pub(super) const WHOLE_COMMIT: &str = "a crash leaves the state of a commit";
 const READABLE_SNAPSHOT: &str = "a snapshot can be read back";
 pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
 
@@ -30,6 +34,8 @@ pub(super) enum Mode {
     Follower,
     /// It restarts from a snapshot whenever its state is compared.
     Restarting,
+    /// It crashes before each commit, and gets the commands since the last one again.
+    Crashing,
 }
 
 /// The first state of a copy, or a reply and the state after it. Long lists have few states.
@@ -49,7 +55,7 @@ pub(super) struct Flaw<C> {
 }
 
 /// What is asked of the copies of an application.
-pub(super) struct Copies<A: Application> {
+pub(super) struct Copies<A: Checkable> {
     pub(super) invariants: Vec<Invariant<A>>,
     pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
     pub(super) shrink: Shrink<A::Command>,
@@ -59,9 +65,10 @@ pub(super) struct Copies<A: Application> {
     current: Mutex<(Vec<u8>, u64)>,
 }
 
-impl<A: Application> Copies<A> {
+impl<A: Checkable> Copies<A> {
     pub(super) fn new(shrink: Shrink<A::Command>) -> Self {
-        let describe = Box::new(|state: &A| format!("{state:?}"));
+        // The text of a state on disk has paths, and lacks the data.
+        let describe = Box::new(|state: &A| if A::IS_DURABLE { String::new() } else { format!("{state:?}") });
         Self { invariants: Vec::new(), describe, shrink, calls: AtomicU64::new(0), current: Mutex::default() }
     }
 
@@ -73,9 +80,14 @@ impl<A: Application> Copies<A> {
         };
         let again = |tries| (0..tries).find_map(|_| self.compare_again(steps, &first));
         again(tries).or_else(|| {
-            let modes = [(Mode::Follower, WHOLE_COMMAND), (Mode::Restarting, WHOLE_SNAPSHOT)];
+            let modes = [
+                (Mode::Follower, WHOLE_COMMAND),
+                (Mode::Restarting, WHOLE_SNAPSHOT),
+                (Mode::Crashing, WHOLE_COMMIT),
+            ];
             let flaw = modes
                 .into_iter()
+                .filter(|(mode, _)| A::IS_DURABLE || *mode != Mode::Crashing)
                 .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))?;
             // Chance would explain that difference too.
             again(24).or(Some(flaw))
@@ -153,20 +165,32 @@ impl<A: Application> Copies<A> {
         self.begin(steps);
         let mut seen = vec![Observation::default()];
         let applied = panics::catch(|| {
-            let (mut copy, mut entry) = (A::default(), EntryMeta::default());
+            let (mut copy, mut entries) = (Instance::<A>::open()?, vec![EntryMeta::default()]);
             for at in 0..=steps.len() {
                 if let Some(step) = at.checked_sub(1).map(|at| &steps[at]) {
                     seen.push(Observation::default());
                     self.calls.fetch_add(1, Ordering::Relaxed);
-                    let time: Timestamp = entry.time.after(Duration::from_millis(step.gap_millis()));
-                    entry = EntryMeta { index: Index::new(at as u64), time };
-                    seen[at].reply = apply(&mut copy, entry, &step.command, mode)?;
+                    let time: Timestamp =
+                        entries[at - 1].time.after(Duration::from_millis(step.gap_millis()));
+                    entries.push(EntryMeta { index: Index::new(at as u64), time });
+                    seen[at].reply = copy.apply(entries[at], &step.command, mode)?;
                 }
-                if has_state(at) && mode == Mode::Restarting {
-                    copy = restarted(&copy)?;
+                if has_state(at) && mode == Mode::Crashing {
+                    copy = copy.crashed()?;
+                    for again in copy.committed.get() as usize..at {
+                        seen[again + 1].reply =
+                            copy.apply(entries[again + 1], &steps[again].command, mode)?;
+                    }
                 }
-                seen[at].state = has_state(at).then(|| (self.describe)(&copy));
-                self.check_invariants(&copy)?;
+                // A state on disk shows only what it has committed, and that takes time.
+                if has_state(at) || at == steps.len() || !A::IS_DURABLE {
+                    copy.commit(entries[at].index)?;
+                    if has_state(at) && mode == Mode::Restarting {
+                        copy = copy.restarted()?;
+                    }
+                    seen[at].state = has_state(at).then(|| (self.describe)(&copy.state));
+                    self.check_invariants(&copy.state)?;
+                }
             }
             Ok(())
         });
@@ -208,34 +232,76 @@ impl<A: Application> Copies<A> {
     }
 }
 
-/// Returns the reply, and the notifications if there are any.
-fn apply<A: Application>(
-    copy: &mut A,
-    entry: EntryMeta,
-    command: &A::Command,
-    mode: Mode,
-) -> Result<String, BrokenInvariant> {
-    let (mut bytes, decoded) = (Vec::new(), |bytes: &[u8]| codec::decode_exact::<A::Command>(bytes));
-    let decoded = (mode == Mode::Follower)
-        .then(|| codec::encode(command, &mut bytes).ok().and_then(|()| decoded(&bytes).ok()));
-    let undecodable =
-        || BrokenInvariant::new("a command can be decoded again", "see `quorate::codec::round_trip`");
-    let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
-    copy.tick(entry);
-    let reply = copy.apply(entry, decoded.as_ref().unwrap_or(command));
-    let notifications: Vec<_> = std::iter::from_fn(|| copy.next_notification()).collect();
-    Ok(if notifications.is_empty() { format!("{reply:?}") } else { format!("{:?}", (reply, notifications)) })
+/// One copy of the application.
+struct Instance<A> {
+    state: A,
+    committed: Index,
+    /// Only a state on disk has one.
+    directory: Option<Scratch>,
 }
 
-fn restarted<A: Application>(copy: &A) -> Result<A, BrokenInvariant> {
-    let mut bytes = Vec::new();
-    copy.write_snapshot(&mut bytes).ok().and_then(|()| A::restore(&bytes).ok()).ok_or_else(|| {
-        // The check of a node names the attribute of serde.
-        let checked =
-            codec::check_readable(&|sink| copy.write_snapshot(sink), &|bytes| A::restore(bytes).is_ok());
-        let cause = checked.err().unwrap_or(codec::EncodingError::Undecodable);
-        BrokenInvariant::new(READABLE_SNAPSHOT, format!("postcard cannot store the state, because {cause}"))
-    })
+impl<A: Checkable> Instance<A> {
+    fn open() -> Result<Self, BrokenInvariant> {
+        Self::made_by(|directory| A::open(directory).map_err(failed("open")))
+    }
+
+    fn made_by(make: impl FnOnce(&Path) -> Result<A, BrokenInvariant>) -> Result<Self, BrokenInvariant> {
+        let directory = A::IS_DURABLE.then(Scratch::new);
+        let state = make(directory.as_ref().map_or(Path::new(""), Scratch::path))?;
+        Ok(Self { state, committed: Index::default(), directory })
+    }
+
+    /// Returns the reply.
+    fn apply(
+        &mut self,
+        entry: EntryMeta,
+        command: &A::Command,
+        mode: Mode,
+    ) -> Result<String, BrokenInvariant> {
+        let (mut bytes, decoded) = (Vec::new(), |bytes: &[u8]| codec::decode_exact::<A::Command>(bytes));
+        let decoded = (mode == Mode::Follower)
+            .then(|| codec::encode(command, &mut bytes).ok().and_then(|()| decoded(&bytes).ok()));
+        let undecodable =
+            || BrokenInvariant::new("a command can be decoded again", "see `quorate::codec::round_trip`");
+        let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
+        self.state.tick(entry).map_err(failed("tick"))?;
+        let reply = self.state.apply(entry, decoded.as_ref().unwrap_or(command)).map_err(failed("apply"))?;
+        Ok(format!("{reply:?}"))
+    }
+
+    fn commit(&mut self, applied: Index) -> crate::Check {
+        if std::mem::replace(&mut self.committed, applied) < applied {
+            self.state.commit(applied).map_err(failed("commit"))?;
+        }
+        self.state.sync().map_err(failed("sync"))
+    }
+
+    /// Opens the files as they are now. What the state writes while it is dropped is lost.
+    fn crashed(self) -> Result<Self, BrokenInvariant> {
+        let Self { state, committed, directory } = self;
+        let path = directory.as_ref().map(Scratch::path).expect("the state is on disk");
+        let image = Image::of(path);
+        drop(state);
+        image.put_back(path);
+        let state = A::open(path).map_err(failed("open"))?;
+        let applied = state.applied();
+        ensure(applied == committed, WHOLE_COMMIT, || {
+            format!("`applied` is {applied} after a synced commit of {committed}")
+        })?;
+        Ok(Self { state, committed, directory })
+    }
+
+    fn restarted(mut self) -> Result<Self, BrokenInvariant> {
+        let unreadable = |error| {
+            BrokenInvariant::new(READABLE_SNAPSHOT, format!("the state cannot be copied, because {error}"))
+        };
+        let mut bytes = Vec::new();
+        self.state.snapshot(A::VERSION).and_then(|write| write(&mut bytes)).map_err(unreadable)?;
+        let mut restored =
+            Self::made_by(|directory| A::restore(directory, A::VERSION, &mut &*bytes).map_err(unreadable))?;
+        restored.commit(self.committed)?;
+        Ok(restored)
+    }
 }
 
 /// Names the first part in which two `Debug` texts differ, if they do.

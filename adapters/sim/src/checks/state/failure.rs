@@ -1,12 +1,14 @@
 //! What a failed check tells its user: a text, a test and a page.
 
+use super::Checkable;
 use super::commands::{self, Step};
-use super::copies::{Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_SNAPSHOT, cut_off};
+use super::copies::{
+    Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
+};
 use super::shrink::shrink;
 use crate::report::{self, Page, Run};
 use crate::trace::{Happening, NodeView, Recorder, TraceEvent, Value};
 use crate::{BrokenInvariant, Violation};
-use quorate::Application;
 use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
@@ -43,7 +45,7 @@ impl Origin {
 }
 
 impl Failure {
-    pub(super) fn of<A: Application>(
+    pub(super) fn of<A: Checkable>(
         copies: &Copies<A>,
         flaw: Flaw<A::Command>,
         origin: &Origin,
@@ -60,7 +62,7 @@ impl Failure {
         Self::explain(copies, &flaw, about, origin, seed)
     }
 
-    pub(super) fn endless<A: Application>(copies: &Copies<A>, patience: Duration, origin: &Origin) -> Self {
+    pub(super) fn endless<A: Checkable>(copies: &Copies<A>, patience: Duration, origin: &Origin) -> Self {
         let steps = copies.current();
         let call = if steps.is_empty() { "a call of the application" } else { "the last command" };
         let detail =
@@ -76,7 +78,7 @@ impl Failure {
         Self { invariant: violation.invariant, commands: Vec::new(), input: Vec::new(), page: path, text }
     }
 
-    fn explain<A: Application>(
+    fn explain<A: Checkable>(
         copies: &Copies<A>,
         flaw: &Flaw<A::Command>,
         about: String,
@@ -134,6 +136,10 @@ fn advice(invariant: &str) -> &'static str {
         }
         WHOLE_COMMAND => {
             "\n  n2 has decoded the commands from the log, as a follower does. Look for a field that serde skips."
+        }
+        WHOLE_COMMIT => {
+            "\n  n2 has crashed before a commit, and has applied the commands again. Look for a change outside the\n  \
+             transaction, for an index that is stored apart from it, and for data that only memory has."
         }
         _ => "",
     }

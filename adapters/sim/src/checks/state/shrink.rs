@@ -1,8 +1,8 @@
 //! Shortens the commands of a flaw, and simplifies each one.
 
+use super::Checkable;
 use super::commands::Step;
 use super::copies::{Copies, DETERMINISTIC, Flaw, Mode};
-use quorate::Application;
 use std::time::Duration;
 
 /// The commands of all lists that are tried for one flaw, if copies are compared. Otherwise a try is ten
@@ -11,13 +11,13 @@ const BUDGET_COMMANDS: usize = 6_000;
 /// Simpler forms of one command that are tried.
 const MAX_SIMPLER: usize = 60;
 
-struct Shrinker<'c, A: Application> {
+struct Shrinker<'c, A: Checkable> {
     copies: &'c Copies<A>,
     best: Flaw<A::Command>,
     budget: usize,
 }
 
-pub(super) fn shrink<A: Application>(copies: &Copies<A>, flaw: Flaw<A::Command>) -> Flaw<A::Command> {
+pub(super) fn shrink<A: Checkable>(copies: &Copies<A>, flaw: Flaw<A::Command>) -> Flaw<A::Command> {
     let budget = BUDGET_COMMANDS * if flaw.copies.len() == 1 { 10 } else { 1 };
     let mut shrinker = Shrinker { copies, best: flaw, budget };
     // Each round uses up some of the budget.
@@ -31,7 +31,7 @@ pub(super) fn shrink<A: Application>(copies: &Copies<A>, flaw: Flaw<A::Command>)
     observed.flatten().unwrap_or(best)
 }
 
-impl<A: Application> Shrinker<'_, A> {
+impl<A: Checkable> Shrinker<'_, A> {
     /// Delta debugging: removes halves, then quarters, and so on.
     fn remove_commands(&mut self) -> bool {
         let (before, mut size) = (self.best.steps.len(), self.best.steps.len().div_ceil(2));
