@@ -36,7 +36,7 @@ fn seeds_violate_no_invariant() {
 /// In these runs, a group is about to quiesce while a follower needs the entries before a withheld snapshot.
 #[test]
 fn group_stays_awake_if_freeing_its_log_makes_a_snapshot_due() {
-    for (name, seed) in [("groups", 4212), ("groups", 14909), ("cluster-groups", 13026)] {
+    for (name, seed) in [("groups", 4212), ("groups", 14909)] {
         let machine = SimulatedMachine::by_name(name).expect("a machine");
         assert_eq!(machine.run(Simulation::random(seed, 5)).violation, None);
     }

@@ -22,7 +22,6 @@ mod trial;
 mod workload;
 
 pub(crate) use application::vary_snapshots;
-pub use application::{Chain, Group, Link, ManyGroups, Nothing, OneGroup, Shape};
+pub use application::{Chain, Group, Link, ManyGroups, OneGroup, Shape};
 pub use path::Path;
-pub(crate) use workload::Guest;
 pub use workload::Site;

@@ -3,5 +3,5 @@
 
 mod search;
 
-pub use crate::checks::cluster::{Chain, Group, Link, ManyGroups, Nothing, OneGroup, Path, Shape, Site};
+pub use crate::checks::cluster::{Chain, Group, Link, ManyGroups, OneGroup, Path, Shape, Site};
 pub use search::search;

@@ -1,28 +1,27 @@
-//! The machine inside the cluster: one group or several, each with a chain of hashes around an application.
+//! The machine inside the cluster: one group or several, each with a chain of hashes.
 
 use crate::checks::views;
-use crate::trace::{NodeView, Trace};
+use crate::trace::NodeView;
 use crate::world::rng::SimRng;
 use quorate::cluster::Configure;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::multi_raft::{self, MultiRaft};
 use quorate::space::Heap;
 use quorate::{
-    Application, DurableMachine, EntryMeta, GroupId, Index, NodeId, Replicated, Rng, Space, State, Timestamp,
+    Application, DurableMachine, EntryMeta, GroupId, Index, NodeId, Replicated, Rng, Space, Timestamp,
     replicated,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// A group with an application.
-pub type Group<A, S> = Replicated<Chain<A>, S, 16, 8>;
+/// A group with these capacities.
+pub type Group<S> = Replicated<Chain, S, 16, 8>;
 /// A machine with one group.
-pub type OneGroup = Group<Nothing, Heap<20, 64, 64>>;
+pub type OneGroup = Group<Heap<20, 64, 64>>;
 /// A machine with several groups.
 pub type ManyGroups = MultiRaft<OneGroup>;
-pub(super) type GroupEvent<'a, M> =
-    replicated::Event<'a, Chain<<M as Shape>::Guest>, <M as Shape>::Space, 16, 8>;
-type GroupRequest<M> = replicated::Request<Chain<<M as Shape>::Guest>>;
+pub(super) type GroupEvent<'a, M> = replicated::Event<'a, Chain, <M as Shape>::Space, 16, 8>;
+type GroupRequest = replicated::Request<Chain>;
 
 /// The state after a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,34 +30,22 @@ pub struct Link {
     pub(super) count: u64,
     /// The entry of the last one, which a lock would use as its token.
     pub(super) index: Index,
-    /// A hash of all of them, and of their replies.
+    /// A hash of all of them.
     pub(super) hash: u64,
 }
 
-/// An application without a state.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Nothing;
-
-impl State for Nothing {
-    type Command = ();
-    type Reply = ();
-
-    fn apply(&mut self, _: EntryMeta, (): &()) {}
-}
-
-/// Passes commands on to an application. Its own state depends on all of them, and on their order.
+/// A state that depends on all commands, and on their order.
 #[derive(Debug, Default)]
-pub struct Chain<A> {
-    pub(super) guest: A,
+pub struct Chain {
     last: Link,
     unreported: VecDeque<(u64, Link)>,
 }
 
-impl<A: Application> Application for Chain<A> {
-    /// A unique number, the last link that any client had seen, and the command of the application.
-    type Command = (u64, Link, A::Command);
-    /// The link of the command, the new one, and the reply of the application.
-    type Reply = (Link, Link, A::Reply);
+impl Application for Chain {
+    /// A unique number, and the last link that any client had seen.
+    type Command = (u64, Link);
+    /// The link of the command, and the new one.
+    type Reply = (Link, Link);
     /// The last link that any client had seen.
     type Query = Link;
     /// That link, and the present one.
@@ -66,26 +53,14 @@ impl<A: Application> Application for Chain<A> {
     /// The number of a command, and the link after it.
     type Notification = (u64, Link);
 
-    fn apply(&mut self, entry: EntryMeta, (number, seen, command): &Self::Command) -> Self::Reply {
-        let reply = self.guest.apply(entry, command);
-        let replied =
-            if size_of::<A::Reply>() == 0 { 0 } else { Trace::hash_of_debug(&format!("{reply:?}")) };
-        let hash = Rng::new(self.last.hash ^ number ^ replied).next();
+    fn apply(&mut self, entry: EntryMeta, (number, seen): &Self::Command) -> Self::Reply {
+        let hash = Rng::new(self.last.hash ^ number).next();
         self.last = Link { count: self.last.count + 1, index: entry.index, hash };
         self.unreported.push_back((*number, self.last));
-        (*seen, self.last, reply)
-    }
-
-    fn tick(&mut self, entry: EntryMeta) {
-        self.guest.tick(entry);
-    }
-
-    fn deadline(&self) -> Option<Timestamp> {
-        self.guest.deadline()
+        (*seen, self.last)
     }
 
     fn next_notification(&mut self) -> Option<(u64, Link)> {
-        std::iter::from_fn(|| self.guest.next_notification()).for_each(drop);
         self.unreported.pop_front()
     }
 
@@ -94,20 +69,17 @@ impl<A: Application> Application for Chain<A> {
     }
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        codec::encode(&self.last, sink)?;
-        self.guest.write_snapshot(sink)
+        codec::encode(&self.last, sink)
     }
 
-    fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
-        self.last = codec::decode(&mut bytes)?;
-        self.guest.load_snapshot(bytes)
+    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        self.last = codec::decode_exact(bytes)?;
+        Ok(())
     }
 }
 
 /// The differences between a [`Group`] and [`ManyGroups`].
 pub trait Shape: DurableMachine<Settings: Configure> + 'static {
-    /// The application of each group.
-    type Guest: Application;
     /// The capacities of each group.
     type Space: Space;
 
@@ -115,20 +87,19 @@ pub trait Shape: DurableMachine<Settings: Configure> + 'static {
     fn draw(rng: &mut SimRng) -> (u64, Self::Settings);
 
     /// A request to a group.
-    fn to_group(group: GroupId, request: GroupRequest<Self>) -> Self::Request;
+    fn to_group(group: GroupId, request: GroupRequest) -> Self::Request;
 
     /// The group of an event, and the event of that group.
     fn split(event: Self::Event<'_>) -> (GroupId, GroupEvent<'_, Self>);
 
     /// The replicas of all groups.
-    fn replicas(&self) -> impl Iterator<Item = &Group<Self::Guest, Self::Space>>;
+    fn replicas(&self) -> impl Iterator<Item = &Group<Self::Space>>;
 
     /// What a report shows of it.
     fn view(&self) -> NodeView;
 }
 
-impl<A: Application, S: Space> Shape for Group<A, S> {
-    type Guest = A;
+impl<S: Space> Shape for Group<S> {
     type Space = S;
 
     fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
@@ -137,7 +108,7 @@ impl<A: Application, S: Space> Shape for Group<A, S> {
         (1, vary_snapshots(settings, &mut Rng::new(rng.below(u64::MAX))))
     }
 
-    fn to_group(_: GroupId, request: GroupRequest<Self>) -> Self::Request {
+    fn to_group(_: GroupId, request: GroupRequest) -> Self::Request {
         request
     }
 
@@ -150,13 +121,12 @@ impl<A: Application, S: Space> Shape for Group<A, S> {
     }
 
     fn view(&self) -> NodeView {
-        let Chain { guest, last, .. } = self.application();
-        views::raft(&self.status()).field("commands", &last.count).parts("state", guest)
+        let Chain { last, .. } = self.application();
+        views::raft(&self.status()).field("commands", &last.count)
     }
 }
 
 impl Shape for ManyGroups {
-    type Guest = Nothing;
     type Space = <OneGroup as Shape>::Space;
 
     fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
@@ -171,7 +141,7 @@ impl Shape for ManyGroups {
         (count, settings)
     }
 
-    fn to_group(group: GroupId, request: GroupRequest<Self>) -> Self::Request {
+    fn to_group(group: GroupId, request: GroupRequest) -> Self::Request {
         multi_raft::Request { group, request }
     }
 

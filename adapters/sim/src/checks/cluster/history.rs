@@ -74,7 +74,7 @@ impl<M: Shape> Site<M> {
                 )
             }
             replicated::Event::RequestCompleted {
-                outcome: replicated::Outcome::Applied { reply: (seen, link, _), .. },
+                outcome: replicated::Outcome::Applied { reply: (seen, link), .. },
                 ..
             } => {
                 if link.count > history.acknowledged.count {

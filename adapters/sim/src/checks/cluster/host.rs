@@ -100,8 +100,6 @@ pub(super) struct Process {
     pub(super) admitted: Vec<NodeId>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
-    /// The entry after which the state of the application was last checked.
-    pub(super) inspected: Index,
 }
 
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
-use super::application::{Nothing, Shape};
+use super::application::Shape;
 use super::harm::Roster;
 use super::history::History;
 use super::host::{Directory, Host, Process};
@@ -17,10 +17,9 @@ use quorate::cluster::{
     Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
     NodeRecord, Problem, Record, Request, Role, Settings, Start, Status,
 };
-use quorate::{Application, ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
+use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::rc::Rc;
 use std::time::Duration;
 
 pub(super) type Context<M> = WorkloadContext<Cluster<M>>;
@@ -29,24 +28,11 @@ const CLIENT_TIMER: u64 = 0;
 const OPERATOR_TIMER: u64 = 1;
 const PROBE_TIMER: u64 = 2;
 
-/// Checks a state. Returns a hash that equal states share, and its text.
-type Inspect<A> = Box<dyn Fn(&A) -> Result<(u64, String), BrokenInvariant>>;
-
-/// The commands and the invariants of an application.
-pub(crate) struct Guest<A: Application> {
-    pub(crate) commands: Rc<[A::Command]>,
-    pub(crate) inspect: Inspect<A>,
-}
-
 /// Hosts, their operator, and clients.
 pub struct Site<M: Shape> {
     pub(super) rng: SimRng,
     machine: M::Settings,
-    commands: Rc<[<M::Guest as Application>::Command]>,
     pub(super) submitted: u64,
-    inspect: Option<Inspect<M::Guest>>,
-    /// The first host that had applied an entry at the end of a step, and what `inspect` said of its state.
-    states: BTreeMap<Index, (NodeId, (u64, String))>,
     pub(super) hosts: Vec<Host>,
     pub(super) chains: Vec<History>,
     /// The cluster that has committed an entry.
@@ -87,32 +73,17 @@ pub struct Site<M: Shape> {
     coverage: Coverage,
 }
 
-impl<M: Shape<Guest = Nothing>> Site<M> {
-    /// The workload of a seed.
-    #[must_use]
-    pub fn new(seed: u64) -> Self {
-        Self::with_commands(seed, [()].into())
-    }
-
+impl<M: Shape> Site<M> {
     /// The workload for scripts: all hosts are listed and empty, and the operator does only what is asked.
     #[must_use]
     pub fn scripted() -> Self {
         Self { acts: Vec::new(), is_fixed: false, ..Self::new(0) }
     }
-}
-
-impl<M: Shape> Site<M> {
-    /// The workload of a seed for an application. Its operator stays within the limit.
-    pub(crate) fn with_guest(seed: u64, Guest { commands, inspect }: Guest<M::Guest>) -> Self {
-        let mut site = Self::with_commands(seed, commands);
-        site.acts.retain(|act| !act.needs_visitors());
-        Self { inspect: Some(inspect), services: Vec::new(), ..site }
-    }
 
     /// A site with the same cluster and application, and without hosts or an operator. It checks only that its
     /// cluster serves in the end.
     pub(super) fn sibling(&self) -> Self {
-        let mut site = Self::with_commands(0, Rc::clone(&self.commands));
+        let mut site = Self::new(0);
         site.limit.is_exceeded = true;
         let chains = self.chains.iter().map(|_| History::default()).collect();
         let (machine, cluster, submitted) = (self.machine.clone(), self.cluster, self.submitted);
@@ -120,7 +91,9 @@ impl<M: Shape> Site<M> {
         Self { machine, cluster, submitted, chains, acts, services, is_fixed: false, ..site }
     }
 
-    fn with_commands(seed: u64, commands: Rc<[<M::Guest as Application>::Command]>) -> Self {
+    /// The workload of a seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0xC1_0573);
         let (groups, machine) = M::draw(&mut rng);
         let share = rng.choose(&[2, 4, 8]);
@@ -130,10 +103,7 @@ impl<M: Shape> Site<M> {
         acts.retain(|act| !is_fixed || act.suits_fixed_members());
         Self {
             machine,
-            commands,
             submitted: 0,
-            inspect: None,
-            states: BTreeMap::new(),
             hosts: Vec::new(),
             chains: (0..groups).map(|_| History::default()).collect(),
             cluster: None,
@@ -167,10 +137,7 @@ impl<M: Shape> Site<M> {
 
     /// Listed nodes without an operator. They start from these files of identity, and have no entries yet.
     /// `lost` has the files of the disks that were lost before.
-    pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self
-    where
-        M: Shape<Guest = Nothing>,
-    {
+    pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self {
         let mut site = Self::scripted();
         site.limit = Limit::new(&Vec::from_iter((0..nodes.len()).map(node_id)));
         for file in nodes.iter().filter_map(|(_, file)| file.as_ref()).chain(lost) {
@@ -200,8 +167,7 @@ impl<M: Shape> Site<M> {
 
     pub(super) fn submit_command(&mut self, node: NodeId, group: GroupId, context: &mut Context<M>) {
         self.submitted += 1;
-        let command = self.commands[context.rng.below(self.commands.len() as u64) as usize].clone();
-        let command = (self.submitted, self.chains[group.get() as usize].acknowledged, command);
+        let command = (self.submitted, self.chains[group.get() as usize].acknowledged);
         context.submit(node, 0, Request::Machine(M::to_group(group, replicated::Request::Command(command))));
     }
 
@@ -223,22 +189,6 @@ impl<M: Shape> Site<M> {
         detail: impl FnOnce() -> String,
     ) -> Check {
         self.ensure_within_limit(holds || self.limit.has_ambiguous_copy, invariant, detail)
-    }
-
-    /// Checks the state of the application, once after each entry.
-    fn inspect_guest(&mut self, node: NodeId, machine: &M) -> Check {
-        let (Some(inspect), Some(replica)) = (&self.inspect, machine.replicas().next()) else {
-            return Ok(());
-        };
-        let (process, applied) = (&mut self.hosts[node_index(node)].process, replica.applied());
-        if std::mem::replace(&mut process.inspected, applied) == applied {
-            return Ok(());
-        }
-        let (hash, text) = inspect(&replica.application().guest)?;
-        let (first, expected) = self.states.entry(applied).or_insert_with(|| (node, (hash, text.clone())));
-        ensure(hash == expected.0, "replicas have the same state", || {
-            format!("after {applied}, host {first} had {}, and host {node} has {text}", expected.1)
-        })
     }
 
     /// The settings of a host for its next start.
@@ -280,8 +230,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(3) == 0 && !self.acts.is_empty());
         let (groups, replace_after) =
             (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 3, 600])));
-        self.age =
-            (is_explicit && self.inspect.is_none() && rng.below(3) > 0).then(|| rng.choose(&[3, 250, 1000]));
+        self.age = (is_explicit && rng.below(3) > 0).then(|| rng.choose(&[3, 250, 1000]));
         let first_id = |node: NodeId| {
             if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
         };
@@ -305,8 +254,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
         (self.limit, self.most_members) =
             (Limit::new(&Vec::from_iter(founders.into_keys())), if is_explicit { usize::MAX / 2 } else { 0 });
-        self.keeper =
-            (rng.below(6) == 0 && !self.is_fixed && self.inspect.is_none()).then(|| rng.choose(first));
+        self.keeper = (rng.below(6) == 0 && !self.is_fixed).then(|| rng.choose(first));
         if !is_explicit && self.acts.contains(&Act::Relist) && rng.below(2) == 0 {
             self.list_twice(listed);
         }
@@ -537,7 +485,6 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 .for_each(|it| it.availability.on_election_timeout(replica.election_timeout()));
         }
         self.note_readiness(id, groups);
-        self.inspect_guest(at.node, groups)?;
         if machine.deadline().is_some() {
             self.check_report(at, groups, &machine.status().problems)?;
         }
@@ -583,7 +530,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
         self.tidy(machines, context);
         let missing = self.missing(now.since(self.healed_at.unwrap_or(now)), machines);
-        let has_operator = !self.acts.is_empty() && self.inspect.is_none() && !self.is_fixed;
+        let has_operator = !self.acts.is_empty() && !self.is_fixed;
         let may_begin =
             missing.is_none() && self.trial == Trial::NotBegun && has_operator && !self.limit.is_exceeded;
         if may_begin && self.begin_trial(now, machines[0].1, context) {
