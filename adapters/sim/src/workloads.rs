@@ -15,6 +15,8 @@ pub mod transaction;
 pub mod two_phase;
 
 mod machine;
+#[cfg(not(target_family = "wasm"))]
+mod replica;
 
 pub use machine::SimulatedMachine;
 
@@ -62,6 +64,10 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(cluster::Site::<cluster::ManyGroups>::new)
     })
     .prepared(Simulation::for_operator),
+    #[cfg(not(target_family = "wasm"))]
+    SimulatedMachine::new("replica", "Whole nodes, with a state in memory or on disk", replica::run)
+        .prepared(Simulation::for_replicas)
+        .without(replica::NOT_OF_REPLICAS),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)
     })

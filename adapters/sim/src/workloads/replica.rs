@@ -1,0 +1,147 @@
+//! Replicas as programs run them, with a state in memory or on disk.
+
+use crate::{Fault, Outcome, Simulation, check};
+use quorate::{EntryMeta, Index, Rng, State, Timestamp, codec};
+use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Connections keep their bytes whole and in order, and the node itself decides when it writes and polls.
+pub(super) const NOT_OF_REPLICAS: &[Fault] = {
+    use Fault::*;
+    &[
+        Duplicated,
+        DuplicatedLate,
+        Reordered,
+        BitsFlipped,
+        Truncated,
+        Joined,
+        DamageRejected,
+        ForeignRejected,
+        StrayRejected,
+        Overflowed,
+        CutOff,
+        KindDropped,
+        Aimed,
+        CheckpointRequested,
+        CrashBeforeWrite,
+        CrashBeforeDurable,
+        CrashBeforeReceipt,
+        CrashAmongOutputs,
+        TornTail,
+        SyncBatched,
+        SyncsOverlapped,
+        ReceiptDelayed,
+        LazyPoll,
+        PartialDrain,
+        WokenEarly,
+        ClockJumped,
+    ]
+};
+
+/// Even seeds keep the state in memory, and odd ones on disk.
+pub(super) fn run(simulation: Simulation) -> Outcome {
+    if simulation.seed().is_multiple_of(2) {
+        check::<Digest>().simulate(simulation)
+    } else {
+        check::<DigestOnDisk>().compare(|state| state.committed.1).simulate(simulation)
+    }
+}
+
+/// A hash of all commands, and of the times at which their alarms have rung.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Digest {
+    hash: u64,
+    alarm: Option<Timestamp>,
+}
+
+impl State for Digest {
+    /// A number, which may set the alarm, and bytes that only take space.
+    type Command = (u8, Vec<u8>);
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, (number, _): &Self::Command) -> u64 {
+        self.hash = Rng::new(self.hash ^ u64::from(*number)).next();
+        if self.hash.is_multiple_of(4) {
+            self.alarm = Some(entry.time.after(Duration::from_millis(self.hash % 700)));
+        }
+        self.hash
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.alarm
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        if self.alarm.take_if(|alarm| *alarm <= entry.time).is_some() {
+            self.hash = Rng::new(self.hash ^ entry.time.as_micros()).next();
+        }
+    }
+}
+
+/// The same in a file.
+#[derive(Debug)]
+struct DigestOnDisk {
+    file: PathBuf,
+    working: Digest,
+    committed: (Index, Digest),
+}
+
+impl StateMachine for DigestOnDisk {
+    const IS_DURABLE: bool = true;
+    type Command = <Digest as State>::Command;
+    type Reply = u64;
+
+    fn open(directory: &Path) -> Result<Self, StateError> {
+        let file = directory.join("digest");
+        let committed: (Index, Digest) =
+            if file.exists() { codec::decode_exact(&fs::read(&file)?)? } else { Default::default() };
+        Ok(Self { file, working: committed.1, committed })
+    }
+
+    fn applied(&self) -> Index {
+        self.committed.0
+    }
+
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<u64, StateError> {
+        Ok(State::apply(&mut self.working, entry, command))
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.working.alarm
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        State::tick(&mut self.working, entry);
+        Ok(())
+    }
+
+    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+        self.committed = (applied, self.working);
+        Ok(fs::write(&self.file, encoded(&self.committed)?)?)
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
+        let bytes = encoded(&self.committed.1)?;
+        Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
+    }
+
+    fn restore(directory: &Path, _: u8, from: &mut dyn Read) -> Result<Self, StateError> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        Ok(Self { working: codec::decode_exact(&bytes)?, ..Self::open(directory)? })
+    }
+}
+
+fn encoded(value: &impl Serialize) -> Result<Vec<u8>, StateError> {
+    let mut bytes = Vec::new();
+    codec::encode(value, &mut bytes)?;
+    Ok(bytes)
+}
