@@ -57,6 +57,7 @@ impl Socket {
     fn poll_connected(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut Async<TcpStream>>>> {
         if !self.1 {
             ready!(self.0.poll_writable(context))?;
+            self.0.get_ref().take_error()?.map_or(Ok(()), Err)?;
             self.1 = true;
         }
         Poll::Ready(Ok(Pin::new(&mut self.0)))

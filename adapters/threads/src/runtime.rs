@@ -159,6 +159,7 @@ impl Io for MioIo {
     ) -> Poll<io::Result<usize>> {
         self.update(socket);
         attempt(&mut socket.readiness.can_read, || socket.stream.read(into))
+            .map(|read| system::with_cause(&socket.stream, read))
     }
 
     fn poll_write(
@@ -169,6 +170,7 @@ impl Io for MioIo {
     ) -> Poll<io::Result<usize>> {
         self.update(socket);
         attempt(&mut socket.readiness.can_write, || socket.stream.write(bytes))
+            .map(|written| system::with_cause(&socket.stream, written))
     }
 
     fn set_timer(&mut self, delay: Duration) {

@@ -97,7 +97,8 @@ impl StateMachine for Database {
     }
 
     fn sync(&mut self) -> Result<(), StateError> {
-        Ok(File::open(self.file.with_extension("db-wal"))?.sync_all()?)
+        // Windows syncs only a file that is open for writing.
+        Ok(File::options().write(true).open(self.file.with_extension("db-wal"))?.sync_all()?)
     }
 
     /// After a checkpoint, the main file has everything. An open reader keeps later changes out of it.

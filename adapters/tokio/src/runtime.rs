@@ -106,8 +106,8 @@ impl Io for TokioIo {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let mut into = ReadBuf::new(into);
-        ready!(Pin::new(socket).poll_read(context, &mut into))?;
-        Poll::Ready(Ok(into.filled().len()))
+        let read = ready!(Pin::new(&mut *socket).poll_read(context, &mut into));
+        Poll::Ready(system::with_cause(&*socket, read.map(|()| into.filled().len())))
     }
 
     fn poll_write(
@@ -116,7 +116,7 @@ impl Io for TokioIo {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(socket).poll_write(context, bytes)
+        Pin::new(&mut *socket).poll_write(context, bytes).map(|written| system::with_cause(&*socket, written))
     }
 
     fn set_timer(&mut self, delay: Duration) {

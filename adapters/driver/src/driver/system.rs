@@ -58,19 +58,34 @@ pub fn connect(address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     set_options(SockRef::from(&socket), limits);
-    // The first write fails if the attempt has, whatever this call says about it.
-    if let Err(error) = socket.connect(&address.into())
-        && matches!(
-            error.kind(),
-            ErrorKind::ConnectionRefused
-                | ErrorKind::NetworkUnreachable
-                | ErrorKind::HostUnreachable
-                | ErrorKind::AddrNotAvailable
-        )
-    {
-        return Err(error);
+    match socket.connect(&address.into()) {
+        Err(error) if has_failed(&error) => Err(error),
+        Ok(()) | Err(_) => Ok(socket.into()),
     }
-    Ok(socket.into())
+}
+
+/// Tells an attempt to connect that has failed from one that is in progress.
+fn has_failed(error: &io::Error) -> bool {
+    use ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
+    if cfg!(windows) {
+        // The socket of an attempt that has not begun would never become writable.
+        error.kind() != ErrorKind::WouldBlock
+    } else {
+        // `EINPROGRESS` has no stable kind. After any other failure, the first write fails.
+        matches!(error.kind(), ConnectionRefused | NetworkUnreachable | HostUnreachable | AddrNotAvailable)
+    }
+}
+
+/// Passes on the result of a read or a write, with the cause if the connection has ended. On Windows, neither
+/// call says why an attempt to connect has failed.
+///
+/// # Errors
+/// The socket has an error, or the call has failed.
+pub fn with_cause<'s>(socket: impl Into<SockRef<'s>>, result: io::Result<usize>) -> io::Result<usize> {
+    match result {
+        Ok(1..) => result,
+        Ok(0) | Err(_) => socket.into().take_error().ok().flatten().map_or(result, Err),
+    }
 }
 
 /// Sets the options of a connection. It also works without them, so errors are ignored.

@@ -67,7 +67,7 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 ///         Ok(fs::rename(self.directory.join("new"), self.directory.join("sum"))?)
 ///     }
 ///     fn sync(&mut self) -> Result<(), StateError> {
-///         Ok(File::open(&self.directory)?.sync_all()?)
+///         Ok(quorate_disk::sync_directory(&self.directory)?)
 ///     }
 ///     fn snapshot(&mut self, _version: u8) -> Result<StateWriter, StateError> {
 ///         let sum = self.sum;

@@ -267,7 +267,6 @@ fn old_copy_heals_without_a_restart() {
     trio.serve_and_kill(node, FOUR);
 }
 
-#[cfg(unix)]
 #[test]
 fn lost_file_of_identity_is_written_again_and_damaged_log_is_replaced() {
     use quorate_driver::{IDENTITY_FILE, read_identity};

@@ -9,7 +9,6 @@ pub mod adder;
 pub mod handshake;
 mod lost_data;
 pub mod managed;
-#[cfg(unix)]
 mod on_disk;
 mod one_node;
 mod peers;

@@ -1,7 +1,6 @@
 //! Claims about the driver on threads: those of every driver in `shared`, and its own.
 
 mod driver;
-#[cfg(unix)]
 mod groups;
 mod interop;
 #[path = "../../../driver/tests/claims/mod.rs"]

@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -147,15 +146,19 @@ fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: 
     Ok(())
 }
 
-/// Replaces a file as a whole, so that a running node reads no part of it. Only the owner can read a private
-/// one.
+/// Replaces a file as a whole, so that a running node reads no part of it. On Unix, only the owner can read a
+/// private one. On Windows, it inherits the permissions of its directory.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new);
-    let mode = if is_private { 0o600 } else { 0o644 };
-    OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?.write_all(bytes)?;
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, if is_private { 0o600 } else { 0o644 });
+    #[cfg(not(unix))]
+    let _ = is_private;
+    options.write(true).create_new(true).open(&new)?.write_all(bytes)?;
     fs::rename(new, path)
 }
