@@ -62,6 +62,47 @@ fn blocking_nodes_and_one_on_tokio_share_a_cluster_with_tls() {
 }
 
 #[test]
+fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
+    let root = TempDir::new().expect("a directory");
+    let (file, key) = (root.path().join("backup"), Some(&[7; 32]));
+    let authority = Authority::open(root.path().join("authority"), "text").expect("there is space");
+    let certificates = authority.issue_node("127.0.0.1").expect("a host");
+    let listeners = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let addresses = listeners.each_ref().map(|one| one.local_addr().expect("an address").to_string());
+    let node = |at: usize| {
+        Replica::<Text>::at(&addresses[at], root.path().join(at.to_string()))
+            .listener(listeners[at].try_clone().expect("a socket"))
+            .tls(&certificates)
+            .timeout(TIMEOUT)
+    };
+    // The second backup replaces the first one.
+    for (more, length) in [("a", 1), ("b", 2)] {
+        let nodes = [0, 1, 2].map(|at| node(at).cluster(&addresses[..3]).start().expect("it starts"));
+        nodes.iter().for_each(|node| node.ready().expect("it runs"));
+        assert_eq!(nodes[0].command(more.into()), Ok(length));
+        nodes[1].backup(&file, key).expect("there is space");
+        nodes.into_iter().for_each(|node| node.shutdown().expect("it ran"));
+    }
+
+    let _first = node(3).restore(&file, key).expect("it is intact").start().expect("it starts");
+    let joined = [4, 5].map(|at| node(at).cluster([&addresses[3]]).start().expect("it starts"));
+    for node in &joined {
+        node.ready().expect("it runs");
+        assert_eq!(node.read(|text| text.0.clone()), Ok("ab".into()));
+    }
+}
+
+#[test]
+fn timeout_names_a_refused_connection() {
+    let root = TempDir::new().expect("a directory");
+    let node = Replica::<Text>::at("127.0.0.1:0", root.path()).cluster(["127.0.0.1:1"]);
+    let node = node.timeout(Duration::from_millis(200)).start().expect("it starts");
+    let mut errors = (0..300).map(|_| node.read(|_| ()).expect_err("it is alone").to_string());
+    let error = errors.find(|error| error.contains("127.0.0.1:1: ")).expect("it names the peer");
+    assert!(error.contains("refused"), "{error}");
+}
+
+#[test]
 fn threads_take_a_lock_in_turn() {
     let root = TempDir::new().expect("a directory");
     let locks =

@@ -1,6 +1,7 @@
 //! Backups, and new clusters from them or from surviving nodes.
 
 use quorate_tokio::Replica;
+use quorate_tokio::tls::Authority;
 
 use crate::durable::{Sum, add};
 use crate::nodes::{List, Machines, kill, numbers, ready, within};
@@ -20,6 +21,27 @@ async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
     assert_eq!(numbers(&ready(new.builder(3)).await).await, [1, 3]);
     let used = new.unlisted::<List>(0).restore(&file, Some(&KEY)).expect_err("it has data");
     assert!(used.to_string().contains("is not empty"), "{used}");
+}
+
+#[tokio::test]
+async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
+    let (old, new) = (Machines::new(), Machines::new());
+    let authority = Authority::open(old.root.path().join("authority"), "list").expect("there is space");
+    let (tls, file) = (authority.issue_node("127.0.0.1").expect("a host"), old.root.path().join("backup"));
+    // The second backup replaces the first one.
+    for number in [1, 2] {
+        let nodes = old.three_with::<List>(|node| node.tls(&tls)).await;
+        nodes[0].command(number).await.expect("a majority runs");
+        nodes[1].backup(&file, Some(&KEY)).await.expect("there is space");
+        for node in nodes {
+            kill(node).await;
+        }
+    }
+
+    let restored = new.unlisted::<List>(0).tls(&tls).restore(&file, Some(&KEY)).expect("it is intact");
+    let joining = |at| new.unlisted(at).cluster([&new.addresses[0]]).tls(&tls);
+    let (_first, second, third) = (ready(restored).await, ready(joining(1)).await, ready(joining(2)).await);
+    assert_eq!([numbers(&second).await, numbers(&third).await], [[1, 2], [1, 2]]);
 }
 
 #[tokio::test]

@@ -173,3 +173,18 @@ async fn full_disk_is_named_and_the_node_goes_on_when_there_is_space() {
     disk.set_full(false);
     within(async { while node.command(2).await.and(node.health().await).is_err() {} }).await;
 }
+
+#[tokio::test]
+async fn timeout_names_a_refused_connection() {
+    let machines = Machines::new();
+    let builder = machines.unlisted::<List>(0).cluster(["127.0.0.1:1"]);
+    let node = builder.timeout(Duration::from_millis(200)).start().await.expect("it starts");
+    let mut error = String::new();
+    within(async {
+        while !error.contains("127.0.0.1:1: ") {
+            error = node.read(|_| ()).await.expect_err("it is alone").to_string();
+        }
+    })
+    .await;
+    assert!(error.contains("refused"), "{error}");
+}
