@@ -243,7 +243,10 @@ impl<S: Checkable> Cluster<S> {
                 self.crash(at, self.below(2) == 0, None);
             }
             Some(Fuse::Failure(0)) => (host.process.fuse, host.process.has_failed) = (None, true),
-            Some(Fuse::Crash(left) | Fuse::Failure(left)) => return Ok(*left -= 1),
+            Some(Fuse::Crash(left) | Fuse::Failure(left)) => {
+                *left -= 1;
+                return Ok(());
+            }
             None => return Ok(()),
         }
         Err("the application has a fault".into())

@@ -43,7 +43,8 @@ impl<S: Checkable> Cluster<S> {
     pub(super) async fn supervise(self: Rc<Self>, at: usize) -> Check {
         // Bounded by the run.
         loop {
-            poll_fn(|context| Poll::Ready(self.host(at).process.waker = Some(context.waker().clone()))).await;
+            let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+            self.host(at).process.waker = Some(waker);
             self.host(at).is_off = false;
             if let Some(mut runner) = self.start(at)? {
                 self.spawn(Rc::clone(&self).watch_changes(at));
