@@ -20,6 +20,7 @@ mod path;
 mod probe;
 mod process;
 mod runtime;
+mod storage;
 mod trials;
 
 use super::state::directory::Scratch;

@@ -1,6 +1,7 @@
 //! A computer with a disk, its faults, and what the checks know about it. Times are in microseconds.
 
 use super::network::Listener;
+use super::storage::Watch;
 use super::{Fault, Site};
 use crate::checks::state::directory::Image;
 use quorate::{ClusterId, Index, NodeId};
@@ -73,6 +74,7 @@ pub(super) struct Process {
     pub(super) listener: Option<Listener>,
     /// Wakes the task that polls the driver.
     pub(super) waker: Option<Waker>,
+    pub(super) storage: Arc<Watch>,
     pub(super) jobs: BTreeSet<Queue>,
     pub(super) crash: Option<Crash>,
     /// It loses power once its disk has done this many operations.

@@ -6,7 +6,7 @@ use super::{Cluster, Fault, SECOND};
 use crate::checks::state::Checkable;
 use crate::world::nemesis::partition;
 use crate::{Check, ProcessFault, ensure};
-use quorate::cluster::NodeState;
+use quorate::cluster::{Fact, NodeState};
 use quorate_disk::memory::MemoryDisk;
 use quorate_driver::Queue;
 use std::rc::Rc;
@@ -180,12 +180,16 @@ impl<S: Checkable> Cluster<S> {
         is_whole && host.loss.is_none()
     }
 
-    /// Deletes the state or all data while the node is down, or damages its snapshots while it runs.
-    async fn lose_data(&self, at: usize, until: u64) {
+    /// Deletes the state or all data while the node is down, or damages them while it runs.
+    async fn lose_data(self: &Rc<Self>, at: usize, until: u64) {
         let (way, member) = (self.below(if S::IS_DURABLE { 5 } else { 2 }), self.host(at).member);
         let last = self.history.borrow().last();
         self.host(at).loss = Some(if way < 2 { Loss::Identity(member) } else { Loss::State(last) });
-        if way == 0 {
+        if let Some(node) = self.node(at).filter(|_| way == 0 && self.below(2) == 0) {
+            drop(self.send_commands(at, 3));
+            self.tasks.sleep(self.below(3_000)).await;
+            return node.node().report(Fact::Damage);
+        } else if way == 0 {
             let disk = &self.host(at).disk;
             for name in disk.file_names().iter().filter(|name| name.ends_with(".snapshot")) {
                 disk.tamper(name, |bytes| bytes.iter_mut().skip(1).step_by(512).for_each(|byte| *byte ^= 1));

@@ -207,6 +207,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
         let (cluster, at) = host::<S>();
         cluster.note_directory(at, directory);
         cluster.host(at).state.is_partial = S::IS_DURABLE;
+        let is_empty = !S::IS_DURABLE || Image::of(directory) == Image::default();
+        cluster
+            .expect(ensure(is_empty, "a state is restored in an empty directory", || format!("n{}", at + 1)));
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         cluster.expect(cluster.note_restore(at));

@@ -4,6 +4,7 @@ use super::host::{Crash, Loss, Process};
 use super::network::{Listener, address_of};
 use super::probe::{self, Probe};
 use super::runtime::{self, Simulated, SimulatedIo};
+use super::storage::WatchedStorage;
 use super::{Cluster, Fault, Path, SECOND};
 use crate::checks::state::Checkable;
 use crate::world::clock::SkewedClock;
@@ -17,6 +18,7 @@ use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -118,7 +120,7 @@ impl<S: Checkable> Cluster<S> {
         let listed = (0..self.hosts.len()).filter(|other| *other != at || !settings.is_initialized);
         let builder = Node::at(address_of(at).to_string(), directory)
             .cluster(listed.map(|host| address_of(host).to_string()))
-            .storage(storage)
+            .storage(WatchedStorage(storage, Arc::clone(&self.host(at).process.storage)))
             .rejoin()
             .timeout(Duration::from_micros(settings.timeout_micros))
             .election_timeout(Duration::from_micros(settings.election_micros))
@@ -272,8 +274,13 @@ impl<S: Checkable> Cluster<S> {
             host.process.has_failed = true;
             self.hit(Fault::SyncFailed);
         }
+        let storage = Arc::clone(&host.process.storage);
+        // The log has segments in reserve, so a disk would seldom be full enough.
+        storage.is_full.store(now < host.full_until && self.below(2) == 0, Ordering::Relaxed);
         drop(host);
         let pass_on = probe::with_host(self, at, || task.run_and_hold());
+        let is_synced = !storage.has_unsynced.load(Ordering::Relaxed);
+        self.expect(ensure(is_synced, "a job syncs what it has written", || format!("n{}", at + 1)));
         self.check_power(at, if queue == Queue::Log { Path::CrashInLog } else { Path::CrashInSnapshot });
         Some(pass_on)
     }

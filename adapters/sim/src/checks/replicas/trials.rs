@@ -128,7 +128,12 @@ impl<S: Checkable> Cluster<S> {
     async fn try_hung_application(self: &Rc<Self>) -> Check {
         let at = self.leader().filter(|_| self.below(3) > 0).unwrap_or_else(|| self.any_host());
         let (node, other) = (self.running(at)?, (at + 1) % self.hosts.len());
-        let noticed_at = self.now() + self.settings.timeout_micros + 3 * SECOND;
+        let mut noticed_at = self.now() + self.settings.timeout_micros + 3 * SECOND;
+        if self.below(2) == 0 {
+            // At first, nobody can take over.
+            (0..self.hosts.len()).for_each(|any| self.hang(any, Queue::Application, noticed_at - 2 * SECOND));
+            noticed_at += 2 * RESIGNATION_MICROS;
+        }
         self.hang(at, Queue::Application, noticed_at + 3 * SECOND);
         self.send_commands(at, 1)?;
         self.tasks.sleep_until(noticed_at).await;
@@ -225,8 +230,12 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep_until(until).await;
             all_succeed(&answers, count, "a healthy majority serves")?;
         }
+        self.tasks.sleep_until(until + 1).await;
+        let (node, last) = (self.running(at)?, self.history.borrow().last());
+        let waited = self.tasks.within(4 * SECOND, self.wait_for(&node, last)).await.transpose()?;
+        ensure(waited.is_some(), "a node catches up soon after its return", || format!("n{}", at + 1))?;
         self.tasks.sleep_until(until + 4 * SECOND).await;
-        let answer = self.command(at, &self.running(at)?).await?;
+        let answer = self.command(at, &node).await?;
         ensure(answer.is_ok(), "a node serves soon after its return", || format!("n{}: {answer:?}", at + 1))
     }
 
@@ -286,7 +295,11 @@ impl<S: Checkable> Cluster<S> {
             .ok_or_else(|| BrokenInvariant::new("a calm cluster serves", format!("n{} is down", at + 1)))
     }
 
-    fn send_commands(self: &Rc<Self>, at: usize, count: usize) -> Result<Answers, BrokenInvariant> {
+    pub(super) fn send_commands(
+        self: &Rc<Self>,
+        at: usize,
+        count: usize,
+    ) -> Result<Answers, BrokenInvariant> {
         let answers = Answers::default();
         for _ in 0..count {
             let (this, node, answers) = (Rc::clone(self), self.running(at)?, Rc::clone(&answers));

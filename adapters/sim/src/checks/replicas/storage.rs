@@ -1,0 +1,95 @@
+//! Stands between a node and its storage: it refuses records for a while, and sees what is left unsynced.
+
+use quorate::cluster::{DiskSpace, IdentityFile};
+use quorate::{GroupId, Position, SnapshotId};
+use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(super) struct WatchedStorage(pub(super) DiskStorage, pub(super) Arc<Watch>);
+
+#[derive(Default)]
+pub(super) struct Watch {
+    /// No record fits.
+    pub(super) is_full: AtomicBool,
+    /// A record was written, and neither a sync nor a failure has followed.
+    pub(super) has_unsynced: AtomicBool,
+}
+
+impl WatchedStorage {
+    fn write(
+        &mut self,
+        write: impl FnOnce(&mut DiskStorage) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        if self.1.is_full.load(Ordering::Relaxed) {
+            return Err(StorageError::full("the disk is full"));
+        }
+        let written = write(&mut self.0);
+        if !written.as_ref().is_err_and(|error| error.is_full() || error.is_transient()) {
+            self.1.has_unsynced.store(written.is_ok(), Ordering::Relaxed);
+        }
+        written
+    }
+}
+
+impl Storage for WatchedStorage {
+    fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
+        self.write(|disk| disk.append(group, record))
+    }
+
+    fn checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        keep: Option<SnapshotId>,
+    ) -> Result<(), StorageError> {
+        self.write(|disk| disk.checkpoint(group, record, keep))
+    }
+
+    fn write_snapshot_chunk(
+        &mut self,
+        of: SnapshotId,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), StorageError> {
+        self.write(|disk| disk.write_snapshot_chunk(of, offset, bytes))
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        self.1.has_unsynced.store(false, Ordering::Relaxed);
+        self.0.sync()
+    }
+
+    fn load(&mut self) -> Result<Contents, StorageError> {
+        self.0.load()
+    }
+
+    fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
+        self.0.checkpoint_candidates()
+    }
+
+    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.0.open_snapshot(of)
+    }
+
+    fn space(&mut self) -> Option<DiskSpace> {
+        self.0.space()
+    }
+
+    fn begin_snapshot(
+        &mut self,
+        group: GroupId,
+        at: Position,
+        min_bytes: u64,
+    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        self.0.begin_snapshot(group, at, min_bytes)
+    }
+
+    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.0.store_identity(file)
+    }
+
+    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.0.reset(file)
+    }
+}
