@@ -259,11 +259,7 @@ impl<S: Service> Node<S> {
             Stored::Loaded(snapshot, loaded) => {
                 store.snapshots.end_read(ChunkRead::load(snapshot), loaded.is_some());
                 if let Some((bytes, body)) = loaded {
-                    if let Some(body) = body {
-                        // The log is replaced all the same, and no own snapshot may be due for a long time.
-                        store.snapshots.body_error = None;
-                        service.on_body(body);
-                    }
+                    body.into_iter().for_each(|body| service.on_body(body));
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &bytes })?;
                 }
             }

@@ -251,7 +251,11 @@ impl Snapshots {
     /// present state.
     pub(super) fn poll_abandoned(&mut self, now: Instant) -> Option<GroupId> {
         match self.writing {
-            None => self.waiting_groups.pop_front(),
+            None => {
+                // Rule node.snapshot.problem: A failure is no problem once no snapshot is wanted any more.
+                self.body_error.take_if(|_| self.waiting_groups.is_empty());
+                self.waiting_groups.pop_front()
+            }
             Some(Writing { group, stage: Stage::Paused(until), .. }) if until <= now => {
                 // The others have their turn first.
                 self.waiting_groups.push_back(group);
