@@ -43,6 +43,8 @@ pub struct StateService<S: StateMachine> {
     /// Those that it has taken, and the number of commands among them. It bounds them.
     pending: BTreeMap<Ticket, Submission<S>>,
     pending_commands: usize,
+    /// The backups that were asked for since the last step.
+    freezes: Vec<Reply<Result<Frozen, Error>>>,
     backlog: Backlog<S>,
     orders: VecDeque<Order<Job<S>>>,
     /// What the machine has to learn.
@@ -124,6 +126,7 @@ impl<S: StateMachine> StateService<S> {
             is_queue_due: false,
             pending: BTreeMap::new(),
             pending_commands: 0,
+            freezes: Vec::new(),
             backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT, backlog_bytes),
             orders: VecDeque::new(),
             facts: Vec::new(),
@@ -208,6 +211,21 @@ impl<S: StateMachine> StateService<S> {
         let (last, version) = self.delivered;
         self.backlog
             .add_task(self.now, Task::Copy { last, version: needs_state.then_some(version), purpose });
+    }
+
+    /// Copies the machine and the state for a backup. The machine has to have no outputs: only then does the
+    /// backlog have all that the machine has applied or loaded.
+    fn freeze(&mut self, machine: &Cluster<Log>, reply: Reply<Result<Frozen, Error>>) {
+        match machine.machine() {
+            Some(log) if self.backlog.has_room() => {
+                let (mut head, last) =
+                    (Vec::new(), Position { term: log.status().term, index: log.applied() });
+                log.snapshot().write(&mut head).expect("a vector has space");
+                self.copy_state(true, Purpose::Backup(last, head, reply));
+            }
+            Some(_) => _ = reply.answer(Err(Error::overloaded())),
+            None => _ = reply.answer(Err(StopReason::NotMember.into())),
+        }
     }
 
     /// The time for which the application has kept the node waiting.
@@ -306,25 +324,15 @@ impl<S: StateMachine> Service for StateService<S> {
         if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
             return request.fail(Error::overloaded());
         }
-        let submission = match (request.0, machine.machine()) {
-            (RequestKind::Command(command, reply), _) => {
+        let submission = match request.0 {
+            RequestKind::Command(command, reply) => {
                 Submission::Command(command, Waiter { arrived_at: now, reply })
             }
-            (RequestKind::Read(read, reply), _) => Submission::Read(read, Waiter { arrived_at: now, reply }),
-            (RequestKind::LocalRead(read, reply), _) => {
+            RequestKind::Read(read, reply) => Submission::Read(read, Waiter { arrived_at: now, reply }),
+            RequestKind::LocalRead(read, reply) => {
                 return self.backlog.add_read(read, Waiter { arrived_at: now, reply });
             }
-            // Between two steps, the backlog has all entries that the machine has applied.
-            (RequestKind::Freeze(reply), Some(log)) if self.backlog.has_room() => {
-                let (mut head, last) =
-                    (Vec::new(), Position { term: log.status().term, index: log.applied() });
-                log.snapshot().write(&mut head).expect("a vector has space");
-                return self.copy_state(true, Purpose::Backup(last, head, reply));
-            }
-            (request @ RequestKind::Freeze(_), None) => {
-                return Self::refuse(Request(request), &StopReason::NotMember);
-            }
-            (request @ RequestKind::Freeze(_), Some(_)) => return Request(request).fail(Error::overloaded()),
+            RequestKind::Freeze(reply) => return self.freezes.push(reply),
         };
         self.queued_bytes += submission.size_bytes();
         self.queued.push_back(submission);
@@ -381,6 +389,7 @@ impl<S: StateMachine> Service for StateService<S> {
         let is_full =
             conditions.is_writing_snapshot() && machine.machine().is_some_and(Log::is_log_nearly_full);
         (self.body, self.full_since) = (None, self.full_since.or(Some(self.now)).filter(|_| is_full));
+        std::mem::take(&mut self.freezes).into_iter().for_each(|reply| self.freeze(machine, reply));
         self.start_job(machine.machine().map(Log::time).unwrap_or_default());
     }
 
@@ -451,6 +460,7 @@ impl<S: StateMachine> Service for StateService<S> {
             submission.fail(if is_command { error.clone().in_doubt() } else { error.clone() });
         }
         self.backlog.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
+        self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
         (self.member, self.body, self.deadline, self.leader) = (None, None, None, None);
