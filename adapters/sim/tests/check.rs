@@ -2,7 +2,7 @@
 
 use quickcheck::{Arbitrary, Gen};
 use quorate::{EntryMeta, State};
-use quorate_sim::{Checker, Failure, check};
+use quorate_sim::{Checker, Failure, Simulation, check};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -133,6 +133,14 @@ const DETERMINISTIC: &str = "the application is deterministic";
 #[test]
 fn correct_application_with_a_hash_map_passes() {
     checker::<NONE>().seeds(12);
+}
+
+#[test]
+fn seed_repeats_although_snapshots_have_the_order_of_a_hash_map() {
+    for seed in 0..3 {
+        let run = || checker::<NONE>().simulate(Simulation::random(seed, 3).for_replicas());
+        assert_eq!(run(), run());
+    }
 }
 
 #[test]

@@ -37,6 +37,7 @@ use path::Path;
 use probe::History;
 use process::Node;
 use quorate::Instant;
+use quorate::codec::encoded_bytes;
 use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Deref;
 use std::rc::Rc;
@@ -77,6 +78,8 @@ struct Cluster<S: Checkable> {
 struct Settings {
     /// The first node begins the cluster, and the others join it.
     is_initialized: bool,
+    /// The size of the largest command.
+    command_bytes: usize,
     timeout_micros: u64,
     election_micros: u64,
     snapshot_entries: usize,
@@ -95,15 +98,18 @@ pub(super) fn run<S: Checkable>(
 ) -> Outcome {
     let (scratch, is_recorded) = (Scratch::new(), simulation.is_recorded);
     let Simulation { mut rng, seed, nodes, faults, forks, max_steps, .. } = simulation;
+    let command_bytes = commands.iter().map(encoded_bytes).max().unwrap_or(0);
+    let small_bytes = (1 << 10).max(16 * command_bytes);
     let settings = Settings {
+        command_bytes,
         is_initialized: nodes < 3 || rng.below(3) == 0,
         timeout_micros: rng.choose(&[SECOND, 2 * SECOND]),
         election_micros: rng.choose(&[150_000, 300_000]),
         snapshot_entries: rng.choose(&[8, 16, 48]),
         backlog_bytes: rng.choose(&[1 << 10, 4 << 10, 16 << 20]),
-        storage_bytes: rng.choose(&[1 << 10, 64 << 20]),
-        outgoing_bytes: rng.choose(&[2 << 10, 8 << 20]),
-        window_bytes: rng.choose(&[1 << 10, 1 << 20]),
+        storage_bytes: rng.choose(&[small_bytes, 64 << 20]),
+        outgoing_bytes: rng.choose(&[2 * small_bytes, 8 << 20]),
+        window_bytes: rng.choose(&[small_bytes, 64 << 20]),
     };
     let site = Rc::new(Site {
         tasks: Executor::default(),

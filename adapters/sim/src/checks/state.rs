@@ -107,7 +107,7 @@ pub struct Checker<A: Checkable> {
 }
 
 impl<A: Checkable> Checker<A> {
-    /// Adds a claim that holds for the first state, and after each command.
+    /// Adds a claim that holds for the first state, and after each command, or each commit on disk.
     pub fn invariant(
         mut self,
         name: &'static str,

@@ -22,6 +22,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct History {
     pub(super) entries: BTreeMap<Index, Entry>,
+    /// What the applications have written for snapshots.
+    snapshots: Vec<Vec<u8>>,
     /// The entry of each command, by its number.
     pub(super) indexes: BTreeMap<u64, Index>,
     pub(super) last_number: u64,
@@ -50,7 +52,7 @@ pub(super) struct Probe<S> {
     pub(super) committed: Index,
     /// A change has failed, and may have been made in part.
     is_broken: bool,
-    _open: Arc<()>,
+    open: Arc<()>,
 }
 
 thread_local!(static HOST: RefCell<Option<(Rc<dyn Any>, usize)>> = const { RefCell::new(None) });
@@ -134,7 +136,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 applied: Some(applied),
                 committed: applied,
                 is_broken: false,
-                _open: cluster.note_open(at),
+                open: cluster.note_open(at),
             })
         })
     }
@@ -193,13 +195,22 @@ impl<S: Checkable> StateMachine for Probe<S> {
             ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
             self.state.snapshot(version).map_err(failed("snapshot"))
         })?;
-        Ok(Box::new(|to| {
-            let (cluster, _) = host::<S>();
+        let open = Arc::downgrade(&self.open);
+        Ok(Box::new(move |to| {
+            let ((cluster, _), mut bytes) = (host::<S>(), Vec::new());
             if cluster.happens(cluster.faults.disk.snapshot_failure / 4) {
                 cluster.reach(Path::SnapshotFailed);
                 return Err("the application has a fault".into());
+            } else if let Err(broken) = panics::catch(|| write(&mut bytes).map_err(failed("snapshot"))) {
+                // The files of a state that is closed may be gone.
+                cluster.expect(if open.strong_count() > 0 { Err(broken) } else { Ok(()) });
+                return Err("the state cannot be written".into());
             }
-            write(to)
+            // The node gets only a number. The order of a hash map would change the sizes of messages, and so
+            // the whole run.
+            let snapshots = &mut cluster.history.borrow_mut().snapshots;
+            snapshots.push(bytes);
+            Ok(to.write_all(&(snapshots.len() as u64 - 1).to_le_bytes())?)
         }))
     }
 
@@ -210,18 +221,19 @@ impl<S: Checkable> StateMachine for Probe<S> {
         let is_empty = !S::IS_DURABLE || Image::of(directory) == Image::default();
         cluster
             .expect(ensure(is_empty, "a state is restored in an empty directory", || format!("n{}", at + 1)));
-        let mut bytes = Vec::new();
-        from.read_to_end(&mut bytes)?;
+        let mut number = [0; 8];
+        from.read_exact(&mut number)?;
         cluster.expect(cluster.note_restore(at));
         check_descriptors::<S>()?;
         call(|cluster: &Cluster<S>, at| {
+            let bytes = cluster.history.borrow().snapshots[u64::from_le_bytes(number) as usize].clone();
             let state = S::restore(directory, version, &mut &*bytes).map_err(failed("restore"))?;
             Ok(Self {
                 state,
                 applied: None,
                 committed: Index::default(),
                 is_broken: false,
-                _open: cluster.note_open(at),
+                open: cluster.note_open(at),
             })
         })
     }

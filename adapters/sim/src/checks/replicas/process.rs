@@ -10,7 +10,6 @@ use crate::checks::state::Checkable;
 use crate::world::clock::SkewedClock;
 use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
 use quorate::cluster::Rejection;
-use quorate::codec::encoded_bytes;
 use quorate_disk::Options;
 use quorate_disk::memory::InjectedFault;
 use quorate_driver::replica::{Error, Replica, StateService};
@@ -108,11 +107,10 @@ impl<S: Checkable> Cluster<S> {
     /// As a program does it, but with small segments and queues.
     async fn build(&self, at: usize) -> Result<Node<S>, Error> {
         let (settings, directory) = (&self.settings, self.host(at).directory.clone());
-        let command_bytes = self.commands.iter().map(encoded_bytes).max().unwrap_or(0) as u64;
         let options = Options {
             first_segment_bytes: 32 << 10,
             reserve_bytes: 16 << 10,
-            max_record_bytes: (2_000 * (64 + command_bytes)).min(80 << 20) as u32,
+            max_record_bytes: (2_000 * (64 + settings.command_bytes)).min(80 << 20) as u32,
             ..Options::default()
         };
         let options = Options { segment_bytes: u64::from(options.max_record_bytes) + (16 << 10), ..options };

@@ -7,16 +7,16 @@ use tempfile::TempDir;
 
 const WORKS: &str = "the temporary directory can be used";
 
-/// A temporary directory, in memory if the system has a place for that: its syncs cost nothing.
+/// A temporary directory. Unless `TMPDIR` is set, it is in memory if the system has a place for that: syncs cost
+/// nothing there.
 pub(crate) struct Scratch(TempDir);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
-        Self(
-            TempDir::with_prefix_in("quorate-", "/dev/shm")
-                .or_else(|_| TempDir::with_prefix("quorate-"))
-                .expect(WORKS),
-        )
+        let in_memory = std::env::var_os("TMPDIR")
+            .is_none()
+            .then(|| TempDir::with_prefix_in("quorate-", "/dev/shm").ok());
+        Self(in_memory.flatten().unwrap_or_else(|| TempDir::with_prefix("quorate-").expect(WORKS)))
     }
 
     pub(crate) fn path(&self) -> &Path {
