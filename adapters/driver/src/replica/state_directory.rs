@@ -60,7 +60,11 @@ impl<S: StateMachine> OpenState<S> {
             clear(directory)?;
             unmark(directory)?;
         }
-        let state = S::open(directory).map_err(Failure::of("its state cannot be opened"))?;
+        let failure = format!(
+            "its state cannot be opened (if {} is damaged, delete it, and the other nodes fill it again)",
+            directory.display()
+        );
+        let state = S::open(directory).map_err(Failure::of(failure))?;
         Ok(Self { applied: state.applied(), committed: state.applied(), state })
     }
 
@@ -154,11 +158,11 @@ impl<S: StateMachine> OpenState<S> {
 
 /// An error of the application, with what it has prevented.
 #[derive(Debug)]
-struct Failure(&'static str, StateError);
+struct Failure(String, StateError);
 
 impl Failure {
-    fn of(what: &'static str) -> impl FnOnce(StateError) -> StateError {
-        move |cause| Box::new(Self(what, cause))
+    fn of(what: impl Into<String>) -> impl FnOnce(StateError) -> StateError {
+        move |cause| Box::new(Self(what.into(), cause))
     }
 }
 

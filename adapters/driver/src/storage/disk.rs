@@ -352,9 +352,15 @@ impl From<Error> for StorageError {
 }
 
 fn explain(failure: std::fmt::Arguments<'_>, cause: &std::io::Error) -> StorageError {
-    let new =
-        if quorate_disk::is_out_of_descriptors(cause) { StorageError::transient } else { StorageError::new };
-    new(format!("{failure}: {cause}"))
+    match cause.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            StorageError::full(format!("{failure}: {cause}; free some space"))
+        }
+        _ if quorate_disk::is_out_of_descriptors(cause) => {
+            StorageError::transient(format!("{failure}: {cause}"))
+        }
+        _ => StorageError::new(format!("{failure}: {cause}")),
+    }
 }
 
 const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
