@@ -262,8 +262,10 @@ impl<S: StateMachine> StateService<S> {
 
     fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
         let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
-        let problems =
-            Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(cluster.problems.clone()));
+        // The cluster learns only with its next tick that the state is back.
+        let is_current = |problem: &Problem| self.is_lost || *problem != Problem::LostState;
+        let others = cluster.problems.iter().filter(|problem| is_current(problem)).cloned();
+        let problems = Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(others));
         let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
         let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
         let problem = problem.or_else(|| problems.first().map(ToString::to_string));
@@ -416,7 +418,7 @@ impl<S: StateMachine> Service for StateService<S> {
         match outcome.map_err(StopReason::Application)? {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
             Outcome::Replaced => {
-                self.is_lost = false;
+                (self.is_lost, self.is_report_due) = (false, true);
                 self.observer.on_skipped();
             }
             Outcome::Lost => {
