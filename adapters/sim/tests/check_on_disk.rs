@@ -15,6 +15,8 @@ const BUFFERED: u8 = 2;
 /// The number of commands is not stored.
 const ONLY_IN_MEMORY: u8 = 3;
 const HALF_RESTORED: u8 = 4;
+/// The writer of a snapshot reads the file when it runs.
+const LATE_WRITER: u8 = 5;
 
 #[derive(Debug)]
 struct Sum<const MISTAKE: u8> {
@@ -65,7 +67,10 @@ impl<const MISTAKE: u8> StateMachine for Sum<MISTAKE> {
     }
 
     fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
-        let numbers = self.numbers;
+        let (numbers, file) = (self.numbers, self.file.clone());
+        if MISTAKE == LATE_WRITER && file.exists() {
+            return Ok(Box::new(move |to| Ok(to.write_all(&fs::read(file)?)?)));
+        }
         Ok(Box::new(move |to| Ok(serde_json::to_writer(to, &numbers)?)))
     }
 
@@ -100,6 +105,7 @@ fn mistakes_are_found_by_the_replies_alone() {
     assert_eq!(found::<BUFFERED>(), (WHOLE_COMMIT, 2));
     assert_eq!(found::<ONLY_IN_MEMORY>(), (WHOLE_COMMIT, 2));
     assert_eq!(found::<HALF_RESTORED>(), ("a snapshot contains the whole state", 2));
+    assert_eq!(found::<LATE_WRITER>(), ("a snapshot contains the whole state", 2));
 }
 
 #[test]

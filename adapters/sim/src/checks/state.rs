@@ -26,6 +26,8 @@ use std::time::{Duration, Instant};
 /// One input of a fuzzer in this many also runs in a cluster, which takes as long as a thousand others.
 const INPUTS_PER_CLUSTER: u64 = 512;
 
+const NO_FAILURE: &str = "no call of the application fails";
+
 /// A [`State`](quorate::State) or a [`StateMachine`] that implements `Debug`, as do its commands and replies.
 pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
 
@@ -36,7 +38,7 @@ pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<(u64, String), BrokenInvar
 
 /// The error of a method of the application, as a violation.
 pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
-    move |error| BrokenInvariant::new("no call of the application fails", format!("`{method}`: {error}"))
+    move |error| BrokenInvariant::new(NO_FAILURE, format!("`{method}`: {error}"))
 }
 
 /// Checks a [`State`](quorate::State), or a [`StateMachine`] on disk, with commands from [`Arbitrary`]. The
@@ -129,7 +131,7 @@ impl<A: Checkable> Checker<A> {
         self
     }
 
-    /// Runs this many seeds. The default is 30, which takes seconds in a debug build.
+    /// Runs this many seeds. The default is 30, which takes about 20 s in a debug build.
     pub const fn seeds(mut self, seeds: u64) -> Self {
         self.seeds = seeds;
         self

@@ -82,8 +82,8 @@ impl<A: Checkable> Copies<A> {
         again(tries).or_else(|| {
             let modes = [
                 (Mode::Follower, WHOLE_COMMAND),
-                (Mode::Restarting, WHOLE_SNAPSHOT),
                 (Mode::Crashing, WHOLE_COMMIT),
+                (Mode::Restarting, WHOLE_SNAPSHOT),
             ];
             let flaw = modes
                 .into_iter()
@@ -186,7 +186,8 @@ impl<A: Checkable> Copies<A> {
                 if has_state(at) || at == steps.len() || !A::IS_DURABLE {
                     copy.commit(entries[at].index)?;
                     if has_state(at) && mode == Mode::Restarting {
-                        copy = copy.restarted()?;
+                        copy =
+                            copy.restarted(entries[at], at.checked_sub(1).map(|last| &steps[last].command))?;
                     }
                     seen[at].state = has_state(at).then(|| (self.describe)(&copy.state));
                     self.check_invariants(&copy.state)?;
@@ -291,16 +292,23 @@ impl<A: Checkable> Instance<A> {
         Ok(Self { state, committed, directory })
     }
 
-    fn restarted(mut self) -> Result<Self, BrokenInvariant> {
+    /// A state on disk applies its last command again before the snapshot is written, and is opened again after
+    /// the restore.
+    fn restarted(mut self, last: EntryMeta, command: Option<&A::Command>) -> Result<Self, BrokenInvariant> {
         let unreadable = |error| {
             BrokenInvariant::new(READABLE_SNAPSHOT, format!("the state cannot be copied, because {error}"))
         };
         let mut bytes = Vec::new();
-        self.state.snapshot(A::VERSION).and_then(|write| write(&mut bytes)).map_err(unreadable)?;
+        let write = self.state.snapshot(A::VERSION).map_err(unreadable)?;
+        if let Some(command) = command.filter(|_| A::IS_DURABLE) {
+            self.apply(EntryMeta { index: last.index.next(), ..last }, command, Mode::Original)?;
+            self.commit(last.index.next())?;
+        }
+        write(&mut bytes).map_err(unreadable)?;
         let mut restored =
             Self::made_by(|directory| A::restore(directory, A::VERSION, &mut &*bytes).map_err(unreadable))?;
-        restored.commit(self.committed)?;
-        Ok(restored)
+        restored.commit(last.index)?;
+        if A::IS_DURABLE { restored.crashed() } else { Ok(restored) }
     }
 }
 

@@ -1,11 +1,11 @@
 //! What a failed check tells its user: a text, a test and a page.
 
-use super::Checkable;
 use super::commands::{self, Step};
 use super::copies::{
     Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
 };
 use super::shrink::shrink;
+use super::{Checkable, NO_FAILURE};
 use crate::report::{self, Page, Run};
 use crate::trace::{Happening, NodeView, Recorder, TraceEvent, Value};
 use crate::{BrokenInvariant, Violation};
@@ -132,7 +132,8 @@ fn advice(invariant: &str) -> &'static str {
         }
         WHOLE_SNAPSHOT => {
             "\n  n2 has restarted from a snapshot. Look for a field that serde skips, or that `encode` forgets. If it may\n  \
-             differ between nodes, as a cache does, leave it out with `compare`."
+             differ between nodes, as a cache does, leave it out with `compare`. On disk, look for a writer that\n  \
+             sees later commands, and for a `restore` whose data the next commit does not store."
         }
         WHOLE_COMMAND => {
             "\n  n2 has decoded the commands from the log, as a follower does. Look for a field that serde skips."
@@ -141,6 +142,7 @@ fn advice(invariant: &str) -> &'static str {
             "\n  n2 has crashed before a commit, and has applied the commands again. Look for a change outside the\n  \
              transaction, for an index that is stored apart from it, and for data that only memory has."
         }
+        NO_FAILURE => "\n  An error stops the node. If a command is invalid, say so in its reply.",
         _ => "",
     }
 }
