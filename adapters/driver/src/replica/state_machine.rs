@@ -114,7 +114,8 @@ pub trait StateMachine: Sized + Send + 'static {
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
     /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
-    /// empty. A commit and a sync follow, and the node begins anew after a crash before their end.
+    /// empty. A commit and a sync follow, after which all the data have to be stored. The node begins anew after
+    /// a crash before their end.
     fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
 
     /// The first version that knows a command.
