@@ -72,8 +72,8 @@ fn main() {
     let mut apply = |command| {
         entry += 1;
         let time = Timestamp::default().after(Duration::from_millis(10 * entry));
-        table.tick(EntryMeta { index: Index::new(entry), time });
-        table.apply(EntryMeta { index: Index::new(entry), time }, &command)
+        table.tick(EntryMeta::new(Index::new(entry), time));
+        table.apply(EntryMeta::new(Index::new(entry), time), &command)
     };
     for number in 0..TRIPS {
         let steps = SERVICES.map(|queue| Step { queue: text(queue), payload: text("for two") });

@@ -161,7 +161,7 @@ pub use {
     textbook::{election, three_phase},
 };
 
-pub use application::{Application, EntryMeta, Timestamp};
+pub use application::{Application, EntryMeta, Timestamp, WallTime};
 pub use batch::Batch;
 pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;
@@ -174,6 +174,8 @@ pub use durable_machine::{
     StoredState, Unrestored,
 };
 pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
+#[cfg(feature = "alloc")]
+pub use machine::event::Event;
 pub use machine::{Input, Machine, Output, OutputOf, Refusal, SplitPoll};
 pub use raft::Raft;
 pub use replicated::Replicated;

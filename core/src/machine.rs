@@ -5,6 +5,8 @@ pub(crate) mod bounded;
 pub(crate) mod cluster_config;
 pub mod durable;
 pub(crate) mod durable_machine;
+#[cfg(feature = "alloc")]
+pub(crate) mod event;
 pub mod groups;
 pub(crate) mod state;
 

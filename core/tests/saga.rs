@@ -52,7 +52,7 @@ impl Script {
 
     fn apply(&mut self, command: SagaCommand) -> Reply {
         self.entry += 1;
-        let now = EntryMeta { index: Index::new(self.entry), time: self.time };
+        let now = EntryMeta::new(Index::new(self.entry), self.time);
         self.table.tick(now);
         self.table.apply(now, &command)
     }
@@ -444,7 +444,7 @@ quickcheck! {
         let (mut heap, mut inline, mut time) = (Table::default(), Box::new(InlineTable::default()), Timestamp::default());
         entries.iter().zip(1..).all(|(Entry(command, pause), index)| {
             time = time.after(*pause);
-            let now = EntryMeta { index: Index::new(index), time };
+            let now = EntryMeta::new(Index::new(index), time);
             // Its notifications are no part of the state.
             heap = Table::restore(&snapshot(&heap)).expect("its own state");
             heap.tick(now);

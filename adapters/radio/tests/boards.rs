@@ -394,10 +394,8 @@ fn full_lock_table_stays_within_its_bounds() {
     let mut apply = |command: Command<16>| {
         index += 1;
         assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
-        let reply = table.apply(
-            EntryMeta { index: Index::new(index), time: Timestamp::from_micros(u64::MAX / 2) },
-            &command,
-        );
+        let reply =
+            table.apply(EntryMeta::new(Index::new(index), Timestamp::from_micros(u64::MAX / 2)), &command);
         while table.next_notification().is_some() {}
         assert!(codec::encoded_bytes(&reply) <= Locks::REPLY_BYTES);
         SessionId::new(index)

@@ -11,9 +11,11 @@
 //! The transport delimits frames: with a length prefix on TCP, COBS on a serial line, one packet each on a
 //! radio.
 
+mod digest;
 mod probe;
 mod round_trip;
 
+pub use digest::digest;
 pub use round_trip::{EncodingError, check_readable, encoded_bytes, round_trip};
 
 use crate::{Batch, ClusterId, NodeId};

@@ -6,7 +6,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 /// The number of digests that are kept of each node in each group. Replicas reach an entry at different times.
-const KEPT_DIGESTS: usize = 4;
+const KEPT_DIGESTS: usize = 8;
 /// Limits for the share of a disk that is left to the log: a 32nd.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 const MAX_LOG_BYTES: u64 = 512 << 20;

@@ -54,7 +54,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// let mut drive = |holder: &mut LeaseHolder| {
 ///     while let Some(call) = holder.poll(now) {
 ///         let index = Index::new(entries.next().expect("they do not end"));
-///         let entry = EntryMeta { index, time: Timestamp::default() };
+///         let entry = EntryMeta::new(index, Timestamp::default());
 ///         let reply = table.apply(entry, &call.command(&name, Wait::Unlimited));
 ///         holder.handle(now, Input::Replied(call, reply));
 ///     }

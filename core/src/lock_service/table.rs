@@ -29,7 +29,7 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 /// let mut entry = 0;
 /// let mut apply = |seconds: u64, command| {
 ///     entry += 1;
-///     let now = EntryMeta { index: Index::new(entry), time: Timestamp::from_micros(seconds * 1_000_000) };
+///     let now = EntryMeta::new(Index::new(entry), Timestamp::from_micros(seconds * 1_000_000));
 ///     table.tick(now);
 ///     (table.apply(now, &command), table.next_notification())
 /// };

@@ -38,14 +38,64 @@ impl Timestamp {
     }
 }
 
-/// Index and time of an entry, identical on all nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The time of day, in microseconds since 1970, as a clock has shown it. Unlike a [`Timestamp`] it goes on
+/// during an outage, and it jumps in both directions when a clock is set or another node leads.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, serde::Deserialize,
+)]
+#[serde(transparent)]
+pub struct WallTime(u64);
+
+impl WallTime {
+    /// The time `span` after the beginning of 1970, in UTC.
+    pub const fn from_unix(span: Duration) -> Self {
+        Self(crate::time::duration_to_micros(span))
+    }
+
+    /// The time since the beginning of 1970. Add it to `UNIX_EPOCH` for a `SystemTime`.
+    pub const fn as_unix(self) -> Duration {
+        crate::time::duration_from_micros(self.0)
+    }
+
+    /// The time `span` later.
+    #[must_use]
+    pub const fn after(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(crate::time::duration_to_micros(span)))
+    }
+
+    /// Duration since `earlier`; zero if `earlier` is not in the past.
+    pub const fn since(self, earlier: Self) -> Duration {
+        crate::time::duration_from_micros(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// What the log says about an entry. It is identical on all nodes, and in each replay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
     /// Index of the entry in the log. Strictly increasing and never reused, so applications can derive IDs
     /// and fencing tokens from it.
     pub index: Index,
-    /// Cluster time at which the entry is applied.
+    /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
+    /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a certain
+    /// hour. Only a `Replica` logs it: elsewhere it is zero.
+    pub wall_time: WallTime,
+    /// The version of the application that is in force. It rises when an upgrade is finished. Only a `Replica`
+    /// logs it: elsewhere it is 1.
+    pub version: u8,
+}
+
+impl EntryMeta {
+    /// An entry of version 1, without a time of day.
+    pub const fn new(index: Index, time: Timestamp) -> Self {
+        Self { index, time, wall_time: WallTime(0), version: 1 }
+    }
+}
+
+impl Default for EntryMeta {
+    fn default() -> Self {
+        Self::new(Index::default(), Timestamp::default())
+    }
 }
 
 /// A deterministic state machine. The same commands at the same times must give the same state, replies and
@@ -71,6 +121,9 @@ pub trait Application: Debug + Default + 'static {
     /// is committed, and otherwise within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;
 
+    /// Whether the leader calls [`stamp`](Self::stamp) and [`tick_command`](Self::tick_command).
+    const IS_STAMPED: bool = false;
+
     /// The version of this release, as [`State::VERSION`](crate::State::VERSION).
     const VERSION: u8 = 1;
 
@@ -93,6 +146,30 @@ pub trait Application: Debug + Default + 'static {
     /// The first version that knows a command.
     fn version_of(_command: &Self::Command) -> u8 {
         1
+    }
+
+    /// Brings the state to the next version, as [`State::migrate`](crate::State::migrate).
+    fn migrate(&mut self, _now: EntryMeta) {}
+
+    /// A hash that replicas compare, as [`State::digest`](crate::State::digest). By default there is none.
+    fn digest(&self, _version: u8) -> Option<u64> {
+        None
+    }
+
+    /// The events of the last entry, as [`State::take_events`](crate::State::take_events).
+    #[cfg(feature = "alloc")]
+    fn take_events(&mut self) -> alloc::vec::Vec<crate::Event> {
+        alloc::vec::Vec::new()
+    }
+
+    /// Lets the leader add what only it knows to a command that it appends, such as its time of day. Called only
+    /// if [`IS_STAMPED`](Self::IS_STAMPED).
+    fn stamp(&self, _command: &mut Self::Command) {}
+
+    /// A command that the leader stamps and appends in the place of an empty entry, when the
+    /// [`deadline`](Self::deadline) needs one. Called only if [`IS_STAMPED`](Self::IS_STAMPED).
+    fn tick_command(&self) -> Option<Self::Command> {
+        None
     }
 
     /// Advances cluster time to `now.time` and executes everything that is due. Called before each command,

@@ -36,10 +36,15 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// # Upgrades
 ///
-/// Nodes are upgraded one after the other, so two releases share a log for a while. Add new variants at the
-/// end of the command, raise [`VERSION`](Self::VERSION), and name them in [`version_of`](Self::version_of).
-/// The cluster refuses them until all nodes run the new release, and each node can go back until the first
-/// one is accepted. A node that gets a command which it cannot decode stops, and says so.
+/// Nodes are upgraded one after the other, so two releases share a log for a while, and a restart applies old
+/// commands with new code. A release that changes anything raises [`VERSION`](Self::VERSION). Then:
+///
+/// - [`apply`](Self::apply) acts as the old release did while [`EntryMeta::version`] is the old one.
+/// - A new command is a variant at the end, which [`version_of`](Self::version_of) names.
+/// - A new field is filled by [`migrate`](Self::migrate). [`encode`](Self::encode) and
+///   [`decode`](Self::decode) know both layouts.
+///
+/// Each node can go back until the upgrade is finished, which needs all nodes.
 pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// The version of this release, from 1 on.
     const VERSION: u8 = 1;
@@ -66,8 +71,26 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// Like a command, that needs a majority.
     fn tick(&mut self, _entry: EntryMeta) {}
 
-    /// Encodes the state so that the release of `version` can read it. No later command has been applied.
-    /// Only a release that changes the fields of the state needs this function and the next one.
+    /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
+    /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new cluster
+    /// goes through all versions in its first entry.
+    fn migrate(&mut self, _entry: EntryMeta) {}
+
+    /// Returns the events that the last entry has caused, in a command, a timer or a migration. Collect them in a
+    /// field that serde skips.
+    #[cfg(feature = "alloc")]
+    fn take_events(&mut self) -> alloc::vec::Vec<crate::Event> {
+        alloc::vec::Vec::new()
+    }
+
+    /// A hash that replicas compare now and then, or `None` to compare only replies. By default it is the
+    /// [digest](codec::digest) of all that serde encodes. Commands wait for it.
+    fn digest(&self) -> Option<u64> {
+        Some(codec::digest(self))
+    }
+
+    /// Encodes the state so that the release of `version` can read it. That is the version in force, so no later
+    /// migration has run. Only a release that changes the fields needs this function and the next one.
     ///
     /// # Errors
     /// The sink is full.
@@ -100,6 +123,26 @@ impl<S: State> Application for S {
 
     fn version_of(command: &S::Command) -> u8 {
         <S as State>::version_of(command)
+    }
+
+    fn migrate(&mut self, entry: EntryMeta) {
+        State::migrate(self, entry);
+    }
+
+    fn digest(&self, version: u8) -> Option<u64> {
+        // Until its migration, a new field depends on the time at which a node has loaded the old layout.
+        #[cfg(feature = "alloc")]
+        if version < <S as State>::VERSION {
+            let mut bytes = alloc::vec::Vec::new();
+            self.encode(version, &mut bytes).ok()?;
+            return State::digest(&S::decode(version, &bytes).ok()?);
+        }
+        (version == <S as State>::VERSION).then(|| State::digest(self))?
+    }
+
+    #[cfg(feature = "alloc")]
+    fn take_events(&mut self) -> alloc::vec::Vec<crate::Event> {
+        State::take_events(self)
     }
 
     fn tick(&mut self, entry: EntryMeta) {

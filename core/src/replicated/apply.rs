@@ -19,11 +19,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.pace = Pace::Paused;
         }
         let stamp = content.as_ref().map(|stamped| stamped.time);
-        let entry = EntryMeta { index: at.index, time: self.clock.on_applied(at.term, stamp, self.now) };
+        let entry = EntryMeta::new(at.index, self.clock.on_applied(at.term, stamp, self.now));
         self.applied = at;
         if let Some(StampedOperation { operation, .. }) = content {
             self.application.tick(entry);
             self.apply(entry, &operation);
+            // Only a replica has watchers, and it applies the commands itself.
+            #[cfg(feature = "alloc")]
+            drop(self.application.take_events());
         }
         self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), at.index, self.now);
         true
@@ -52,6 +55,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                     }
                 };
                 self.complete_commands(usize::MAX, &outcome, &is_match);
+            }
+            LogOperation::Apply { session, command: Some(command), .. }
+                if A::IS_STAMPED && *session == SessionId::default() =>
+            {
+                self.application.apply(entry, command);
             }
             LogOperation::Apply { session, sequence: _, acknowledged, command } => {
                 let dedup = self.sessions.deduplicate(operation);
@@ -118,10 +126,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return;
         }
         let outcome = || match &dedup {
-            Dedup::Duplicate(CachedReply { reply: Some(reply), index, time }) => CommandOutcome::Applied {
-                reply: reply.clone(),
-                entry: EntryMeta { index: *index, time: *time },
-            },
+            Dedup::Duplicate(CachedReply { reply: Some(reply), index, time }) => {
+                CommandOutcome::Applied { reply: reply.clone(), index: *index, time: *time }
+            }
             Dedup::Failed(failure) => CommandOutcome::Failed(*failure),
             // The number of the command was skipped. An expired request gets no second outcome, so the leader did that.
             Dedup::Duplicate(CachedReply { reply: None, .. }) => CommandOutcome::Failed(Failure::TooLarge),

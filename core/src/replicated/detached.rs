@@ -137,7 +137,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn apply(&mut self, command: &A::Command) -> A::Reply {
         let node = &mut self.0;
         node.applied.index = node.applied.index.next();
-        let entry = EntryMeta { index: node.applied.index, time: node.clock.applied() };
+        let entry = EntryMeta::new(node.applied.index, node.clock.applied());
         node.application.tick(entry);
         let reply = node.application.apply(entry, command);
         while node.application.next_notification().is_some() {}

@@ -2,7 +2,7 @@
 
 use super::{Sequence, SessionId};
 use crate::codec::encoded_bytes;
-use crate::{Command, Timestamp};
+use crate::{Application, Command, Timestamp};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -32,7 +32,7 @@ pub enum LogOperation<C> {
     },
     /// Executes a command if it is the next one of its session.
     Apply {
-        /// The session of the command.
+        /// The session of the command. A [tick command](Application::tick_command) has the default one.
         session: SessionId,
         /// The number of the command in its session.
         sequence: Sequence,
@@ -54,6 +54,19 @@ impl<C: Clone + Debug + Serialize + DeserializeOwned + 'static> Command for Stam
 }
 
 impl<C> LogOperation<C> {
+    /// Lets an application add to an operation on the leader.
+    pub(super) fn stamp(&mut self, application: &impl Application<Command = C>) {
+        if let Self::Tick = self
+            && let command @ Some(_) = application.tick_command()
+        {
+            let (session, sequence, acknowledged) = Default::default();
+            *self = Self::Apply { session, sequence, acknowledged, command };
+        }
+        if let Self::Apply { command: Some(command), .. } = self {
+            application.stamp(command);
+        }
+    }
+
     /// Identifies a command: its session, and its number in the session.
     pub(super) const fn command_id(&self) -> Option<(SessionId, Sequence)> {
         match self {

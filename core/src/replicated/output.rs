@@ -333,7 +333,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Appends an operation to the leader's log. Returns whether there was space.
-    pub(super) fn propose(&mut self, operation: LogOperation<A::Command>) -> bool {
+    pub(super) fn propose(&mut self, mut operation: LogOperation<A::Command>) -> bool {
+        if A::IS_STAMPED {
+            operation.stamp(&self.application);
+        }
         let time = self.clock.stamp(self.now).max(self.last_stamp);
         let proposed = self.raft.propose(self.now, StampedOperation { time, operation }).is_ok();
         if proposed {

@@ -10,7 +10,7 @@ use crate::batch::{Batch, WindowSlot};
 use crate::durable::Epoch;
 use crate::raft::ReadTicket;
 use crate::space::Window;
-use crate::{Instant, Position, Space};
+use crate::{Index, Instant, Position, Space, Timestamp};
 
 /// A query that waits for its read index.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(super) enum PendingState<A: Application> {
 #[derive(Debug)]
 pub(super) enum CommandOutcome<R> {
     Opened(SessionId),
-    Applied { reply: R, entry: EntryMeta },
+    Applied { reply: R, index: Index, time: Timestamp },
     Closed,
     Failed(Failure),
 }
@@ -67,7 +67,9 @@ impl<A: Application> From<CommandOutcome<A::Reply>> for Outcome<A> {
     fn from(outcome: CommandOutcome<A::Reply>) -> Self {
         match outcome {
             CommandOutcome::Opened(session) => Self::Opened(session),
-            CommandOutcome::Applied { reply, entry } => Self::Applied { reply, entry },
+            CommandOutcome::Applied { reply, index, time } => {
+                Self::Applied { reply, entry: EntryMeta::new(index, time) }
+            }
             CommandOutcome::Closed => Self::Closed,
             CommandOutcome::Failed(failure) => Self::Failed(failure),
         }

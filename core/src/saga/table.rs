@@ -23,7 +23,7 @@ use heapless::Vec;
 /// let (mut table, mut entry) = (<SagaTable>::default(), 0);
 /// let mut apply = |command| {
 ///     entry += 1;
-///     let now = EntryMeta { index: Index::new(entry), time: Timestamp::default() };
+///     let now = EntryMeta::new(Index::new(entry), Timestamp::default());
 ///     table.tick(now);
 ///     table.apply(now, &command)
 /// };

@@ -280,7 +280,7 @@ fn correction_has_no_effect_after_another_entry_than_it_assumes() {
     let found = Proposal { command: Command::Found(founders, 1), after: Some(Index::new(1)) };
     let prefer = Proposal { command: Command::SetLeadership(id(1), Leadership::Preferred), after: None };
     for (index, proposal) in (2..).zip([&found, &prefer, &found]) {
-        let entry = EntryMeta { index: Index::new(index), time: Timestamp::default() };
+        let entry = EntryMeta::new(Index::new(index), Timestamp::default());
         assert_eq!(table.apply(entry, proposal), Ok(()));
     }
     assert_eq!(table.rows()[0].leadership, Leadership::Preferred);

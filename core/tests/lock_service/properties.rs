@@ -121,7 +121,7 @@ impl ModelLog {
             21 => Some(Command::Cancel { session, name }),
             _ => None,
         };
-        (EntryMeta { index, time: self.time }, command)
+        (EntryMeta::new(index, self.time), command)
     }
 
     /// Expected reply and notifications.

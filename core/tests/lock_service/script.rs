@@ -119,7 +119,7 @@ impl Script {
 
     fn next_entry(&mut self) -> EntryMeta {
         self.entry += 1;
-        EntryMeta { index: Index::new(self.entry), time: self.time }
+        EntryMeta::new(Index::new(self.entry), self.time)
     }
 
     fn notifications(&mut self) -> Vec<Notification> {

@@ -92,7 +92,7 @@ fn reply_bytes_are_stable() {
 fn with_pending_transactions() -> Participant<Bank> {
     let mut participant = Participant::<Bank>::default();
     let apply = |participant: &mut Participant<Bank>, at: u64, command: &BankCommand| {
-        let now = EntryMeta { index: Index::new(at), time: Timestamp::from_micros(at) };
+        let now = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
         participant.tick(now);
         participant.apply(now, command)
     };

@@ -13,7 +13,7 @@ fn apply_at<A: Transactional<Query: Clone>>(
     time: u64,
     command: &Command<A::Command, A::WriteSet>,
 ) -> Reply<A::Reply, A::PreparedResult, A::AbortReason> {
-    let now = EntryMeta { index: Index::new(time), time: Timestamp::from_micros(time) };
+    let now = EntryMeta::new(Index::new(time), Timestamp::from_micros(time));
     participant.tick(now);
     participant.apply(now, command)
 }
@@ -345,7 +345,7 @@ fn recovery_of_an_in_doubt_transaction_backs_off() {
     apply_at(&mut participant, 1, &prepare());
     let mut notified_at = Vec::new();
     while let Some(due) = participant.deadline().filter(|due| *due < Timestamp::from_micros(60_000_000)) {
-        participant.tick(EntryMeta { index: Index::new(2), time: due });
+        participant.tick(EntryMeta::new(Index::new(2), due));
         while let Some(notification) = participant.next_notification() {
             assert!(matches!(notification, Notification::InDoubt { tx: TX, .. }), "{notification:?}");
             notified_at.push(due.as_micros());
@@ -374,6 +374,6 @@ fn abort_due_with_its_write_set_is_forgotten() {
         Reply::Decided(Some(false))
     );
     assert_eq!(participant.deadline(), Some(Timestamp::from_micros(1_000_001)));
-    participant.tick(EntryMeta { index: Index::new(3), time: Timestamp::from_micros(1_000_001) });
+    participant.tick(EntryMeta::new(Index::new(3), Timestamp::from_micros(1_000_001)));
     assert!(participant.is_idle() && participant.deadline().is_none(), "{participant:?}");
 }

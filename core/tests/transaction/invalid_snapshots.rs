@@ -7,7 +7,7 @@ use quorate::transaction::{Command, Participant, Reply};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
 
 fn at(index: u64, micros: u64) -> EntryMeta {
-    EntryMeta { index: Index::new(index), time: Timestamp::from_micros(micros) }
+    EntryMeta::new(Index::new(index), Timestamp::from_micros(micros))
 }
 
 const fn tx(coordinator: u64, number: u64) -> TxId {

@@ -106,7 +106,7 @@ fn application_state<A: FuzzApplication>(mut tape: Tape<'_>) {
     while !tape.is_empty() {
         index += 1;
         time = time.after(std::time::Duration::from_millis(tape.number()));
-        let now = EntryMeta { index: Index::new(index), time };
+        let now = EntryMeta::new(Index::new(index), time);
         restored.tick(now);
         let _ = restored.apply(now, &A::generate_command(&mut tape));
         let _ = restored.query(time, &A::generate_query(&mut tape));

@@ -74,7 +74,7 @@ impl EntryClock {
             _ => Duration::from_micros(tape.number()),
         };
         (self.0, self.1) = (self.0 + 1, self.1.after(pass));
-        EntryMeta { index: Index::new(self.0), time: self.1 }
+        EntryMeta::new(Index::new(self.0), self.1)
     }
 }
 

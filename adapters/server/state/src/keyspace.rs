@@ -22,7 +22,7 @@
 //!     return_previous: false,
 //! });
 //! let at = |index, millis: u64| {
-//!     EntryMeta { index: Index::new(index), time: Timestamp::from_micros(millis * 1_000) }
+//!     EntryMeta::new(Index::new(index), Timestamp::from_micros(millis * 1_000))
 //! };
 //! let mut keyspace: Keyspace = Keyspace::default();
 //! assert_eq!(keyspace.apply(at(5, 0), &acquire("one")), Reply::Operation(OperationReply::Done));

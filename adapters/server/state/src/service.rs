@@ -63,7 +63,7 @@ pub type SagaQueryReply = saga::QueryReply<Blob, SAGA_LENGTH>;
 /// use quorate_kv::service::{Command, LockCommand, Query, QueryReply, Reply, Service};
 ///
 /// let mut service: Service = Service::default();
-/// let now = EntryMeta { index: Index::new(1), time: Timestamp::default() };
+/// let now = EntryMeta::new(Index::new(1), Timestamp::default());
 /// let open = LockCommand::Open { client: 7, ttl: Ttl::MAX };
 /// let opened = service.apply(now, &Command::Lock(open));
 /// assert!(matches!(opened, Reply::Lock(lock_service::Reply::Opened { .. })));

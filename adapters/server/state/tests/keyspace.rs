@@ -30,7 +30,7 @@ fn overwrite_and_get_do_not_allocate() {
     let (set, get) = (set("key"), get("key"));
     let mut run = |rounds| {
         for index in rounds {
-            let now = EntryMeta { index: Index::new(index), time: Timestamp::default() };
+            let now = EntryMeta::new(Index::new(index), Timestamp::default());
             keyspace.tick(now);
             keyspace.apply(now, &set);
             keyspace.query(now.time, &get);

@@ -112,7 +112,7 @@ impl RandomCommands {
 }
 
 fn apply_at(participant: &mut Participant<Keyspace>, time: u64, command: &KeyspaceCommand) -> KeyspaceReply {
-    let now = EntryMeta { index: Index::new(time), time: Timestamp::from_micros(time) };
+    let now = EntryMeta::new(Index::new(time), Timestamp::from_micros(time));
     participant.tick(now);
     participant.apply(now, command)
 }
@@ -167,7 +167,7 @@ fn replicas_agree_and_a_revision_has_one_value() {
             if random.below(20) == 0 {
                 copy = Participant::restore(&snapshot(&participant)).expect("the snapshot is valid");
             }
-            let now = EntryMeta { index: Index::new(index), time: Timestamp::from_micros(time) };
+            let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(time));
             let command = random.command(&waiting);
             let when = format!("seed {seed}, entry {index}: {command:?}");
             let reply = apply_entry(&mut participant, now, &command);

@@ -119,7 +119,7 @@ impl OptimisticTransaction {
         if !missing.is_empty() {
             return Err(missing);
         }
-        let now = EntryMeta { index: Index::default(), time: Timestamp::default() };
+        let now = EntryMeta::new(Index::default(), Timestamp::default());
         let write = match operation {
             Operation::Write(write) => write,
             Operation::Query(query) => return Ok(query_within_limits(&self.copies, now.time, &query)),

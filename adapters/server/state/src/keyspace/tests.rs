@@ -14,7 +14,7 @@ use std::vec;
 use std::vec::Vec;
 
 fn at(index: u64, millis: u64) -> EntryMeta {
-    EntryMeta { index: Index::new(index), time: Timestamp::from_micros(millis * 1_000) }
+    EntryMeta::new(Index::new(index), Timestamp::from_micros(millis * 1_000))
 }
 
 /// Applies an entry: a tick, then the operation.
@@ -528,7 +528,7 @@ quickcheck! {
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query, restart), index)| {
             micros += u64::from(passed) * 50;
-            let now = EntryMeta { index: Index::new(index), time: Timestamp::from_micros(micros) };
+            let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
             keyspace.tick(now);
             model.tick(now);
             let same = keyspace.apply(now, &command) == model.apply(now, &command);

@@ -45,7 +45,7 @@ impl Groups {
     fn apply(&self, group: GroupId, command: &Command) -> Reply {
         let (table, last) = &mut self.tables.borrow_mut()[group.get() as usize];
         *last += 1;
-        let now = EntryMeta { index: Index::new(*last), time: self.now() };
+        let now = EntryMeta::new(Index::new(*last), self.now());
         table.tick(now);
         table.apply(now, command)
     }

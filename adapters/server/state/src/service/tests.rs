@@ -8,7 +8,7 @@ use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
 use quorate::{Index, codec};
 
 fn meta(index: u64, seconds: u64) -> EntryMeta {
-    EntryMeta { index: Index::new(index), time: Timestamp::from_micros(seconds * 1_000_000) }
+    EntryMeta::new(Index::new(index), Timestamp::from_micros(seconds * 1_000_000))
 }
 
 fn open(client: u64, seconds: u64) -> Command {

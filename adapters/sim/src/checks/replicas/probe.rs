@@ -318,7 +318,12 @@ impl History {
         self.entries.last_key_value().map(|(index, _)| *index).unwrap_or_default()
     }
 
-    fn on_entry(&mut self, at: usize, after: Option<Index>, EntryMeta { index, time }: EntryMeta) -> Check {
+    fn on_entry(
+        &mut self,
+        at: usize,
+        after: Option<Index>,
+        EntryMeta { index, time, .. }: EntryMeta,
+    ) -> Check {
         let before = self.entries.range(..index).next_back().map(|(index, _)| *index).unwrap_or_default();
         let is_in_order = after == Some(before) && (self.entries.contains_key(&index) || self.last() < index);
         ensure(is_in_order, "a state gets each entry once, in order", || {

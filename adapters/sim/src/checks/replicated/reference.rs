@@ -291,7 +291,7 @@ where
         if let Some((StampedOperation { time, operation }, stamped)) = self.written.remove(&(index, term)) {
             (entry.time, entry.is_stamped) = (entry.time.max(time), true);
             self.time.on_applied(entry.time, stamped)?;
-            let now = EntryMeta { index, time: entry.time };
+            let now = EntryMeta::new(index, entry.time);
             self.application.tick(now);
             entry.executed = self.command_to_execute(index, operation).map(|command| {
                 let reply = self.application.apply(now, &command);

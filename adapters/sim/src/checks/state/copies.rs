@@ -172,7 +172,7 @@ impl<A: Checkable> Copies<A> {
                     self.calls.fetch_add(1, Ordering::Relaxed);
                     let time: Timestamp =
                         entries[at - 1].time.after(Duration::from_millis(step.gap_millis()));
-                    entries.push(EntryMeta { index: Index::new(at as u64), time });
+                    entries.push(EntryMeta::new(Index::new(at as u64), time));
                     seen[at].reply = copy.apply(entries[at], &step.command, mode)?;
                 }
                 if has_state(at) && mode == Mode::Crashing {

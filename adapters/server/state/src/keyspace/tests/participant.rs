@@ -627,7 +627,7 @@ quickcheck! {
         happenings.into_iter().chain(all_end).all(|(passed, happening)| {
             micros += u64::from(passed) * 50;
             index += 1;
-            let now = EntryMeta { index: Index::new(index), time: Timestamp::from_micros(micros) };
+            let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
             twins.apply_event(now, &happening) && twins.matches(now)
         }) && twins.prepared.is_empty()
     }

@@ -218,7 +218,7 @@ quickcheck! {
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query), index)| {
             micros += u64::from(passed) * 50;
-            let now = EntryMeta { index: Index::new(index), time: Timestamp::from_micros(micros) };
+            let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
             whole.tick(now);
             groups.0.iter_mut().for_each(|group| group.tick(now));
             // A command that cannot be split changes nothing.

@@ -1,0 +1,244 @@
+//! A hash that equal values share, although their encodings may differ.
+
+use crate::rng::mix;
+use core::fmt::{self, Display, Write};
+use serde::Serialize;
+use serde::ser::{self, Serializer};
+
+/// A hash of all that serde encodes, for comparing replicas. It is the same on all platforms, and does not resist
+/// an attacker.
+///
+/// The order of the items in a map or a sequence does not count, because serde cannot tell a hash set from a
+/// vector. All NaNs are equal. The hash covers what precedes an error of `Serialize`.
+///
+/// ```
+/// use quorate::codec::digest;
+/// use std::collections::HashMap;
+///
+/// let [one, other] = [(); 2].map(|()| HashMap::<_, _>::from_iter((0..100).zip(1..)));
+/// assert_eq!(digest(&one), digest(&other));
+/// assert_ne!(digest(&(1, 2)), digest(&(2, 1)));
+/// ```
+pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
+    let mut hasher = Hasher(0);
+    let _ = value.serialize(&mut hasher);
+    hasher.0
+}
+
+struct Hasher(u64);
+
+/// The items of a sequence or a map, whose hashes are summed.
+struct Unordered<'h> {
+    outer: &'h mut Hasher,
+    sum: u64,
+    key: u64,
+}
+
+type Done = Result<(), fmt::Error>;
+
+impl Hasher {
+    const fn add(&mut self, number: u64) -> Done {
+        self.0 = mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
+        Ok(())
+    }
+
+    fn variant(&mut self, index: u32) -> Result<&mut Self, fmt::Error> {
+        self.add(index.into()).map(|()| self)
+    }
+}
+
+impl Write for Hasher {
+    fn write_str(&mut self, text: &str) -> Done {
+        text.bytes().try_for_each(|byte| self.add(byte.into()))
+    }
+}
+
+macro_rules! numbers {
+    ($($method:ident: $type:ty),*) => {$(
+        fn $method(self, number: $type) -> Done {
+            self.add(number as u64)
+        }
+    )*};
+}
+
+impl<'h> Serializer for &'h mut Hasher {
+    type Ok = ();
+    type Error = fmt::Error;
+    type SerializeSeq = Unordered<'h>;
+    type SerializeMap = Unordered<'h>;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    numbers!(serialize_bool: bool, serialize_char: char);
+    numbers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
+    numbers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+
+    fn serialize_i128(self, number: i128) -> Done {
+        self.serialize_bytes(&number.to_le_bytes())
+    }
+    fn serialize_u128(self, number: u128) -> Done {
+        self.serialize_bytes(&number.to_le_bytes())
+    }
+    fn serialize_f32(self, number: f32) -> Done {
+        self.serialize_f64(number.into())
+    }
+    fn serialize_f64(self, number: f64) -> Done {
+        // The addition makes both zeros the same.
+        self.add(if number.is_nan() { u64::MAX } else { (number + 0.0).to_bits() })
+    }
+    fn serialize_str(self, text: &str) -> Done {
+        self.serialize_bytes(text.as_bytes())
+    }
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Done {
+        write!(self, "{value}")
+    }
+    fn serialize_bytes(self, bytes: &[u8]) -> Done {
+        let (words, rest) = bytes.as_chunks();
+        words.iter().try_for_each(|word| self.add(u64::from_le_bytes(*word)))?;
+        self.add(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))?;
+        self.add(bytes.len() as u64)
+    }
+    fn serialize_none(self) -> Done {
+        self.add(0)
+    }
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
+        value.serialize(self.variant(1)?)
+    }
+    fn serialize_unit(self) -> Done {
+        self.add(0)
+    }
+    fn serialize_unit_struct(self, _: &str) -> Done {
+        self.add(0)
+    }
+    fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Done {
+        self.add(index.into())
+    }
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Done {
+        value.serialize(self)
+    }
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: &str, at: u32, _: &str, value: &T) -> Done {
+        value.serialize(self.variant(at)?)
+    }
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
+        Ok(Unordered { outer: self, sum: 0, key: 0 })
+    }
+    fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
+        self.serialize_seq(len)
+    }
+    fn serialize_tuple(self, _: usize) -> Result<Self, fmt::Error> {
+        Ok(self)
+    }
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
+        Ok(self)
+    }
+    fn serialize_tuple_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, fmt::Error> {
+        self.variant(index)
+    }
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
+        Ok(self)
+    }
+    fn serialize_struct_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, fmt::Error> {
+        self.variant(index)
+    }
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+macro_rules! fields {
+    ($($trait:ident::$method:ident($($name:ty)?)),*) => {$(
+        impl ser::$trait for &mut Hasher {
+            type Ok = ();
+            type Error = fmt::Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? value: &T) -> Done {
+                value.serialize(&mut **self)
+            }
+            fn end(self) -> Done {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+fields! {
+    SerializeTuple::serialize_element(),
+    SerializeTupleStruct::serialize_field(),
+    SerializeTupleVariant::serialize_field(),
+    SerializeStruct::serialize_field(&'static str),
+    SerializeStructVariant::serialize_field(&'static str)
+}
+
+impl ser::SerializeSeq for Unordered<'_> {
+    type Ok = ();
+    type Error = fmt::Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+        let mut item = Hasher(self.key);
+        value.serialize(&mut item)?;
+        // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
+        self.sum = self.sum.wrapping_add(item.0);
+        Ok(())
+    }
+    fn end(self) -> Done {
+        self.outer.add(self.sum)
+    }
+}
+
+impl ser::SerializeMap for Unordered<'_> {
+    type Ok = ();
+    type Error = fmt::Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
+        self.key = digest(key);
+        Ok(())
+    }
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+        ser::SerializeSeq::serialize_element(self, value)
+    }
+    fn end(self) -> Done {
+        ser::SerializeSeq::end(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::digest;
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::vec;
+
+    #[test]
+    fn order_of_items_does_not_count() {
+        assert_eq!(digest(&vec![(1, "a"), (2, "b")]), digest(&vec![(2, "b"), (1, "a")]));
+        assert_eq!(digest(&(f64::NAN, 0.0)), digest(&(-f64::NAN, -0.0)));
+    }
+
+    #[test]
+    fn values_that_differ_a_little_have_other_digests() {
+        let digests = [
+            digest(&BTreeMap::from([(1, 2), (3, 4)])),
+            digest(&BTreeMap::from([(1, 4), (3, 2)])),
+            digest(&vec![vec![1, 2], vec![3]]),
+            digest(&vec![vec![1], vec![2, 3]]),
+            digest(&vec![0, 0]),
+            digest(&vec![0]),
+            digest(&("ab", "c")),
+            digest(&("a", "bc")),
+            digest(&("a", "\0bc")),
+            digest(&Ok::<u8, u8>(7)),
+            digest(&Err::<u8, u8>(7)),
+        ];
+        assert_eq!(BTreeSet::from(digests).len(), digests.len());
+    }
+
+    #[test]
+    fn digest_is_stable() {
+        assert_eq!(
+            digest(&(1_u8, "nine bytes", vec![Some(-2_i32), None], 0.5_f32)),
+            9_844_374_464_159_332_485
+        );
+    }
+}
