@@ -210,6 +210,8 @@ impl Controller {
             Operation::SetRole(id, role) => Command::SetRole(id, role),
             Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
             Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
+            // This node does not know yet whom to ask.
+            Operation::Upgrade(_) if self.table().rows.is_empty() => return Err(Reason::Busy),
             Operation::Upgrade(version) => {
                 // Rule cluster.version.all: The version rises only while all nodes run and can run it. One
                 // that is down may return with an earlier release.
