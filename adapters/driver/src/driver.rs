@@ -203,7 +203,7 @@ impl<S: Service, I: Io> Driver<S, I> {
     /// Returns true if another turn is due at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let now = self.end.shared.clock.now();
-        self.node.set_time(now);
+        self.node.set_time(now, (self.end.shared.clock.wall_time)());
         self.retry_at.take_if(|at| *at <= now);
         let has_requests = self.take_inputs(context);
         let mut has_more = self.accept(context, now) | self.receive(context);

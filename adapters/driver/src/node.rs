@@ -26,7 +26,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request, Status, Stop, Ticket};
-use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult};
+use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime};
 use tracing::warn;
 
 use crate::network::handshake::LocalNode;
@@ -123,8 +123,9 @@ impl<S: Service> Node<S> {
         Ok(Self { machine, outputs, settings, limits, resolver, rng, now, phase: Phase::Running, disk: None })
     }
 
-    /// Sets the time of the calls that follow. An earlier time has no effect.
-    pub fn set_time(&mut self, now: Instant) {
+    /// Sets the time of the calls that follow, and the time of day. An earlier `now` has no effect.
+    pub fn set_time(&mut self, now: Instant, wall_time: WallTime) {
+        self.outputs.service.set_wall_time(wall_time, &self.machine);
         self.now = self.now.max(now);
         self.outputs.network.set_time(self.now);
     }

@@ -15,6 +15,7 @@ mod backlog;
 #[cfg(feature = "backup")]
 mod backup;
 mod builder;
+mod comparisons;
 mod error;
 mod handle;
 mod locks;

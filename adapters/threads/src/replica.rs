@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 use std::fmt;
 
 use pollster::block_on;
-use quorate::Application;
 use quorate::cluster::{Leadership, Role};
+use quorate::{Application, Index};
 use quorate_driver::replica::{self, Change, Error, Locks, StateMachine, Status, Updates};
 
 /// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
@@ -25,6 +25,23 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// Calls a function with the state. This [read](replica::Handle::read) is linearizable.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&S) -> T + Send + 'static) -> Result<T, Error> {
         block_on(self.handle.read(read))
+    }
+
+    /// As [`read`](Self::read), with [the index](replica::Handle::read_with_index) of the state.
+    pub fn read_with_index<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<(T, Index), Error> {
+        block_on(self.handle.read_with_index(read))
+    }
+
+    /// Calls a function with the state [once this node has an entry](replica::Handle::read_at_least).
+    pub fn read_at_least<T: Send + 'static>(
+        &self,
+        index: Index,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        block_on(self.handle.read_at_least(index, read))
     }
 
     /// Calls a function with the state [as this node has it](replica::Handle::read_stale).
@@ -67,6 +84,11 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// Checks that this node can serve a read, and that nothing needs the attention of a person.
     pub fn health(&self) -> Result<(), Error> {
         block_on(self.handle.health())
+    }
+
+    /// Puts the version of this release [in force](replica::Handle::finish_upgrade).
+    pub fn finish_upgrade(&self) -> Result<(), Error> {
+        block_on(self.handle.finish_upgrade())
     }
 
     /// [Removes](replica::Handle::remove) the member at an address.

@@ -3,21 +3,31 @@
 use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use quorate::Instant;
+use quorate::{Instant, WallTime};
 
 /// A smaller difference between two clocks of the system comes from reading them one after the other.
 const SHORTEST_SLEEP: Duration = Duration::from_millis(20);
 
 /// The clock of a node. Any thread can read it.
 #[derive(Clone)]
-pub struct Clock(Arc<dyn Fn() -> Instant + Send + Sync>);
+pub struct Clock {
+    now: Arc<dyn Fn() -> Instant + Send + Sync>,
+    pub(super) wall_time: Arc<dyn Fn() -> WallTime + Send + Sync>,
+}
 
 impl Clock {
-    /// A clock that calls this function.
+    /// A clock that calls this function. Its time of day is that of the system.
     pub fn new(now: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
-        Self(Arc::new(now))
+        let wall_time = || WallTime::from_unix(UNIX_EPOCH.elapsed().unwrap_or_default());
+        Self { now: Arc::new(now), wall_time: Arc::new(wall_time) }
+    }
+
+    /// The same clock with another time of day.
+    #[must_use]
+    pub fn with_wall_time(self, wall_time: impl Fn() -> WallTime + Send + Sync + 'static) -> Self {
+        Self { wall_time: Arc::new(wall_time), ..self }
     }
 
     /// Counts the time of a runtime from now on, and the time for which the machine is suspended. A lease
@@ -35,7 +45,7 @@ impl Clock {
     /// The present time.
     #[must_use]
     pub fn now(&self) -> Instant {
-        (self.0)()
+        (self.now)()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 
 use quorate::cluster::{Cluster, DiskSpace};
-use quorate::{DurableMachine, Instant, Machine};
+use quorate::{DurableMachine, Instant, Machine, WallTime};
 
 use super::reason::StopReason;
 use super::store::Store;
@@ -49,6 +49,9 @@ pub trait Service: Sized + Send + 'static {
     fn capacity(&self, limits: &Limits) -> usize {
         usize::MAX
     }
+
+    /// Takes the time of day for the calls that follow.
+    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<Self::Machine>) {}
 
     /// Takes a request.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate::{EntryMeta, Index, Position, Timestamp};
+use quorate::cluster::Digest;
+use quorate::{EntryMeta, GroupId, Index, Position, Timestamp, codec};
 use tracing::info;
 
-use super::log::Encoded;
+use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
 use super::{Error, ErrorKind, StateError, StateMachine};
 use crate::node::reason::panic_message;
@@ -18,8 +19,18 @@ use crate::{Body, Reply, StorageError, StoredBody, Work};
 
 /// What a read has returned. Its handle knows the type.
 pub(super) type Value = Box<dyn Any + Send>;
-/// Looks at the state, with an estimate of the time of the cluster.
-pub(super) type Reader<S> = Box<dyn FnOnce(&S, Timestamp) -> Value + Send>;
+pub(super) type Reader<S> = Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>;
+
+/// What a read sees.
+pub(super) struct Seen<'s, S> {
+    pub(super) state: &'s S,
+    /// The last entry that the state has, and its version.
+    pub(super) index: Index,
+    pub(super) version: u8,
+    /// An estimate of the time of the cluster.
+    pub(super) time: Timestamp,
+}
+
 /// The last entry of a state, the head of its snapshot, and the body.
 pub(super) type Frozen = (Position, Vec<u8>, Body);
 
@@ -39,7 +50,7 @@ pub(super) enum Task<S> {
     /// Makes the state up to the entry `last` durable, and copies it as [`OpenState::body`] does.
     Copy { last: Index, version: Option<u8>, purpose: Purpose },
     /// Applies entries. If there are `reads`, even none, it then commits and runs them.
-    Apply { entries: Vec<(EntryMeta, Option<Encoded>)>, reads: Option<Vec<Reader<S>>>, time: Timestamp },
+    Apply { entries: Vec<Entry>, reads: Option<Vec<Reader<S>>>, time: Timestamp },
 }
 
 /// What a copy of the state is for.
@@ -51,10 +62,15 @@ pub(super) enum Purpose {
 /// The result of a [`Job`].
 pub struct Done<S: StateMachine> {
     pub(super) applier: Box<Applier<S>>,
-    /// The commands that were applied, also before a failure.
-    pub(super) applied: Vec<Applied<S>>,
+    pub(super) effects: Effects<S>,
     /// The error ends the sentence "node stopped because".
     pub(super) outcome: Result<Outcome<S>, String>,
+}
+
+/// What the entries of a job have caused, also before a failure.
+pub(super) struct Effects<S: StateMachine> {
+    pub(super) applied: Vec<Applied<S>>,
+    pub(super) digests: Vec<Digest>,
 }
 
 pub(super) struct Applied<S: StateMachine> {
@@ -88,8 +104,10 @@ pub(super) struct Applier<S> {
     open: Option<OpenState<S>>,
     /// The node has had a state before, maybe under another ID.
     has_opened: bool,
-    /// The entry that is being applied.
-    applying: Option<Index>,
+    /// The entry that is being applied, and whether it raises the version.
+    applying: Option<(Index, bool)>,
+    /// A hash of all replies since the last comparison, if this node has computed all of them.
+    replies_hash: Option<u64>,
     /// The time at which the state has work to do.
     pub(super) deadline: Option<Timestamp>,
 }
@@ -98,27 +116,38 @@ impl<S: StateMachine> Work for Job<S> {
     type Done = Done<S>;
 
     fn run(self) -> Done<S> {
-        let (Self { mut applier, task, is_cancelled }, mut applied) = (self, Vec::new());
+        let Self { mut applier, task, is_cancelled } = self;
+        let mut effects = Effects { applied: Vec::new(), digests: Vec::new() };
         let run = || {
-            let outcome = applier.run(task, &mut applied, &|| is_cancelled.load(Ordering::Relaxed));
+            let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
             applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
             outcome.map_err(|error| error.to_string())
         };
         let outcome = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-            let at = applier.applying.map(|index| format!(" in entry {}", index.get())).unwrap_or_default();
+            let at = applier.applying.map(|(index, migrates)| {
+                format!(" in entry {}{}", index.get(), if migrates { ", which runs a migration" } else { "" })
+            });
+            let at = at.unwrap_or_default();
             Err(format!("its application panicked{at}: {}; correct it, and restart", panic_message(&*panic)))
         });
         if outcome.is_err() {
             // Rule replica.failed.closed: A state that has failed is not committed or called again.
             let _ = catch_unwind(AssertUnwindSafe(|| applier.open = None));
         }
-        Done { applier, applied, outcome }
+        Done { applier, effects, outcome }
     }
 }
 
 impl<S: StateMachine> Applier<S> {
     pub(super) const fn new() -> Self {
-        Self { directory: None, open: None, has_opened: false, applying: None, deadline: None }
+        Self {
+            directory: None,
+            open: None,
+            has_opened: false,
+            applying: None,
+            replies_hash: None,
+            deadline: None,
+        }
     }
 
     /// The last entry that the state has.
@@ -133,7 +162,7 @@ impl<S: StateMachine> Applier<S> {
     fn run(
         &mut self,
         task: Task<S>,
-        applied: &mut Vec<Applied<S>>,
+        effects: &mut Effects<S>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome<S>, StateError> {
         let opened = match task {
@@ -146,11 +175,11 @@ impl<S: StateMachine> Applier<S> {
                 return Ok(Outcome::Copied(purpose, self.copy(last, version)?));
             }
             Task::Apply { entries, reads, time } => {
-                for (entry, command) in entries {
+                for entry in entries {
                     if is_cancelled() {
                         return Ok(Outcome::Unchanged);
                     }
-                    applied.extend(self.apply(entry, command)?);
+                    self.apply(&entry, effects)?;
                 }
                 return reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
             }
@@ -169,6 +198,7 @@ impl<S: StateMachine> Applier<S> {
             set_aside_others(directory)?;
         }
         self.open = Some(OpenState::open(directory)?);
+        self.replies_hash = (self.applied() == Index::default()).then_some(0);
         Ok(if std::mem::replace(&mut self.has_opened, true) { Outcome::Replaced } else { Outcome::Unchanged })
     }
 
@@ -178,7 +208,7 @@ impl<S: StateMachine> Applier<S> {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome<S>, StateError> {
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
-        self.open = None;
+        (self.open, self.replies_hash) = (None, None);
         match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
             Ok(restored) => self.open = restored?,
             Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
@@ -206,33 +236,44 @@ impl<S: StateMachine> Applier<S> {
         Ok(open.body(version).map_err(io::Error::other))
     }
 
-    fn apply(
-        &mut self,
-        entry: EntryMeta,
-        command: Option<Encoded>,
-    ) -> Result<Option<Applied<S>>, StateError> {
-        let Some(open) = &mut self.open else { return Ok(None) };
-        self.applying = Some(entry.index);
-        let applied = open.apply(entry, command.as_ref())?.map(|(decoded, reply)| {
-            let size_bytes = command.map_or(0, |command| command.bytes.len()) + S::reply_bytes(&reply);
-            Applied { entry, command: decoded, reply, size_bytes }
-        });
+    fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let (index, is_new) = (entry.meta.index, entry.meta.index > open.applied);
+        self.applying = Some((index, entry.previous_version < entry.meta.version));
+        if let Some((command, reply)) = open.apply(entry)? {
+            self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, &reply)));
+            let size_bytes =
+                entry.command.as_ref().map_or(0, |bytes| bytes.len()) + codec::encoded_bytes(&reply);
+            effects.applied.push(Applied { entry: entry.meta, command, reply, size_bytes });
+        }
+        if entry.comparison.is_some() && is_new {
+            let state_hash = if entry.comparison == Some(Comparison::All) { open.digest()? } else { None };
+            // Releases may encode equal values differently.
+            let schemes = [0, 1].map(|kind| S::VERSION << 1 | kind);
+            let hashes = schemes.into_iter().zip([self.replies_hash.replace(0), state_hash]);
+            let digest = |(scheme, hash): (_, Option<_>)| {
+                Some(Digest { group: GroupId::default(), index, scheme, hash: hash? })
+            };
+            effects.digests.extend(hashes.filter_map(digest));
+        }
         self.applying = None;
-        Ok(applied)
+        Ok(())
     }
 
     fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
+        let (index, version) =
+            self.open.as_ref().map(|open| (open.applied, open.version)).unwrap_or_default();
         let state = self.open.as_mut().map(OpenState::commit).transpose()?;
         let missing =
             || Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready");
-        let run = |read: Reader<S>| call_read(state.ok_or_else(missing)?, |state| read(state, time));
+        let run = |read| call_read(read, Seen { state: state.ok_or_else(missing)?, index, version, time });
         Ok(Outcome::Read(reads.into_iter().map(run).collect()))
     }
 }
 
 /// A read changes nothing, so the state is intact after its panic.
-fn call_read<S, T>(state: &S, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
-    catch_unwind(AssertUnwindSafe(|| read(state))).map_err(|panic| {
+fn call_read<S>(read: Reader<S>, seen: Seen<'_, S>) -> Result<Value, Error> {
+    catch_unwind(AssertUnwindSafe(|| read(seen))).map_err(|panic| {
         Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
     })
 }

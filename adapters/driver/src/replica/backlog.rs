@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate::{EntryMeta, Index, Instant, Timestamp};
+use quorate::{Index, Instant, Timestamp};
 
-use super::applier::{Applied, Applier, Done, Job, Outcome, Reader, Task, Value};
-use super::log::Encoded;
+use super::applier::{Applied, Applier, Done, Effects, Job, Outcome, Reader, Seen, Task, Value};
+use super::log::{Comparison, Entry};
 use super::{Error, StateMachine};
 use crate::Reply;
 
@@ -45,6 +45,7 @@ pub(super) struct Backlog<S: StateMachine> {
     pub(super) pace: usize,
     period: Duration,
     retry_at: Option<Instant>,
+    last_comparison: Index,
 }
 
 /// A caller, with the time at which its request has come.
@@ -54,7 +55,7 @@ pub(super) struct Waiter<T> {
 }
 
 enum Step<S> {
-    Entry(EntryMeta, Option<Encoded>),
+    Entry(Entry),
     Task(Task<S>),
 }
 
@@ -90,11 +91,15 @@ impl<S: StateMachine> Backlog<S> {
             pace: FIRST_PACE,
             period,
             retry_at: None,
+            last_comparison: Index::default(),
         }
     }
 
-    pub(super) fn add_entry(&mut self, now: Instant, entry: EntryMeta, command: Option<Encoded>) {
-        self.add(now, Step::Entry(entry, command));
+    pub(super) fn add_entry(&mut self, now: Instant, entry: Entry) {
+        if entry.comparison.is_some() {
+            self.last_comparison = entry.meta.index;
+        }
+        self.add(now, Step::Entry(entry));
     }
 
     pub(super) fn add_task(&mut self, now: Instant, task: Task<S>) {
@@ -162,16 +167,20 @@ impl<S: StateMachine> Backlog<S> {
         task
     }
 
-    fn take_entries(&mut self, lent: &mut Lent) -> Vec<(EntryMeta, Option<Encoded>)> {
+    fn take_entries(&mut self, lent: &mut Lent) -> Vec<Entry> {
         let limit = (self.pace / JOBS_PER_PERIOD).clamp(1, MAX_BATCH);
         let count =
             self.steps.iter().take(limit).take_while(|(_, step)| matches!(step, Step::Entry(..))).count();
         self.taken += count as u64;
         let take = |(_, step): (_, Step<S>)| {
             lent.size_bytes += step.size_bytes(self.max_bytes);
-            let Step::Entry(entry, command) = step else { unreachable!("only entries were counted") };
-            lent.through = entry.index;
-            (entry, command)
+            let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
+            lent.through = entry.meta.index;
+            // A node that replays its log would otherwise hash its state thousands of times.
+            if entry.meta.index < self.last_comparison {
+                entry.comparison = entry.comparison.and(Some(Comparison::Replies));
+            }
+            entry
         };
         self.steps.drain(..count).map(take).collect()
     }
@@ -189,10 +198,15 @@ impl<S: StateMachine> Backlog<S> {
     pub(super) fn on_done(
         &mut self,
         now: Instant,
-        Done { applier, applied, outcome }: Done<S>,
-        observe: impl FnOnce(&[Applied<S>], &Applier<S>),
+        Done { applier, mut effects, outcome }: Done<S>,
+        observe: impl FnOnce(&mut Effects<S>, &Applier<S>, Duration),
     ) -> Result<Outcome<S>, String> {
-        observe(&applied, &applier);
+        if let Place::Lent(lent) = &self.applier {
+            // The digests of an earlier machine could make a later one give up its data.
+            effects.digests.retain(|_| !lent.is_cancelled.load(Ordering::Relaxed));
+            observe(&mut effects, &applier, now.since(lent.began_at));
+        }
+        let Effects { applied, .. } = effects;
         let Place::Lent(mut lent) = std::mem::replace(&mut self.applier, Place::Here(applier)) else {
             unreachable!("a job has had the state")
         };
@@ -227,7 +241,7 @@ impl<S: StateMachine> Backlog<S> {
             }
             Err(failure) => {
                 // They learn the reason when the node stops.
-                let unread = || Box::new(|_: &S, _| Box::new(()) as Value) as Reader<S>;
+                let unread = || Box::new(|_: Seen<'_, S>| Box::new(()) as Value) as Reader<S>;
                 self.reads
                     .extend(lent.readers.drain(..).flatten().map(|waiter| (self.taken, unread(), waiter)));
                 Err(failure)
@@ -265,7 +279,7 @@ impl<S: StateMachine> Backlog<S> {
     pub(super) fn close(&mut self, now: Instant) {
         self.size_bytes -=
             self.steps.drain(..).map(|(_, step)| step.size_bytes(self.max_bytes)).sum::<usize>();
-        self.retry_at = None;
+        (self.retry_at, self.last_comparison) = Default::default();
         if let Place::Lent(lent) = &self.applier {
             lent.is_cancelled.store(true, Ordering::Relaxed);
         }
@@ -316,9 +330,7 @@ impl<T> Waiter<T> {
 impl<S> Step<S> {
     fn size_bytes(&self, max_bytes: usize) -> usize {
         match self {
-            Self::Entry(_, command) => {
-                ENTRY_BYTES + command.as_ref().map_or(0, |command| command.bytes.len())
-            }
+            Self::Entry(entry) => ENTRY_BYTES + entry.command.as_ref().map_or(0, |bytes| bytes.len()),
             Self::Task(_) => max_bytes / MAX_TASKS,
         }
     }

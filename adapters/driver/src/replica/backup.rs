@@ -99,7 +99,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let mut head = Vec::new();
             blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
             let log: Log = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
-            let (old, version) = (log.members().iter().map(|member| member.id), log.application().version());
+            let (old, version) =
+                (log.members().iter().map(|member| member.id), log.application().last.version);
             let identity =
                 backup::first_identity(old, ClusterId::new(random_seed()), &builder.address, 1, version);
             check_version::<S>(version)?;
@@ -128,15 +129,15 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             check_version::<S>(identity.version)?;
             let (_, (log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
             let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
-            let mut open = copy_state::<S>(&node, snapshot, log.application().last(), &directory)?;
+            let mut open = copy_state::<S>(&node, snapshot, log.application().last.index, &directory)?;
             let mut applied = Ok(());
             let state = DetachedState::new(log, wall_clock(Duration::ZERO), |delivery| {
-                if let (Delivery::Entry(entry, command), Ok(())) = (delivery, &applied) {
-                    applied = open.apply(entry, command.as_ref()).map(drop);
+                if let (Delivery::Entry(entry), Ok(())) = (delivery, &applied) {
+                    applied = open.apply(&entry).map(drop);
                 }
             })?;
             applied.and_then(|()| open.sync())?;
-            let version = state.application().version();
+            let version = state.application().last.version;
             let identity = Identity { version: identity.version.max(version), ..identity };
             builder.write_node(identity, &state, open.body(Some(version))?)
         })

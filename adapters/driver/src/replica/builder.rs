@@ -49,6 +49,7 @@ pub struct Builder<S, R> {
     pub(super) name: String,
     nodes: Vec<String>,
     role: Role,
+    version: u8,
     rejoins: bool,
     is_alone: bool,
     listen: Option<String>,
@@ -74,6 +75,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             name: path.rsplit("::").next().unwrap_or(path).to_owned(),
             nodes: Vec::new(),
             role: Role::Voter,
+            version: S::VERSION,
             rejoins: false,
             is_alone: false,
             listen: None,
@@ -111,6 +113,13 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// The role in which this node joins. The default is a voter.
     pub const fn role(mut self, role: Role) -> Self {
         self.role = role;
+        self
+    }
+
+    /// Runs as the release of an earlier version would. No upgrade beyond it can be finished, so the way back
+    /// stays open even if a new command is sent.
+    pub fn max_version(mut self, version: u8) -> Self {
+        self.version = version.clamp(1, S::VERSION);
         self
     }
 
@@ -193,7 +202,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     pub fn init(mut self) -> Result<Self, Error> {
         self.check_start()?;
         claim_directory(&self.directory, &self.name)?;
-        let identity = first_identity::<R>(&self.address, S::VERSION);
+        let identity = first_identity::<R>(&self.address, self.version);
         match &mut self.storage {
             Some(storage) => storage.init(identity)?,
             None => DiskStorage::open_managed(&self.directory, log::disk_options())?.init(identity)?,
@@ -237,6 +246,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         let shared = Shared {
             name: self.name.clone(),
             timeout: self.timeout,
+            version: self.version,
             #[cfg(feature = "tls")]
             tls,
             releases: Monitor::default(),
@@ -306,7 +316,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         };
         let mut config = Config::new(&self.address, start);
         config.seeds = self.nodes.iter().filter(|other| **other != self.address).cloned().collect();
-        (config.node.version, config.election_timeout) = (S::VERSION, self.election_timeout);
+        (config.node.version, config.election_timeout) = (self.version, self.election_timeout);
         config.rejoins = self.rejoins;
         config.max_members = if self.is_alone { 1 } else { MAX_MEMBERS };
         Ok(config)
@@ -329,7 +339,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
                     "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` or `init`"
                 )));
             }
-            storage.init(first_identity::<R>(&self.address, S::VERSION))?;
+            storage.init(first_identity::<R>(&self.address, self.version))?;
         }
         Ok(storage)
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
-use quorate::{Application, NodeId, Timestamp, codec};
+use quorate::{Application, Index, NodeId, codec};
 
-use super::applier::{Reader, Value};
+use super::applier::{Reader, Seen, Value};
 use super::log::{Encoded, MAX_COMMAND_BYTES};
 use super::service::{Request, RequestKind, StateService};
 use super::updates::Published;
@@ -17,6 +17,10 @@ use super::{Change, Error, ErrorKind, StateMachine, Status, Updates};
 use crate::driver::handle::reply;
 use crate::sync::{Monitor, lock};
 use crate::{Reply, StopReason};
+
+/// The longest time before a request is repeated, and the time for which an upgrade is.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+const UPGRADE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node.
@@ -35,6 +39,8 @@ pub(super) struct Shared {
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
     pub(super) name: String,
     pub(super) timeout: Duration,
+    /// The latest version that this node runs.
+    pub(super) version: u8,
     #[cfg(feature = "tls")]
     #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
     pub(super) tls: Option<Arc<crate::tls::Tls>>,
@@ -72,7 +78,35 @@ impl<S: StateMachine> Handle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(RequestKind::Read, |state, _| read(state)).await
+        self.look(RequestKind::Read, |seen| read(seen.state)).await
+    }
+
+    /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_with_index<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<(T, Index), Error> {
+        self.look(RequestKind::Read, |seen| (read(seen.state), seen.index)).await
+    }
+
+    /// Calls a function with the state once this node has the entry `index`, without asking any other node. With
+    /// the index of their last command or read, callers see their own writes and never go back, on any node.
+    ///
+    /// # Errors
+    /// This node has not reached the index in time or has stopped, or the function has panicked.
+    pub async fn read_at_least<T: Send + 'static>(
+        &self,
+        index: Index,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let has_entry = |applied: &mut Option<Index>| applied.is_none_or(|at| at >= index).then_some(Ok(()));
+        self.within_timeout(self.published.applied.until(has_entry)).await?;
+        // Rule replica.read.index: A node may have lost its state since it has reached the index.
+        let read = move |seen: Seen<'_, S>| (seen.index >= index).then(|| read(seen.state));
+        self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.unavailable())
     }
 
     /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
@@ -84,7 +118,7 @@ impl<S: StateMachine> Handle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(RequestKind::LocalRead, |state, _| read(state)).await
+        self.look(RequestKind::LocalRead, |seen| read(seen.state)).await
     }
 
     /// Calls a function with the state of this node now and after further commands, until it returns a value.
@@ -165,6 +199,30 @@ impl<S: StateMachine> Handle<S> {
         }
     }
 
+    /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has run
+    /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it is safe.
+    ///
+    /// # Errors
+    /// Some member is down or runs an earlier release, or no majority has answered in time.
+    pub async fn finish_upgrade(&self) -> Result<(), Error> {
+        let version = self.shared.version;
+        // The cluster needs a moment to learn the release of a node that has just started.
+        let until = self.node.now().after(self.shared.timeout.min(UPGRADE_PATIENCE));
+        while let Err(error) = self.operate(Operation::Upgrade(version)).await {
+            if self.node.now() >= until || error.kind() == ErrorKind::Stopped {
+                return Err(error);
+            }
+            self.pause().await;
+        }
+        let migrated = async {
+            while self.look(RequestKind::Read, |seen| seen.version).await? < version {
+                self.pause().await;
+            }
+            Ok(())
+        };
+        self.within_timeout(migrated).await.map_err(Error::in_doubt)
+    }
+
     /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The
     /// member then leaves, and stops.
     ///
@@ -208,10 +266,9 @@ impl<S: StateMachine> Handle<S> {
     async fn look<T: Send + 'static>(
         &self,
         request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
-        read: impl FnOnce(&S, Timestamp) -> T + Send + 'static,
+        read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let value =
-            self.ask(|reply| request(Box::new(|state, time| Box::new(read(state, time))), reply)).await?;
+        let value = self.ask(|reply| request(Box::new(|seen| Box::new(read(seen))), reply)).await?;
         Ok(*value.downcast().expect("the node returns the value of this read"))
     }
 
@@ -284,7 +341,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Waits before a request is repeated.
     async fn pause(&self) {
-        self.node.sleep_until(self.node.now().after(self.shared.timeout / 50)).await;
+        self.node.sleep_until(self.node.now().after((self.shared.timeout / 50).min(MAX_PAUSE))).await;
     }
 }
 
@@ -294,7 +351,7 @@ impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> Handle<A> {
     /// # Errors
     /// As [`read`](Self::read).
     pub async fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
-        self.look(RequestKind::Read, move |state, time| state.query(time, &query)).await
+        self.look(RequestKind::Read, move |seen| seen.state.query(seen.time, &query)).await
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::replicated::{Request, Settings};
-use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, raft, space::Heap};
+use quorate::{Application, EntryMeta, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of the encoding of a command.
@@ -30,21 +30,48 @@ pub type Log = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 #[cfg(feature = "backup")]
 pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;
 
-/// Stands in for the application: it passes the entries on, as notifications.
+/// Stands in for the application: it decides what the entries mean for it, and passes them on as notifications.
 #[derive(Debug, Default)]
 pub struct Feed {
     /// The last entry that was passed on.
-    last: Index,
-    /// The latest version of any command so far.
-    version: u8,
+    pub(super) last: EntryMeta,
     next: Option<Delivery>,
-    /// As the application has last reported it. Only a leader acts on it, so it may lag.
-    pub(super) deadline: Cell<Option<Timestamp>>,
+    pub(super) local: Cell<Local>,
 }
 
-/// A command as the log has it.
+/// What a node knows apart from its log. Only a leader acts on it, so it may lag.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Local {
+    /// The time at which the application has work to do.
+    pub(super) deadline: Option<Timestamp>,
+    pub(super) wall_time: WallTime,
+    /// The version that all members have agreed on.
+    pub(super) version: u8,
+}
+
+/// A command of the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Encoded {
+pub struct Proposal {
+    /// The least version that is in force from this entry on.
+    version: u8,
+    /// The leader sets it.
+    wall_time: WallTime,
+    pub(super) operation: Operation,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Operation {
+    /// Only lets time pass.
+    Tick,
+    /// All replicas compute their digests.
+    Compare,
+    Command(Encoded),
+}
+
+/// A command of the application.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Encoded {
+    /// The first version that knows it.
     pub(super) version: u8,
     pub(super) bytes: Bytes,
 }
@@ -52,45 +79,81 @@ pub struct Encoded {
 /// The next step for the application.
 #[derive(Debug)]
 pub enum Delivery {
-    /// Time passes, and then there may be a command.
-    Entry(EntryMeta, Option<Encoded>),
-    /// A snapshot was loaded. A state that lacks the entry `last` has to be replaced by its body.
-    Snapshot { last: Index, version: u8 },
+    /// The next entry.
+    Entry(Entry),
+    /// A snapshot was loaded. A state that lacks this entry has to be replaced by its body.
+    Snapshot(EntryMeta),
 }
 
-impl Feed {
-    #[cfg(feature = "backup")]
-    pub(super) const fn last(&self) -> Index {
-        self.last
-    }
+/// An entry for the application: migrations run, time passes, and then there may be a command.
+#[derive(Debug)]
+pub struct Entry {
+    pub(super) meta: EntryMeta,
+    /// The version that was in force before.
+    pub(super) previous_version: u8,
+    pub(super) command: Option<Bytes>,
+    pub(super) comparison: Option<Comparison>,
+}
 
-    /// The earliest version that can read the state.
-    pub(super) fn version(&self) -> u8 {
-        self.version.max(1)
+/// What a replica computes digests of, after an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    /// Its state, and its replies since the last comparison.
+    All,
+    /// Only those replies, because a later comparison is waiting.
+    Replies,
+}
+
+impl Proposal {
+    pub(super) fn new(operation: Operation) -> Self {
+        let version = if let Operation::Command(command) = &operation { command.version } else { 0 };
+        Self { version, wall_time: WallTime::default(), operation }
     }
 }
 
 impl Application for Feed {
     const CHECKS_SNAPSHOTS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
+    const IS_STAMPED: bool = true;
 
-    type Command = Encoded;
+    type Command = Proposal;
     type Reply = ();
     type Query = ();
     type QueryReply = ();
     type Notification = Delivery;
 
-    fn tick(&mut self, entry: EntryMeta) {
-        (self.last, self.next) = (entry.index, Some(Delivery::Entry(entry, None)));
+    fn stamp(&self, proposal: &mut Proposal) {
+        let Local { wall_time, version, .. } = self.local.get();
+        (proposal.wall_time, proposal.version) = (wall_time, proposal.version.max(version));
     }
 
-    fn apply(&mut self, entry: EntryMeta, command: &Encoded) {
-        self.version = self.version.max(command.version);
-        self.next = Some(Delivery::Entry(entry, Some(command.clone())));
+    fn tick_command(&self) -> Option<Proposal> {
+        Some(Proposal::new(Operation::Tick))
+    }
+
+    fn tick(&mut self, EntryMeta { index, time, .. }: EntryMeta) {
+        // An entry without a proposal, such as the opening of a session, has no time of day.
+        let wall_time = self.last.wall_time.after(time.since(self.last.time));
+        self.last = EntryMeta { index, time, wall_time, ..self.last };
+        let (meta, previous_version) = (self.last, self.last.version);
+        self.next = Some(Delivery::Entry(Entry { meta, previous_version, command: None, comparison: None }));
+    }
+
+    fn apply(&mut self, _: EntryMeta, proposal: &Proposal) {
+        let Some(Delivery::Entry(entry)) = &mut self.next else { unreachable!("time has passed") };
+        // Rule replica.version.rises: The version in force never falls, although a leader may lag.
+        self.last.version = self.last.version.max(proposal.version);
+        self.last.wall_time = proposal.wall_time;
+        entry.meta = self.last;
+        match &proposal.operation {
+            Operation::Tick => {}
+            Operation::Compare => entry.comparison = Some(Comparison::All),
+            Operation::Command(command) => entry.command = Some(command.bytes.clone()),
+        }
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        self.deadline.get()
+        self.local.get().deadline
     }
 
     fn next_notification(&mut self) -> Option<Delivery> {
@@ -100,18 +163,20 @@ impl Application for Feed {
     fn query(&self, _: Timestamp, (): &()) {}
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&(self.last, self.version), sink)
+        let EntryMeta { index, time, wall_time, version } = self.last;
+        encode(&(index, time, wall_time, version), sink)
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        (self.last, self.version) = decode_exact(bytes)?;
-        self.next = Some(Delivery::Snapshot { last: self.last, version: self.version() });
+        let (index, time, wall_time, version) = decode_exact(bytes)?;
+        self.last = EntryMeta { index, time, wall_time, version };
+        self.next = Some(Delivery::Snapshot(self.last));
         Ok(())
     }
 }
 
 pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
-    if let Request::Command(command) = request { command.version } else { 0 }
+    if let Request::Command(proposal) = request { proposal.version } else { 0 }
 }
 
 /// The settings of a node without an ID.
@@ -142,14 +207,17 @@ mod tests {
     fn command_and_head_have_their_golden_bytes() {
         let (mut feed, mut bytes) = (Feed::default(), Vec::new());
         let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc") };
-        encode(&command, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x02\x03abc");
-
-        let entry = EntryMeta { index: Index::new(300), ..EntryMeta::default() };
+        let mut proposal = Proposal::new(Operation::Command(command));
+        let wall_time = WallTime::from_unix(Duration::from_micros(9));
+        feed.local.set(Local { deadline: None, wall_time, version: 3 });
+        feed.stamp(&mut proposal);
+        encode(&proposal, &mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc");
+        let entry = EntryMeta::new(quorate::Index::new(300), Timestamp::from_micros(5));
         feed.tick(entry);
-        feed.apply(entry, &command);
+        feed.apply(entry, &proposal);
         bytes.clear();
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, [0xac, 0x02, 2]);
+        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3]);
     }
 }

@@ -8,12 +8,16 @@ use std::time::Duration;
 use quorate::cluster::{self, Cluster, DiskState, Fact, Problem};
 use quorate::groups::Stall;
 use quorate::replicated::{self, Failure, Ticket};
-use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, raft};
+use quorate::{
+    ClusterId, EntryMeta, GroupId, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, WallTime,
+    raft,
+};
 use tracing::{info, warn};
 
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Reader, Task, Value};
 use super::backlog::{Backlog, Waiter};
-use super::log::{Delivery, Encoded, Feed, Log};
+use super::comparisons::Comparisons;
+use super::log::{Delivery, Encoded, Feed, Local, Log, Operation, Proposal};
 use super::state_directory::state_directory;
 use super::{Error, ErrorKind, StateMachine, Status};
 use crate::{Conditions, Event, Order, Reply, Service, StopReason, StoredBody};
@@ -53,9 +57,10 @@ pub struct StateService<S: StateMachine> {
     member: Option<(ClusterId, NodeId)>,
     /// The body of the snapshot that the machine loads.
     body: Option<StoredBody>,
-    /// The last entry for the application, and the latest version of any command up to it.
-    delivered: (Index, u8),
-    deadline: Option<Timestamp>,
+    /// The last entry for the application.
+    delivered: EntryMeta,
+    local: Local,
+    comparisons: Comparisons,
     /// The time since which the log is full, and waits for a snapshot.
     full_since: Option<Instant>,
     is_stalled: bool,
@@ -132,8 +137,9 @@ impl<S: StateMachine> StateService<S> {
             facts: Vec::new(),
             member: None,
             body: None,
-            delivered: (Index::default(), 1),
-            deadline: None,
+            delivered: EntryMeta::default(),
+            local: Local::default(),
+            comparisons: Comparisons::new(timeout),
             full_since: None,
             is_stalled: false,
             is_lost: false,
@@ -149,6 +155,7 @@ impl<S: StateMachine> StateService<S> {
         if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
         {
             self.member = Some(member);
+            self.comparisons.on_opened(self.now);
             self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
         }
     }
@@ -156,8 +163,7 @@ impl<S: StateMachine> StateService<S> {
     /// Submits the queued requests in their order, as far as the machine and the application keep up.
     fn submit(&mut self, machine: &mut Cluster<Log>) {
         // A request that waits here for a leader surely has no effect if none comes.
-        let is_open =
-            self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room();
+        let is_open = self.is_open();
         while let Some(submission) = self.queued.pop_front() {
             let is_paced = self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
             let submitted = match &submission {
@@ -167,7 +173,7 @@ impl<S: StateMachine> StateService<S> {
                 // Rule replica.overload: The log gets no more commands than the application applies in time.
                 Submission::Command(..) if is_paced => Err(None),
                 Submission::Command(command, _) => {
-                    request(machine, self.now, replicated::Request::Command(command.clone()))
+                    propose(machine, self.now, Operation::Command(command.clone()))
                 }
                 Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
             };
@@ -208,7 +214,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     fn copy_state(&mut self, needs_state: bool, purpose: Purpose) {
-        let (last, version) = self.delivered;
+        let EntryMeta { index: last, version, .. } = self.delivered;
         self.backlog
             .add_task(self.now, Task::Copy { last, version: needs_state.then_some(version), purpose });
     }
@@ -251,6 +257,7 @@ impl<S: StateMachine> StateService<S> {
             // It is refused while an earlier one goes on.
             let _ = machine.request(self.now, cluster::Request::HandOver);
         }
+        self.propose_own(machine);
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
@@ -258,6 +265,27 @@ impl<S: StateMachine> StateService<S> {
             let report = &self.report;
             self.backlog.fail_waiters(Instant::from_micros(micros), &|| report.unavailable(limit));
         }
+    }
+
+    /// Proposes the entries that no caller asks for.
+    fn propose_own(&mut self, machine: &mut Cluster<Log>) {
+        let (is_leader, is_ready) = (self.report.status.is_leader, self.is_open());
+        // Rule replica.upgrade.entry: An upgrade takes effect without a command.
+        if is_ready && is_leader && self.delivered.version < self.local.version {
+            let _ = propose(machine, self.now, Operation::Tick);
+        }
+        // Rule replica.compare: Replicas compare their digests now and then.
+        if is_ready
+            && self.comparisons.is_due(self.now, is_leader)
+            && propose(machine, self.now, Operation::Compare).is_ok()
+        {
+            self.comparisons.on_proposed(self.now);
+        }
+    }
+
+    /// Returns true if the log has a leader, and the application keeps up with it.
+    fn is_open(&self) -> bool {
+        self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room()
     }
 
     fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
@@ -295,6 +323,10 @@ impl<S: StateMachine> StateService<S> {
     }
 }
 
+fn propose(machine: &mut Cluster<Log>, now: Instant, operation: Operation) -> Result<Ticket, Option<Error>> {
+    request(machine, now, replicated::Request::Command(Proposal::new(operation)))
+}
+
 /// The error is `None` if the machine may take the request later.
 fn request(
     machine: &mut Cluster<Log>,
@@ -318,6 +350,11 @@ impl<S: StateMachine> Service for StateService<S> {
     type Job = Job<S>;
 
     const HAS_STATE: bool = true;
+
+    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<Log>) {
+        self.local.wall_time = now;
+        machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
+    }
 
     fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<Log>) {
         self.now = now;
@@ -348,7 +385,8 @@ impl<S: StateMachine> Service for StateService<S> {
         (self.now, self.is_queue_due) = (now, false);
         self.open_state(machine);
         self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
-        machine.machine().into_iter().for_each(|log| log.application().deadline.set(self.deadline));
+        self.local.version = machine.status().version;
+        machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
         if now >= self.watch_at {
             self.watch(machine);
         }
@@ -359,17 +397,22 @@ impl<S: StateMachine> Service for StateService<S> {
         self.is_report_due |= matches!(event, cluster::Event::Status(_));
         let cluster::Event::Machine(event) = event else { return };
         match event {
-            replicated::Event::Notification(Delivery::Entry(entry, command)) => {
-                let version = command.as_ref().map_or(0, |command| command.version);
-                self.delivered = (entry.index, self.delivered.1.max(version));
-                self.backlog.add_entry(self.now, entry, command);
+            replicated::Event::Notification(Delivery::Entry(entry)) => {
+                self.delivered = entry.meta;
+                if entry.command.is_some() {
+                    self.comparisons.on_command(self.now);
+                } else if entry.comparison.is_some() {
+                    self.comparisons.on_compared();
+                }
+                self.backlog.add_entry(self.now, entry);
             }
-            replicated::Event::Notification(Delivery::Snapshot { last, version }) => {
-                self.delivered = (last, version);
+            replicated::Event::Notification(Delivery::Snapshot(last)) => {
+                self.delivered = last;
+                self.comparisons.on_opened(self.now);
                 self.body
                     .take()
                     .into_iter()
-                    .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last, body)));
+                    .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last.index, body)));
             }
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
             replicated::Event::SnapshotLoaded { .. }
@@ -384,7 +427,7 @@ impl<S: StateMachine> Service for StateService<S> {
     fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
         let raft = machine.machine().map(Log::status);
         let leader = raft.and_then(|raft| raft.leader);
-        self.observer.on_progress(raft, self.delivered.0);
+        self.observer.on_progress(raft, self.delivered.index);
         if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
             self.update_report(machine.status(), conditions);
         }
@@ -410,10 +453,14 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
-        let Self { backlog, observer, deadline, .. } = self;
-        let outcome = backlog.on_done(now, done, |commands, applier| {
-            observer.on_applied(commands, applier.applied());
-            *deadline = applier.deadline;
+        let Self { backlog, observer, local, facts, comparisons, .. } = self;
+        let outcome = backlog.on_done(now, done, |effects, applier, took| {
+            observer.on_applied(&effects.applied, applier.applied());
+            local.deadline = applier.deadline;
+            if !effects.digests.is_empty() {
+                comparisons.on_cost(took);
+                facts.extend(effects.digests.drain(..).map(Fact::Digest));
+            }
         });
         match outcome.map_err(StopReason::Application)? {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
@@ -465,8 +512,8 @@ impl<S: StateMachine> Service for StateService<S> {
         self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
-        (self.member, self.body, self.deadline, self.leader) = (None, None, None, None);
-        (self.delivered, self.pending_commands, self.facts) = ((Index::default(), 1), 0, Vec::new());
+        (self.member, self.body, self.local.deadline, self.leader) = (None, None, None, None);
+        (self.delivered, self.pending_commands, self.facts) = Default::default();
         (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);
         if is_final {
             self.fail_queued(&error);

@@ -8,7 +8,7 @@ use quorate::codec::decode_exact;
 use quorate::{ClusterId, EntryMeta, Index, NodeId, Timestamp};
 use quorate_disk::sync_directory;
 
-use super::log::Encoded;
+use super::log::Entry;
 use super::{StateError, StateMachine};
 use crate::Body;
 
@@ -51,6 +51,8 @@ pub(super) struct OpenState<S> {
     state: S,
     pub(super) applied: Index,
     committed: Index,
+    /// The version in force at `applied`, as far as it is known.
+    pub(super) version: u8,
 }
 
 impl<S: StateMachine> OpenState<S> {
@@ -65,7 +67,7 @@ impl<S: StateMachine> OpenState<S> {
             directory.display()
         );
         let state = S::open(directory).map_err(Failure::of(failure))?;
-        Ok(Self { applied: state.applied(), committed: state.applied(), state })
+        Ok(Self { applied: state.applied(), committed: state.applied(), state, version: 1 })
     }
 
     /// Replaces what the directory has by the state in a body, if that has one.
@@ -87,7 +89,7 @@ impl<S: StateMachine> OpenState<S> {
         let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
         // The digest is checked at the end.
         io::copy(&mut body, &mut io::sink())?;
-        let mut restored = Self { state, applied, committed: Index::default() };
+        let mut restored = Self { state, applied, committed: Index::default(), version };
         restored.sync()?;
         if S::IS_DURABLE {
             unmark(directory)?;
@@ -96,20 +98,26 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     /// Applies an entry, unless the state has it. Returns its command with the reply.
-    pub(super) fn apply(
-        &mut self,
-        entry: EntryMeta,
-        command: Option<&Encoded>,
-    ) -> Result<Option<Applied<S>>, StateError> {
+    pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
+        let &Entry { meta: entry, previous_version, ref command, .. } = entry;
+        let (index, version) = (entry.index.get(), entry.version);
+        if version > S::VERSION {
+            return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
+        }
+        self.version = self.version.max(version);
         // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
         if entry.index <= self.applied {
             return Ok(None);
         }
-        let index = entry.index.get();
         let undecodable =
             |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
-        let command = command.map(|command| decode_exact(&command.bytes).map_err(undecodable)).transpose()?;
+        let command = command.as_deref().map(|bytes| decode_exact(bytes).map_err(undecodable)).transpose()?;
         let failed = |error| format!("entry {index} cannot be applied: {error}");
+        // Rule replica.migrate: The entry that raises the version runs each migration up to it.
+        for version in (previous_version..version).map(|before| before + 1) {
+            let failed = |error| format!("its migration to version {version} has failed: {error}");
+            self.state.migrate(EntryMeta { version, ..entry }).map_err(failed)?;
+        }
         self.state.tick(entry).map_err(failed)?;
         let reply =
             command.as_ref().map(|command| self.state.apply(entry, command)).transpose().map_err(failed)?;
@@ -128,6 +136,11 @@ impl<S: StateMachine> OpenState<S> {
             self.committed = self.applied;
         }
         Ok(&self.state)
+    }
+
+    pub(super) fn digest(&mut self) -> Result<Option<u64>, StateError> {
+        let version = self.version;
+        self.commit()?.digest(version).map_err(Failure::of("its state cannot be compared"))
     }
 
     pub(super) fn is_committed(&self) -> bool {

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use quorate::codec::{EncodingError, check_readable, encoded_bytes};
-use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate::codec::{EncodingError, check_readable};
+use quorate::{Application, EntryMeta, Event, Index, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -89,8 +89,8 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// A request to change the state. Any type that [postcard can decode again](quorate::codec::round_trip).
     type Command: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
-    /// The result of a command.
-    type Reply: Clone + Send + Sync + 'static;
+    /// The result of a command. Replicas compare it, and store it for a client that asks again.
+    type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
 
     /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets
     /// a new ID gets a new directory. It exists only for a durable state.
@@ -123,10 +123,22 @@ pub trait StateMachine: Sized + Send + 'static {
         1
     }
 
-    /// About the memory that a reply takes. It bounds what waits for a receiver of
-    /// [`changes`](super::Handle::changes).
-    fn reply_bytes(_reply: &Self::Reply) -> usize {
-        size_of::<Self::Reply>()
+    /// Brings the state to `entry.version`, as [`State::migrate`](quorate::State::migrate). The next commit
+    /// stores it.
+    fn migrate(&mut self, _entry: EntryMeta) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    /// Returns the events that the last entry has caused, for their [watchers](super::Handle::watch).
+    fn take_events(&mut self) -> Vec<Event> {
+        Vec::new()
+    }
+
+    /// A hash of the committed state in the layout of `version`, which replicas of one release compare. It
+    /// must not depend on how the state is stored. Commands wait for it, so a large state keeps it up to date
+    /// in each commit. Without one, only replies are compared.
+    fn digest(&self, _version: u8) -> Result<Option<u64>, StateError> {
+        Ok(None)
     }
 
     /// The time at which [`tick`](Self::tick) has work to do.
@@ -195,8 +207,17 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
         <A as Application>::version_of(command)
     }
 
-    fn reply_bytes(reply: &Self::Reply) -> usize {
-        encoded_bytes(reply)
+    fn migrate(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        Application::migrate(self, entry);
+        Ok(())
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        Application::take_events(self)
+    }
+
+    fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
+        Ok(Application::digest(self, version))
     }
 
     fn deadline(&self) -> Option<Timestamp> {

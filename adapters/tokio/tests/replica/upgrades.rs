@@ -1,8 +1,10 @@
 //! Two releases of an application in one cluster.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, State};
-use quorate_tokio::{ErrorKind, ReplicaBuilder, StateMachine, Tokio};
+use quorate_tokio::{Change, ErrorKind, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{Machines, ready, status_where, within};
@@ -115,4 +117,81 @@ async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_goes_on_aft
     let stopped = within(old.stopped()).await.expect_err("it cannot follow");
     assert!(stopped.to_string().contains("cannot decode: upgrade it"), "{stopped}");
     assert_eq!(ready(machines.builder::<New<1>>(2).name("Sum")).await.read(|state| state.sum).await, Ok(8));
+}
+
+/// Takes a fee from each deposit since version 2. Its migration pays a bonus, or panics.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Fee<const PANICS: bool>(u64);
+
+impl<const PANICS: bool> State for Fee<PANICS> {
+    const VERSION: u8 = 2;
+    type Command = OldCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, OldCommand::Add(number): &OldCommand) -> u64 {
+        self.0 += number - u64::from(entry.version >= 2);
+        self.0
+    }
+
+    fn migrate(&mut self, _: EntryMeta) {
+        assert!(!PANICS, "no such column");
+        self.0 += 1000;
+    }
+}
+
+#[tokio::test]
+async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
+    let machines = Machines::new();
+    let old = ready(machines.unlisted::<Old>(0).name("Sum").alone()).await;
+    old.command(OldCommand::Add(10)).await.expect("it runs");
+    old.shutdown().await.expect("it ran");
+    let broken = ready(machines.unlisted::<Fee<true>>(0).name("Sum").alone()).await;
+    assert_eq!(broken.command(OldCommand::Add(10)).await, Ok(20));
+    broken.finish_upgrade().await.expect_err("the migration panics");
+    let stopped = within(broken.stopped()).await.expect_err("the migration panics").to_string();
+    assert!(stopped.contains("migration") && stopped.contains("no such column"), "{stopped}");
+
+    let start = || ready(machines.unlisted::<Fee<false>>(0).name("Sum").alone());
+    let new = start().await;
+    new.finish_upgrade().await.expect("it may be repeated");
+    assert_eq!(new.command(OldCommand::Add(10)).await, Ok(1029));
+    new.shutdown().await.expect("it ran");
+    assert_eq!(start().await.read(|state| state.0).await, Ok(1029));
+}
+
+/// Has the commands of [`Old`], and applies them in another way without a new version.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Careless(u64);
+
+impl State for Careless {
+    type Command = OldCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, _: EntryMeta, OldCommand::Add(number): &OldCommand) -> u64 {
+        self.0 += 2 * number;
+        self.0
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
+    let machines = Machines::new();
+    let old = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    old[2].command(OldCommand::Add(10)).await.expect("a majority runs");
+    let id = old[2].status().id;
+    old[2].shutdown().await.expect("it ran");
+    let careless = ready(machines.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
+    let status = status_where(&careless, |status| status.id != id).await;
+    assert!(status.to_string().contains("differs from that of a majority"), "{status}");
+}
+
+#[tokio::test]
+async fn entry_has_the_time_of_day() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<Old>(0).alone()).await;
+    let (mut changes, now) = (node.changes(), || UNIX_EPOCH.elapsed().expect("the clock is set").as_micros());
+    let before = now();
+    node.command(OldCommand::Add(1)).await.expect("it runs");
+    let Some(Change::Applied { entry, .. }) = changes.next().await else { panic!("a command was applied") };
+    assert!((before - 1_000_000..=now()).contains(&entry.wall_time.as_unix().as_micros()), "{entry:?}");
 }

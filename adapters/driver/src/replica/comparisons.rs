@@ -1,0 +1,56 @@
+//! When a node proposes that all replicas compare their digests.
+
+use std::time::Duration;
+
+use quorate::Instant;
+
+/// The time between two comparisons is at least this many times as long as one takes, up to a limit.
+const PAUSE_FACTOR: u32 = 1000;
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
+
+/// A comparison is due some time after a command, and soon after the start of a node: a replay may differ from
+/// the first run.
+pub(super) struct Comparisons {
+    /// The timeout of requests.
+    timeout: Duration,
+    interval: Duration,
+    /// The time of the first command after the last comparison.
+    changed_at: Option<Instant>,
+    /// The time at which this node has got its state, until it has proposed a comparison.
+    opened_at: Option<Instant>,
+}
+
+impl Comparisons {
+    pub(super) const fn new(timeout: Duration) -> Self {
+        Self { timeout, interval: timeout.saturating_mul(2), changed_at: None, opened_at: None }
+    }
+
+    pub(super) const fn on_opened(&mut self, now: Instant) {
+        self.opened_at = Some(now);
+    }
+
+    pub(super) fn on_command(&mut self, now: Instant) {
+        self.changed_at.get_or_insert(now);
+    }
+
+    pub(super) const fn on_compared(&mut self) {
+        self.changed_at = None;
+    }
+
+    /// A job that has computed digests has taken this long.
+    pub(super) fn on_cost(&mut self, took: Duration) {
+        // One job may have been slow for another reason.
+        let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
+        self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
+    }
+
+    pub(super) fn is_due(&self, now: Instant, is_leader: bool) -> bool {
+        // A node that has just started first meets all its peers.
+        self.opened_at.is_some_and(|at| now.since(at) >= self.timeout / 2)
+            || is_leader && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
+    }
+
+    pub(super) fn on_proposed(&mut self, now: Instant) {
+        (self.opened_at, self.changed_at) = (None, self.changed_at.and(Some(now)));
+    }
+}
