@@ -22,6 +22,7 @@ mod process;
 mod runtime;
 mod storage;
 mod trials;
+mod upgrades;
 
 use super::state::directory::Scratch;
 use super::state::{Checkable, Inspect};
@@ -78,6 +79,8 @@ struct Cluster<S: Checkable> {
 struct Settings {
     /// The first node begins the cluster, and the others join it.
     is_initialized: bool,
+    /// The release with which all hosts begin.
+    first_version: u8,
     /// The size of the largest command.
     command_bytes: usize,
     timeout_micros: u64,
@@ -94,7 +97,7 @@ struct Settings {
 pub(super) fn run<S: Checkable>(
     simulation: Simulation,
     commands: Rc<[S::Command]>,
-    inspect: Inspect<S>,
+    (inspect, earliest_version): (Inspect<S>, u8),
 ) -> Outcome {
     let (scratch, is_recorded) = (Scratch::new(), simulation.is_recorded);
     let Simulation { mut rng, seed, nodes, faults, forks, max_steps, .. } = simulation;
@@ -102,6 +105,7 @@ pub(super) fn run<S: Checkable>(
     let small_bytes = (1 << 10).max(16 * command_bytes);
     let settings = Settings {
         command_bytes,
+        first_version: earliest_version + rng.below((S::VERSION - earliest_version + 1).into()) as u8,
         is_initialized: nodes < 3 || rng.below(3) == 0,
         timeout_micros: rng.choose(&[SECOND, 2 * SECOND]),
         election_micros: rng.choose(&[150_000, 300_000]),
@@ -141,9 +145,12 @@ pub(super) fn run<S: Checkable>(
 
 impl<S: Checkable> Cluster<S> {
     fn begin(self: &Rc<Self>) {
+        (0..self.hosts.len()).for_each(|at| self.host(at).release = self.settings.first_version);
+        self.history.borrow_mut().allowed_version = self.settings.first_version;
         (0..self.hosts.len()).for_each(|at| self.spawn(Rc::clone(self).supervise(at)));
         self.spawn(Rc::clone(self).send_requests());
         self.spawn(Rc::clone(self).cause_faults());
+        self.spawn(Rc::clone(self).change_releases());
         let this = Rc::clone(self);
         self.spawn(async move {
             this.tasks.sleep_until(this.calm_at).await;

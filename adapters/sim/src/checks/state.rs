@@ -131,6 +131,13 @@ impl<A: Checkable> Checker<A> {
         self
     }
 
+    /// Lets the replicas begin at any version from this one on. They are upgraded, go back, and finish upgrades
+    /// among all other faults.
+    pub fn earliest_version(mut self, version: u8) -> Self {
+        self.copies.iter_mut().for_each(|copies| copies.earliest_version = version.clamp(1, A::VERSION));
+        self
+    }
+
     /// Runs this many seeds. The default is 30, which takes about 20 s in a debug build.
     pub const fn seeds(mut self, seeds: u64) -> Self {
         self.seeds = seeds;
@@ -253,7 +260,11 @@ impl<A: Checkable> Copies<A> {
     fn simulate(self: &Arc<Self>, commands: Rc<[A::Command]>, simulation: Simulation) -> Outcome {
         self.begin::<A::Command>(&[]);
         let copies = Arc::clone(self);
-        replicas::run(simulation, commands, Box::new(move |state| copies.inspect(state)))
+        replicas::run(
+            simulation,
+            commands,
+            (Box::new(move |state| copies.inspect(state)), self.earliest_version),
+        )
     }
 
     fn examine_cluster(

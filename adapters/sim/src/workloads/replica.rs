@@ -1,6 +1,7 @@
 //! Replicas as programs run them, with a state in memory or on disk.
 
 use crate::{Fault, Outcome, Simulation, check};
+use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, Index, Rng, State, Timestamp, codec};
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
 use serde::{Deserialize, Serialize};
@@ -45,9 +46,9 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
 /// Even seeds keep the state in memory, and odd ones on disk.
 pub(super) fn run(simulation: Simulation) -> Outcome {
     if simulation.seed().is_multiple_of(2) {
-        check::<Digest>().simulate(simulation)
+        check::<Digest>().earliest_version(1).simulate(simulation)
     } else {
-        check::<DigestOnDisk>().compare(|state| state.committed.1).simulate(simulation)
+        check::<DigestOnDisk>().earliest_version(1).compare(|state| state.committed.1).simulate(simulation)
     }
 }
 
@@ -56,15 +57,18 @@ pub(super) fn run(simulation: Simulation) -> Outcome {
 struct Digest {
     hash: u64,
     alarm: Option<Timestamp>,
+    /// Since version 2: the sum of the indexes at which migrations have run.
+    migrated: u64,
 }
 
 impl State for Digest {
+    const VERSION: u8 = 3;
     /// A number, which may set the alarm, and bytes that only take space.
     type Command = (u8, Vec<u8>);
     type Reply = u64;
 
     fn apply(&mut self, entry: EntryMeta, (number, _): &Self::Command) -> u64 {
-        self.hash = Rng::new(self.hash ^ u64::from(*number)).next();
+        self.hash = Rng::new(self.hash ^ self.migrated ^ u64::from(*number)).next();
         if self.hash.is_multiple_of(4) {
             self.alarm = Some(entry.time.after(Duration::from_millis(self.hash % 700)));
         }
@@ -80,6 +84,23 @@ impl State for Digest {
             self.hash = Rng::new(self.hash ^ entry.time.as_micros()).next();
         }
     }
+
+    fn version_of((number, _): &Self::Command) -> u8 {
+        if *number % 64 == 63 { 2 } else { 1 }
+    }
+
+    fn migrate(&mut self, entry: EntryMeta) {
+        self.migrated += entry.index.get();
+    }
+
+    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        if version < 2 { codec::encode(&(self.hash, self.alarm), sink) } else { codec::encode(self, sink) }
+    }
+
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        let first = |(hash, alarm)| Self { hash, alarm, migrated: 0 };
+        if version < 2 { codec::decode_exact(bytes).map(first) } else { codec::decode_exact(bytes) }
+    }
 }
 
 /// The same in a file.
@@ -92,6 +113,7 @@ struct DigestOnDisk {
 
 impl StateMachine for DigestOnDisk {
     const IS_DURABLE: bool = true;
+    const VERSION: u8 = <Digest as State>::VERSION;
     type Command = <Digest as State>::Command;
     type Reply = u64;
 
@@ -117,6 +139,19 @@ impl StateMachine for DigestOnDisk {
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
         State::tick(&mut self.working, entry);
         Ok(())
+    }
+
+    fn version_of(command: &Self::Command) -> u8 {
+        <Digest as State>::version_of(command)
+    }
+
+    fn migrate(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        State::migrate(&mut self.working, entry);
+        Ok(())
+    }
+
+    fn digest(&self, _: u8) -> Result<Option<u64>, StateError> {
+        Ok(State::digest(&self.committed.1))
     }
 
     fn commit(&mut self, applied: Index) -> Result<(), StateError> {

@@ -35,7 +35,15 @@ impl<S: Checkable> Cluster<S> {
         self.history.borrow_mut().open_requests += 1;
         match self.below(20) {
             0..11 => drop(self.command(at, &node).await?),
-            11..16 => drop(self.read(at, &node).await?),
+            11..15 => drop(self.read(at, &node).await?),
+            15 => {
+                let seen = self.history.borrow().acknowledged;
+                if let Ok(index) = self.in_time(at, "ReadAtLeast", node.read_at_least(seen, look)).await? {
+                    ensure(index.clone()? >= seen, "a read sees its index", || {
+                        format!("{index:?} before {seen}")
+                    })?;
+                }
+            }
             16 => drop(self.in_time(at, "Stale", node.read_stale(look)).await?.ok().transpose()?),
             17 => {
                 let last = self.history.borrow().last();
@@ -59,8 +67,10 @@ impl<S: Checkable> Cluster<S> {
 
     pub(super) async fn command(&self, at: usize, node: &Node<S>) -> Answer {
         let command = self.commands[self.below(self.commands.len() as u64) as usize].clone();
-        self.history.borrow_mut().last_number += 1;
-        let (number, seen) = (self.history.borrow().last_number, self.history.borrow().acknowledged);
+        self.history.borrow_mut().sent_at.push(self.now());
+        let (version, first_version) = (S::version_of(&command), self.settings.first_version);
+        self.allow_version(version);
+        let (number, seen) = (self.history.borrow().sent_at.len() as u64, self.history.borrow().acknowledged);
         let name = format!("Command({number})");
         let result = self.in_time(at, &name, node.command((number, command))).await?;
         let mut history = self.history.borrow_mut();
@@ -69,7 +79,7 @@ impl<S: Checkable> Cluster<S> {
             format!("n{} answers {name} with {result:?}; it was applied at {applied:?}, after {seen}", at + 1)
         };
         match &result {
-            Ok((index, _)) => {
+            Ok((index, ..)) => {
                 ensure(applied == Some(*index), "a caller gets the reply to its own command", detail)?;
                 ensure(*index > seen, "replies are linearizable", detail)?;
                 history.acknowledged = history.acknowledged.max(*index);
@@ -85,7 +95,8 @@ impl<S: Checkable> Cluster<S> {
             Err(error) if error.may_have_taken_effect() => self.reach(Path::InDoubt),
             Err(error) => {
                 self.reach(Path::Refused);
-                ensure(is_passing(error), "a valid request is not refused", detail)?;
+                let is_early = error.kind() == ErrorKind::Outdated && version > first_version;
+                ensure(is_passing(error) || is_early, "a valid request is not refused", detail)?;
                 ensure(applied.is_none(), "a refused command has no effect", detail)?;
                 history.refused.insert(number);
             }
@@ -95,11 +106,12 @@ impl<S: Checkable> Cluster<S> {
 
     pub(super) async fn read(&self, at: usize, node: &Node<S>) -> Answer {
         let seen = self.history.borrow().acknowledged;
-        let result = self.in_time(at, "Read", node.read(look)).await?;
+        let result = self.in_time(at, "Read", node.read_with_index(look)).await?;
         let detail = || format!("n{} reads {result:?}, after {seen}", at + 1);
         match result.clone() {
-            Ok(index) => {
+            Ok((index, named)) => {
                 let (index, mut history) = (index?, self.history.borrow_mut());
+                ensure(index == named, "a read names its index", detail)?;
                 ensure(index >= seen, "reads are linearizable", detail)?;
                 history.acknowledged = history.acknowledged.max(index);
             }
@@ -126,7 +138,7 @@ impl<S: Checkable> Cluster<S> {
         let (mut last, pause) = (None, self.choose(&[0, 3_000, 100_000]));
         while let Some(change) = changes.next().await {
             self.tasks.sleep_until(self.calm_at.min(self.now() + pause)).await;
-            let Change::Applied { entry, command: (number, _), reply: (index, _) } = change else {
+            let Change::Applied { entry, command: (number, _), reply: (index, ..) } = change else {
                 self.reach(Path::Skipped);
                 last = None;
                 continue;

@@ -19,6 +19,8 @@ pub(super) struct Host {
     pub(super) disk: Arc<MemoryDisk>,
     pub(super) state: StateFiles,
     pub(super) process: Process,
+    /// The version with which the program starts next.
+    pub(super) release: u8,
     pub(super) sockets: usize,
     /// It answers nothing, not even with a reset.
     pub(super) is_off: bool,
@@ -80,6 +82,10 @@ pub(super) struct Process {
     /// It loses power once its disk has done this many operations.
     pub(super) last_operation: Option<usize>,
     pub(super) fuse: Option<Fuse>,
+    /// The version that it runs.
+    pub(super) release: u8,
+    /// How its application differs from the others, until the node has another state.
+    pub(super) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
     pub(super) has_failed: bool,
     pub(super) is_shutting_down: bool,
@@ -94,6 +100,12 @@ pub(super) struct Process {
     pub(super) restores: u64,
     /// The last entry that the application has seen.
     pub(super) applied: Index,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Skew {
+    Replies,
+    State,
 }
 
 /// Ends a process after some more calls of its application. Each call counts before and after it.

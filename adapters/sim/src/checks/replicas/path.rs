@@ -29,6 +29,10 @@ crate::paths! {
         Skipped = "a watcher skipped changes",
         Stalled = "a node reported that its application hangs",
         Overloaded = "an overloaded node refused commands",
+        WentBack = "a node went back to an earlier release",
+        TooOld = "an earlier release was refused",
+        Upgraded = "an upgrade was finished among faults",
+        Differed = "a node that differed gave up its state",
         DeadlineServed = "a deadline of the application got its entry",
     }
 }

@@ -1,14 +1,14 @@
 //! Stands between a node and its application: it checks each call against the one history of the cluster, and
 //! lets the process fail or crash between any two calls.
 
-use super::host::{Fuse, Loss, StateFiles};
+use super::host::{Fuse, Loss, Skew, StateFiles};
 use super::{Cluster, Path};
 use crate::checks::state::directory::Image;
 use crate::checks::state::{Checkable, failed};
 use crate::trace::Trace;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
-use quorate::{EntryMeta, Index, Timestamp};
+use quorate::{EntryMeta, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
 use std::any::Any;
@@ -17,6 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The clocks of two hosts differ by a multiple of this.
+const DAY_MICROS: u64 = 86_400_000_000;
 
 /// What the applications of all nodes have seen, and what their clients were told.
 #[derive(Default)]
@@ -26,7 +30,10 @@ pub(super) struct History {
     snapshots: Vec<Vec<u8>>,
     /// The entry of each command, by its number.
     pub(super) indexes: BTreeMap<u64, Index>,
-    pub(super) last_number: u64,
+    /// The time at which each command was sent. Its number is its position, from 1 on.
+    pub(super) sent_at: Vec<u64>,
+    /// The latest version that somebody has asked for.
+    pub(super) allowed_version: u8,
     /// The commands whose errors have said that they have no effect, and that they had one.
     pub(super) refused: BTreeSet<u64>,
     pub(super) unanswered: BTreeSet<u64>,
@@ -38,7 +45,7 @@ pub(super) struct History {
 
 /// An entry, as the first node that has applied it saw it. A text comes with its hash.
 pub(super) struct Entry {
-    pub(super) time: Timestamp,
+    pub(super) meta: EntryMeta,
     /// Its number and its reply.
     pub(super) command: Option<(u64, (u64, String))>,
     state: Option<(u64, String)>,
@@ -52,6 +59,8 @@ pub(super) struct Probe<S> {
     pub(super) committed: Index,
     /// A change has failed, and may have been made in part.
     is_broken: bool,
+    /// The versions of the migrations since the last entry.
+    migrations: Vec<u8>,
     open: Arc<()>,
 }
 
@@ -96,6 +105,11 @@ fn check_descriptors<S: Checkable>() -> io::Result<()> {
     Ok(())
 }
 
+/// The time of day on a host.
+pub(super) fn wall_time(host: usize, now: u64) -> WallTime {
+    WallTime::from_unix(Duration::from_micros((20_000 + host as u64) * DAY_MICROS + now))
+}
+
 impl<S: Checkable> Probe<S> {
     fn change<T>(
         &mut self,
@@ -115,7 +129,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
     const VERSION: u8 = S::VERSION;
     /// With a number that no other command has.
     type Command = (u64, S::Command);
-    type Reply = (Index, S::Reply);
+    /// With the index of its entry, and whether it is made to differ.
+    type Reply = (Index, S::Reply, bool);
 
     fn open(directory: &std::path::Path) -> Result<Self, StateError> {
         check_descriptors::<S>()?;
@@ -136,6 +151,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 applied: Some(applied),
                 committed: applied,
                 is_broken: false,
+                migrations: Vec::new(),
                 open: cluster.note_open(at),
             })
         })
@@ -145,9 +161,25 @@ impl<S: Checkable> StateMachine for Probe<S> {
         self.state.applied()
     }
 
+    fn migrate(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        self.change(|this, _, _| {
+            this.migrations.push(entry.version);
+            this.state.migrate(entry).map_err(failed("migrate"))
+        })
+    }
+
+    fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
+        call(|cluster: &Cluster<S>, at| {
+            ensure(self.applied == Some(self.committed), "a digest follows a commit", String::new)?;
+            let skew = u64::from(cluster.host(at).process.skew == Some(Skew::State));
+            Ok(Some(self.state.digest(version).map_err(failed("digest"))?.unwrap_or_default() ^ skew))
+        })
+    }
+
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
         self.change(|this, cluster, at| {
             cluster.history.borrow_mut().on_entry(at, this.applied.replace(entry.index), entry)?;
+            cluster.history.borrow().check_version(entry, &std::mem::take(&mut this.migrations))?;
             cluster.host(at).process.applied = entry.index;
             this.state.tick(entry).map_err(failed("tick"))
         })
@@ -164,7 +196,13 @@ impl<S: Checkable> StateMachine for Probe<S> {
             })?;
             let reply = this.state.apply(entry, command).map_err(failed("apply"))?;
             cluster.history.borrow_mut().on_command(at, entry.index, *number, format!("{reply:?}"))?;
-            Ok((entry.index, reply))
+            let (sent_at, stamp) =
+                (cluster.history.borrow().sent_at[*number as usize - 1], entry.wall_time.as_unix());
+            let is_right = (sent_at..=cluster.now()).contains(&(stamp.as_micros() as u64 % DAY_MICROS));
+            ensure(is_right, "an entry has the leader's time of day", || {
+                format!("{entry:?} was sent at {sent_at} us")
+            })?;
+            Ok((entry.index, reply, cluster.host(at).process.skew == Some(Skew::Replies)))
         })
     }
 
@@ -191,7 +229,11 @@ impl<S: Checkable> StateMachine for Probe<S> {
     }
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
-        let write = call(|_: &Cluster<S>, _| {
+        let write = call(|cluster: &Cluster<S>, _| {
+            let in_force = cluster.history.borrow().version_at(self.committed);
+            ensure(S::IS_DURABLE || version == in_force, "a snapshot has the version in force", || {
+                format!("{version}, not {in_force}")
+            })?;
             ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
             self.state.snapshot(version).map_err(failed("snapshot"))
         })?;
@@ -233,6 +275,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 applied: None,
                 committed: Index::default(),
                 is_broken: false,
+                migrations: Vec::new(),
                 open: cluster.note_open(at),
             })
         })
@@ -279,7 +322,8 @@ impl<S: Checkable> Cluster<S> {
 
     fn note_open(&self, at: usize) -> Arc<()> {
         let open = Arc::default();
-        self.host(at).process.open_state = Arc::downgrade(&open);
+        let process = &mut self.host(at).process;
+        (process.open_state, process.skew) = (Arc::downgrade(&open), None);
         open
     }
 
@@ -318,21 +362,29 @@ impl History {
         self.entries.last_key_value().map(|(index, _)| *index).unwrap_or_default()
     }
 
-    fn on_entry(
-        &mut self,
-        at: usize,
-        after: Option<Index>,
-        EntryMeta { index, time, .. }: EntryMeta,
-    ) -> Check {
+    pub(super) fn version_at(&self, index: Index) -> u8 {
+        self.entries.range(..=index).next_back().map_or(1, |(_, entry)| entry.meta.version)
+    }
+
+    fn check_version(&self, entry: EntryMeta, migrations: &[u8]) -> Check {
+        let before = self.version_at(Index::new(entry.index.get() - 1));
+        let detail = || format!("{entry:?} follows version {before} and the migrations {migrations:?}");
+        let is_allowed = (before..=self.allowed_version).contains(&entry.version);
+        ensure(is_allowed, "the version rises only when an upgrade is finished", detail)?;
+        ensure(migrations.iter().copied().eq(before + 1..=entry.version), "each migration runs once", detail)
+    }
+
+    fn on_entry(&mut self, at: usize, after: Option<Index>, meta: EntryMeta) -> Check {
+        let index = meta.index;
         let before = self.entries.range(..index).next_back().map(|(index, _)| *index).unwrap_or_default();
         let is_in_order = after == Some(before) && (self.entries.contains_key(&index) || self.last() < index);
         ensure(is_in_order, "a state gets each entry once, in order", || {
             format!("n{} gets {index} after {after:?}, and others after {before}", at + 1)
         })?;
         let first =
-            self.entries.entry(index).or_insert(Entry { time, command: None, state: None, deadline: None });
-        ensure(first.time == time, "nothing that was applied is lost", || {
-            format!("{index} has another time at n{}", at + 1)
+            self.entries.entry(index).or_insert(Entry { meta, command: None, state: None, deadline: None });
+        ensure(first.meta == meta, "nothing that was applied is lost", || {
+            format!("{index} has another time or version at n{}", at + 1)
         })
     }
 

@@ -2,7 +2,7 @@
 
 use super::host::{Crash, Loss, Process};
 use super::network::{Listener, address_of};
-use super::probe::{self, Probe};
+use super::probe::{self, Probe, wall_time};
 use super::runtime::{self, Simulated, SimulatedIo};
 use super::storage::WatchedStorage;
 use super::{Cluster, Fault, Path, SECOND};
@@ -84,7 +84,11 @@ impl<S: Checkable> Cluster<S> {
         let (time, skew) = (Arc::new(Mutex::new(now)), SkewedClock::new(now, 0, drift));
         let read = Arc::clone(&time);
         let clock = Clock::new(move || skew.read(*read.lock().expect("no panic holds it")));
+        let read = Arc::clone(&time);
+        let clock = clock.with_wall_time(move || wall_time(at, *read.lock().expect("no panic holds it")));
         disk.set_time(Duration::from_micros(now));
+        let release = self.host(at).release;
+        self.host(at).process.release = release;
         let seed = self.rng.borrow_mut().next_u64();
         let started = runtime::start(clock, seed, self.build(at));
         let is_cut_off = self.check_power(at, Path::CrashInStart);
@@ -96,7 +100,7 @@ impl<S: Checkable> Cluster<S> {
                 Ok(Some(Runner { driver, time, next_turn: (0, 0), turns: (0, now) }))
             }
             (failed, _) => {
-                let is_excused = is_cut_off || now < self.host(at).full_until;
+                let is_excused = is_cut_off || now < self.host(at).full_until || self.replace_old_release(at);
                 ensure(is_excused, "a node starts", || format!("n{}: {failed:?}", at + 1))?;
                 self.crash(at, false, None);
                 Ok(None)
@@ -115,11 +119,13 @@ impl<S: Checkable> Cluster<S> {
         };
         let options = Options { segment_bytes: u64::from(options.max_record_bytes) + (16 << 10), ..options };
         let storage = DiskStorage::open_managed_in(Arc::clone(&self.host(at).disk), options)?;
+        let release = self.host(at).process.release;
         let listed = (0..self.hosts.len()).filter(|other| *other != at || !settings.is_initialized);
         let builder = Node::at(address_of(at).to_string(), directory)
             .cluster(listed.map(|host| address_of(host).to_string()))
             .storage(WatchedStorage(storage, Arc::clone(&self.host(at).process.storage)))
             .rejoin()
+            .max_version(release)
             .timeout(Duration::from_micros(settings.timeout_micros))
             .election_timeout(Duration::from_micros(settings.election_micros))
             .snapshot_entries(settings.snapshot_entries)
@@ -173,6 +179,9 @@ impl<S: Checkable> Cluster<S> {
     }
 
     fn check_stop(&self, at: usize, reason: &StopReason, has_work: bool) -> Check {
+        if matches!(reason, StopReason::Rejected(Rejection::TooOld(_))) && self.replace_old_release(at) {
+            return Ok(());
+        }
         let host = self.host(at);
         let Process { has_failed, is_shutting_down, .. } = host.process;
         // The node gives up after five seconds.

@@ -33,8 +33,10 @@ impl<S: Checkable> Cluster<S> {
             (host.process.fuse, host.process.last_operation) = (None, None);
             host.disk.inject_fault(None);
         }
+        self.upgrade_all();
         self.heal().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(9) } {
+        self.try_upgrade().await?;
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(10) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -43,6 +45,7 @@ impl<S: Checkable> Cluster<S> {
             5 => self.try_snapshots().await?,
             6 => self.try_hung_shutdown().await?,
             7 => self.try_absence().await?,
+            8 => self.try_difference().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
@@ -275,8 +278,9 @@ impl<S: Checkable> Cluster<S> {
         let due = || {
             let history = self.history.borrow();
             let (_, last) = history.entries.last_key_value()?;
-            last.deadline
-                .filter(|due| *due > last.time && due.as_micros() < last.time.as_micros() + 2 * SECOND)
+            last.deadline.filter(|due| {
+                *due > last.meta.time && due.as_micros() < last.meta.time.as_micros() + 2 * SECOND
+            })
         };
         for _ in 0..8 {
             drop(self.command(0, &self.running(0)?).await?);
@@ -284,13 +288,13 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(3 * SECOND).await;
             self.reach(Path::DeadlineServed);
             let is_served =
-                self.history.borrow().entries.values().next_back().is_some_and(|last| last.time >= due);
+                self.history.borrow().entries.values().next_back().is_some_and(|last| last.meta.time >= due);
             return ensure(is_served, "a deadline of the application gets an entry", || format!("{due:?}"));
         }
         Ok(())
     }
 
-    fn running(&self, at: usize) -> Result<Node<S>, BrokenInvariant> {
+    pub(super) fn running(&self, at: usize) -> Result<Node<S>, BrokenInvariant> {
         self.node(at)
             .ok_or_else(|| BrokenInvariant::new("a calm cluster serves", format!("n{} is down", at + 1)))
     }

@@ -7,7 +7,7 @@ use super::{Checkable, failed};
 use crate::trace::{Trace, Value};
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
-use quorate::{EntryMeta, Index, Timestamp, codec};
+use quorate::{EntryMeta, Index, Timestamp, WallTime, codec};
 use serde::Serialize;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -59,6 +59,7 @@ pub(super) struct Copies<A: Checkable> {
     pub(super) invariants: Vec<Invariant<A>>,
     pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
     pub(super) shrink: Shrink<A::Command>,
+    pub(super) earliest_version: u8,
     /// Rises with each command, while the application returns from them.
     calls: AtomicU64,
     /// The encoded commands that are being applied, and the number of calls before them.
@@ -69,7 +70,14 @@ impl<A: Checkable> Copies<A> {
     pub(super) fn new(shrink: Shrink<A::Command>) -> Self {
         // The text of a state on disk has paths, and lacks the data.
         let describe = Box::new(|state: &A| if A::IS_DURABLE { String::new() } else { format!("{state:?}") });
-        Self { invariants: Vec::new(), describe, shrink, calls: AtomicU64::new(0), current: Mutex::default() }
+        Self {
+            invariants: Vec::new(),
+            describe,
+            shrink,
+            earliest_version: A::VERSION,
+            calls: AtomicU64::new(0),
+            current: Mutex::default(),
+        }
     }
 
     /// Compares a first copy with `tries` others, and with one in each other mode.
@@ -165,14 +173,15 @@ impl<A: Checkable> Copies<A> {
         self.begin(steps);
         let mut seen = vec![Observation::default()];
         let applied = panics::catch(|| {
-            let (mut copy, mut entries) = (Instance::<A>::open()?, vec![EntryMeta::default()]);
+            let (mut copy, mut entries) =
+                (Instance::<A>::open()?, vec![entry_of(0, Timestamp::default(), A::VERSION)]);
             for at in 0..=steps.len() {
                 if let Some(step) = at.checked_sub(1).map(|at| &steps[at]) {
                     seen.push(Observation::default());
                     self.calls.fetch_add(1, Ordering::Relaxed);
                     let time: Timestamp =
                         entries[at - 1].time.after(Duration::from_millis(step.gap_millis()));
-                    entries.push(EntryMeta::new(Index::new(at as u64), time));
+                    entries.push(entry_of(at, time, A::VERSION));
                     seen[at].reply = copy.apply(entries[at], &step.command, mode)?;
                 }
                 if has_state(at) && mode == Mode::Crashing {
@@ -265,9 +274,14 @@ impl<A: Checkable> Instance<A> {
         let undecodable =
             || BrokenInvariant::new("a command can be decoded again", "see `quorate::codec::round_trip`");
         let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
+        // A new cluster goes through all versions in its first entry.
+        for version in (2..=entry.version).filter(|_| entry.index.get() == 1) {
+            self.state.migrate(EntryMeta { version, ..entry }).map_err(failed("migrate"))?;
+        }
         self.state.tick(entry).map_err(failed("tick"))?;
         let reply = self.state.apply(entry, decoded.as_ref().unwrap_or(command)).map_err(failed("apply"))?;
-        Ok(format!("{reply:?}"))
+        let events = self.state.take_events();
+        Ok(if events.is_empty() { format!("{reply:?}") } else { format!("{:?}", (reply, events)) })
     }
 
     fn commit(&mut self, applied: Index) -> crate::Check {
@@ -299,17 +313,24 @@ impl<A: Checkable> Instance<A> {
             BrokenInvariant::new(READABLE_SNAPSHOT, format!("the state cannot be copied, because {error}"))
         };
         let mut bytes = Vec::new();
-        let write = self.state.snapshot(A::VERSION).map_err(unreadable)?;
+        let write = self.state.snapshot(last.version).map_err(unreadable)?;
         if let Some(command) = command.filter(|_| A::IS_DURABLE) {
             self.apply(EntryMeta { index: last.index.next(), ..last }, command, Mode::Original)?;
             self.commit(last.index.next())?;
         }
         write(&mut bytes).map_err(unreadable)?;
         let mut restored =
-            Self::made_by(|directory| A::restore(directory, A::VERSION, &mut &*bytes).map_err(unreadable))?;
+            Self::made_by(|directory| A::restore(directory, last.version, &mut &*bytes).map_err(unreadable))?;
         restored.commit(last.index)?;
         if A::IS_DURABLE { restored.crashed() } else { Ok(restored) }
     }
+}
+
+/// The entry of a step. The time of day begins in 2030.
+pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
+    let wall_time =
+        WallTime::from_unix(Duration::from_secs(1_893_456_000)).after(time.since(Timestamp::default()));
+    EntryMeta { index: Index::new(step as u64), time, wall_time, version }
 }
 
 /// Names the first part in which two `Debug` texts differ, if they do.

@@ -1,0 +1,99 @@
+//! Hosts that change their release, and replicas that differ.
+
+use super::host::{Loss, Skew};
+use super::{Cluster, Path, SECOND};
+use crate::checks::state::Checkable;
+use crate::{Check, ensure};
+use std::rc::Rc;
+
+impl<S: Checkable> Cluster<S> {
+    /// Restarts nodes with later and earlier releases while there are faults, and tries to finish the upgrades.
+    pub(super) async fn change_releases(self: Rc<Self>) -> Check {
+        while !self.is_calm() && self.settings.first_version < S::VERSION {
+            self.tasks.sleep(self.below(SECOND)).await;
+            let at = self.any_host();
+            let (Some(node), release) = (self.node(at), self.host(at).process.release) else { continue };
+            match self.below(6) {
+                _ if self.is_calm() => {}
+                0 if release > self.settings.first_version => {
+                    self.reach(Path::WentBack);
+                    self.restart_with(at, release - 1);
+                }
+                1 => {
+                    self.allow_version(release);
+                    let before = self.history.borrow().version_at(self.history.borrow().last());
+                    if node.finish_upgrade().await.is_ok() {
+                        (before < release).then(|| self.reach(Path::Upgraded));
+                        self.check_in_force(release)?;
+                    }
+                }
+                _ if release < S::VERSION => self.restart_with(at, release + 1 + self.below(2) as u8),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn allow_version(&self, version: u8) {
+        let allowed = &mut self.history.borrow_mut().allowed_version;
+        *allowed = version.max(*allowed);
+    }
+
+    /// Returns true if the cluster may refuse the release of a host. That then gets a later one.
+    pub(super) fn replace_old_release(&self, at: usize) -> bool {
+        let (mut host, allowed) = (self.host(at), self.history.borrow().allowed_version);
+        let is_old = host.process.release < allowed;
+        if is_old {
+            self.reach(Path::TooOld);
+            host.release = host.release.max(host.process.release + 1);
+        }
+        is_old
+    }
+
+    pub(super) fn upgrade_all(&self) {
+        let is_old = |at: &usize| {
+            let host = self.host(*at);
+            host.release.min(host.process.release) < S::VERSION
+        };
+        (0..self.hosts.len()).filter(is_old).for_each(|at| self.restart_with(at, S::VERSION));
+    }
+
+    /// An upgrade takes effect on an idle cluster.
+    pub(super) async fn try_upgrade(&self) -> Check {
+        self.allow_version(S::VERSION);
+        let finished = self.running(self.any_host())?.finish_upgrade().await;
+        ensure(finished.is_ok(), "a calm cluster finishes its upgrade", || format!("{finished:?}"))?;
+        self.check_in_force(S::VERSION)
+    }
+
+    /// One of three or more replicas differs, and gives up its state.
+    pub(super) async fn try_difference(&self) -> Check {
+        if self.hosts.len() < 3 {
+            return Ok(());
+        }
+        let (at, skew) = (self.any_host(), self.choose(&[Skew::Replies, Skew::State]));
+        let (member, limit) = (self.host(at).member, self.now() + 90 * SECOND);
+        self.host(at).loss = Some(Loss::Identity(member));
+        self.host(at).process.skew = Some(skew);
+        while self.host(at).member == member && self.now() < limit {
+            let other = (at + 1) % self.hosts.len();
+            drop(self.command(other, &self.running(other)?).await?);
+            self.tasks.sleep(SECOND).await;
+        }
+        self.reach(Path::Differed);
+        ensure(self.host(at).member != member, "a replica that differs is noticed", || {
+            format!("{skew:?} of n{}", at + 1)
+        })
+    }
+
+    fn restart_with(&self, at: usize, release: u8) {
+        self.host(at).release = release.min(S::VERSION);
+        self.trace.borrow_mut().fault(Some(at), || format!("restart with release {release}"));
+        self.crash(at, false, None);
+    }
+
+    fn check_in_force(&self, version: u8) -> Check {
+        let in_force = self.history.borrow().version_at(self.history.borrow().last());
+        ensure(in_force >= version, "a finished upgrade is in force", || format!("{in_force}, not {version}"))
+    }
+}
