@@ -104,6 +104,7 @@
 //! - [`lock_manager`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
 //! - `transaction` (feature `alloc`): an application that is partitioned over groups, with
 //!   transactions across them.
+//! - `client` (feature `alloc`): a client outside a cluster, whose commands take effect once.
 //! - [`failure_detector`]: how suspicious the silence of a peer is.
 //! - [`swim`]: the running members of a fleet.
 //! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
@@ -131,6 +132,8 @@ extern crate alloc;
 extern crate std;
 
 mod base;
+#[cfg(feature = "alloc")]
+pub mod client;
 pub mod cluster;
 pub mod crdt;
 pub mod lock_manager;

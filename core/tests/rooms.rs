@@ -10,6 +10,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("multi_raft", &["raft", "replicated"]),
     ("cluster", &["raft", "replicated", "multi_raft"]),
     ("transaction", &["raft", "replicated", "multi_raft", "lock_manager"]),
+    ("client", &[]),
     ("lock_service", &[]),
     ("lock_manager", &[]),
     ("saga", &["lock_service"]),

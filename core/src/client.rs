@@ -1,0 +1,31 @@
+//! A client outside a cluster: it finds a node, and repeats its requests on others until one answers.
+//!
+//! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
+//! outcome within the timeout. A failure says whether the request may have had an effect.
+//!
+//! **Assumes.** Clients choose random IDs. A connection keeps its messages in order.
+//!
+//! ```text
+//!  Session --Request--> any node --log--> Executions on each node: new, repeated, or too late to tell
+//!     ^                    |
+//!     +-----Response-------+
+//! ```
+//!
+//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have ended, as in RIFL (Lee et
+//! al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the entry of each
+//! command that may come again.
+//!
+//! A session is never opened or closed. Instead, a command names an index that was committed before its first
+//! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with a
+//! later index cannot have been executed before, so an idle client loses nothing with its session.
+//!
+//! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
+//! application stores them by the index of their entries.
+
+mod executions;
+mod message;
+mod session;
+
+pub use executions::{Executions, MAX_KEY_BYTES, MAX_KEYS, Precedent};
+pub use message::{CommandId, CommandName, Refusal, Remedy, Request, Response};
+pub use session::{Action, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};

@@ -1,0 +1,91 @@
+//! The messages between a client and a node. `C` is a call, `A` its answer, and `E` an error.
+
+use crate::Index;
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// One attempt at a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request<C> {
+    /// The reply repeats this number. The first is 1.
+    pub number: u64,
+    /// `None` for a call that does no harm if it is executed twice.
+    pub id: Option<CommandId>,
+    /// What is asked.
+    pub call: C,
+}
+
+/// Identifies a command in all its attempts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandId {
+    /// No attempt that this ID stands for is in the log up to this entry.
+    pub since: Index,
+    /// What the attempts share.
+    pub name: CommandName,
+}
+
+/// The name of a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommandName {
+    /// Its place in a session.
+    Numbered {
+        /// The random ID of the client.
+        client: u64,
+        /// The number of the command, from 1 on.
+        sequence: u64,
+        /// The client has finished with all commands up to this number.
+        acknowledged: u64,
+    },
+    /// An idempotency key of the caller's, which all clients share.
+    Key(String),
+}
+
+/// A message from a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response<A, E> {
+    /// The node can serve. It repeats this, or the next message, at least twice a second.
+    Ready {
+        /// An entry that is committed.
+        index: Index,
+        /// The addresses of the members.
+        nodes: Vec<String>,
+    },
+    /// The node cannot serve at the moment.
+    NotReady(E),
+    /// The end of an attempt.
+    Reply {
+        /// The number of the request.
+        number: u64,
+        /// Its answer.
+        result: Result<A, Refusal<E>>,
+    },
+}
+
+/// An attempt that has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal<E> {
+    /// The cause.
+    pub error: E,
+    /// This attempt has taken effect, or still may.
+    pub is_in_doubt: bool,
+    /// What the client does next.
+    pub remedy: Remedy,
+}
+
+/// What may help after a [`Refusal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Remedy {
+    /// Nothing: the log has refused this attempt, and so does it with all others.
+    Final,
+    /// Nothing: the request is not valid.
+    None,
+    /// The same node, after a pause.
+    Later,
+    /// Another node.
+    Elsewhere,
+    /// Another node, unless all have refused the request in this way.
+    AnyOther,
+    /// A later [`CommandId::since`], unless an earlier attempt is in doubt.
+    NewId,
+}

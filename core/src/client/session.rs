@@ -1,0 +1,375 @@
+//! The client's side: which node it uses, and what it sends again.
+
+use super::{CommandId, CommandName, Refusal, Remedy, Request, Response};
+use crate::{Index, Instant, Rng};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// The requests that a session has at most. Its commands in flight are also less than this far apart.
+pub const MAX_REQUESTS: usize = 4096;
+/// A session sends no further request while a node has this many of its bytes.
+pub const WINDOW_BYTES: usize = 4 << 20;
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// Addresses that a node can add.
+const MAX_NODES: usize = 64;
+/// The time for which a node may be silent or not ready. It doubles up to twice while no node answers.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The pause before an attempt. It doubles up to five times while none is answered.
+const MIN_PAUSE_MICROS: u64 = 16_000;
+
+/// The requests of one client, as a machine without I/O. It has one connection at a time.
+///
+/// ```text
+///  Paused --> Connecting --Ready--> Open --silent, or a request needs another node--> Closing
+///    ^            +------------------------------------------------------------------^  |
+///    +----------------------------------------------------------------------------------+
+/// ```
+///
+/// ```
+/// use core::time::Duration;
+/// use quorate::client::{Action, Input, Kind, Response, Session};
+/// use quorate::{Index, Instant};
+///
+/// let (now, nodes) = (Instant::default(), vec![String::from("10.0.0.1:7501")]);
+/// let mut session = Session::<&str, u32, ()>::new(now, 7, nodes.clone(), Duration::from_secs(30));
+/// let number = session.request(now, "add 5", 5, Kind::Command).expect("there is room");
+/// assert_eq!(session.poll(now), Some(Action::Connect(nodes[0].clone())));
+/// session.handle(now, Input::Response(Response::Ready { index: Index::new(1), nodes }));
+/// assert!(matches!(session.poll(now), Some(Action::Send(request)) if request.call == "add 5"));
+/// session.handle(now, Input::Response(Response::Reply { number, result: Ok(5) }));
+/// assert_eq!(session.poll(now), Some(Action::Complete(number, Ok(5))));
+/// ```
+#[derive(Debug)]
+pub struct Session<C, A, E> {
+    client: u64,
+    rng: Rng,
+    timeout: Duration,
+    /// The addresses that the session was given, then those of the other members.
+    nodes: Vec<String>,
+    seed_count: usize,
+    /// The place of the present node among them.
+    node: usize,
+    link: Link,
+    /// Attempts since the last answer, and connections since a node was ready.
+    setbacks: u32,
+    silences: u32,
+    requests: BTreeMap<u64, Pending<C, E>>,
+    unsent: BTreeSet<u64>,
+    /// The sequence numbers of the commands among the requests.
+    sequences: BTreeSet<u64>,
+    last_number: u64,
+    last_sequence: u64,
+    queued_bytes: usize,
+    sent_bytes: usize,
+    /// Bounded by the requests.
+    completed: VecDeque<(u64, Result<A, Failure<E>>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Link {
+    Paused {
+        until: Instant,
+    },
+    Connecting {
+        until: Instant,
+    },
+    /// `index` is `None` while the node is not ready. Nothing is sent before `send_at`.
+    Open {
+        until: Instant,
+        index: Option<Index>,
+        send_at: Option<Instant>,
+    },
+    Closing,
+}
+
+#[derive(Debug)]
+struct Pending<C, E> {
+    call: C,
+    size_bytes: usize,
+    ends_at: Instant,
+    name: Option<CommandName>,
+    /// Fixed by the first attempt.
+    since: Option<Index>,
+    /// The nodes that have refused it with [`Remedy::AnyOther`].
+    refusals: usize,
+    failure: Failure<E>,
+}
+
+/// How a request is told from its repetitions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// It may be executed several times, as a query may.
+    Idempotent,
+    /// The session gives it a number.
+    Command,
+    /// It has a key, which outlasts the session.
+    Keyed(String),
+}
+
+/// An event for a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input<A, E> {
+    /// A message has arrived on the present connection.
+    Response(Response<A, E>),
+    /// A part of a message has.
+    Progress,
+    /// The present connection has failed.
+    Disconnected,
+}
+
+/// Something to do for a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action<C, A, E> {
+    /// Open a connection to this address.
+    Connect(String),
+    /// Close it, and pass on nothing more from it.
+    Disconnect,
+    /// Send this on it.
+    Send(Request<C>),
+    /// The request with this number has ended.
+    Complete(u64, Result<A, Failure<E>>),
+}
+
+/// Why a request has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure<E> {
+    /// The error of the last node that has refused it.
+    pub error: Option<E>,
+    /// The timeout has ended it, and not that error.
+    pub is_late: bool,
+    /// An attempt has taken effect, or still may.
+    pub is_in_doubt: bool,
+}
+
+impl<C: Clone, A, E> Session<C, A, E> {
+    /// A session that begins with any one of `nodes`. `seed` is a random number that no other session has.
+    pub fn new(now: Instant, seed: u64, nodes: Vec<String>, timeout: Duration) -> Self {
+        let mut rng = Rng::new(seed);
+        Self {
+            client: rng.next(),
+            node: usize::try_from(rng.below(nodes.len() as u64)).unwrap_or_default(),
+            rng,
+            timeout,
+            seed_count: nodes.len(),
+            nodes,
+            link: Link::Paused { until: now },
+            setbacks: 0,
+            silences: 0,
+            requests: BTreeMap::new(),
+            unsent: BTreeSet::new(),
+            sequences: BTreeSet::new(),
+            last_number: 0,
+            last_sequence: 0,
+            queued_bytes: 0,
+            sent_bytes: 0,
+            completed: VecDeque::new(),
+        }
+    }
+
+    /// Takes a call of about `size_bytes`, and returns the number of its request.
+    ///
+    /// # Errors
+    /// The session has [`MAX_REQUESTS`], or 64 MiB.
+    pub fn request(&mut self, now: Instant, call: C, size_bytes: usize, kind: Kind) -> Result<u64, C> {
+        if self.requests.len() + self.completed.len() >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES
+        {
+            return Err(call);
+        }
+        let name = match kind {
+            Kind::Idempotent => None,
+            Kind::Keyed(key) => Some(CommandName::Key(key)),
+            Kind::Command => {
+                self.last_sequence += 1;
+                self.sequences.insert(self.last_sequence);
+                Some(CommandName::Numbered {
+                    client: self.client,
+                    sequence: self.last_sequence,
+                    acknowledged: 0,
+                })
+            }
+        };
+        let (ends_at, failure) =
+            (now.after(self.timeout), Failure { error: None, is_late: true, is_in_doubt: false });
+        (self.last_number, self.queued_bytes) = (self.last_number + 1, self.queued_bytes + size_bytes);
+        self.requests.insert(
+            self.last_number,
+            Pending { call, size_bytes, ends_at, name, since: None, refusals: 0, failure },
+        );
+        self.unsent.insert(self.last_number);
+        Ok(self.last_number)
+    }
+
+    /// Ends a request without an outcome. A command may still take effect, unless it was never sent.
+    pub fn cancel(&mut self, number: u64) {
+        self.remove(number);
+    }
+
+    /// Processes an event.
+    pub fn handle(&mut self, now: Instant, input: Input<A, E>) {
+        if let Link::Open { until, index: Some(_), .. } = &mut self.link {
+            *until = now.after(PATIENCE);
+        }
+        match (input, &mut self.link) {
+            (_, Link::Paused { .. }) | (Input::Progress, _) => {}
+            (Input::Response(Response::Reply { number, result }), _) => self.on_reply(now, number, result),
+            (Input::Response(Response::Ready { index, nodes }), _) => self.on_ready(now, index, nodes),
+            // The node may only wait for an election, and still answer what it has.
+            (Input::Response(Response::NotReady(_)), Link::Open { index, .. }) => *index = None,
+            (Input::Response(Response::NotReady(_)) | Input::Disconnected, link) => *link = Link::Closing,
+        }
+    }
+
+    /// The next action. Call it until it has none.
+    pub fn poll(&mut self, now: Instant) -> Option<Action<C, A, E>> {
+        while let Some((&number, _)) =
+            self.requests.first_key_value().filter(|(_, first)| first.ends_at <= now)
+        {
+            self.fail(number);
+        }
+        if let Some((number, result)) = self.completed.pop_front() {
+            return Some(Action::Complete(number, result));
+        }
+        match self.link {
+            Link::Paused { until } if until <= now => {
+                self.link = Link::Connecting { until: now.after(PATIENCE * (1 << self.silences.min(2))) };
+                self.nodes.get(self.node).cloned().map(Action::Connect)
+            }
+            Link::Connecting { until } | Link::Open { until, .. } if until <= now => {
+                self.silences = self.silences.saturating_add(1);
+                Some(self.become_paused(now))
+            }
+            Link::Closing => Some(self.become_paused(now)),
+            Link::Open { until, index, send_at } if send_at.is_none_or(|at| at <= now) => {
+                self.link = Link::Open { until, index, send_at: None };
+                self.poll_request(index?).map(Action::Send)
+            }
+            Link::Paused { .. } | Link::Connecting { .. } | Link::Open { .. } => None,
+        }
+    }
+
+    /// The time of the next [`poll`](Self::poll), if no input comes before.
+    pub fn deadline(&self) -> Instant {
+        let link = match self.link {
+            Link::Paused { until } | Link::Connecting { until } => until,
+            Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
+            Link::Closing => Instant::default(),
+        };
+        self.requests.first_key_value().map_or(link, |(_, first)| first.ends_at.min(link))
+    }
+
+    fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
+        let send_at = match self.link {
+            Link::Open { send_at, .. } => send_at,
+            Link::Connecting { .. } => None,
+            Link::Paused { .. } | Link::Closing => return,
+        };
+        (self.link, self.silences) =
+            (Link::Open { until: now.after(PATIENCE), index: Some(index), send_at }, 0);
+        // The seeds stay: they may be names that always lead to some member.
+        let present = self.nodes.get(self.node).cloned();
+        self.nodes.truncate(self.seed_count);
+        for member in members.into_iter().take(MAX_NODES) {
+            if !self.nodes.contains(&member) {
+                self.nodes.push(member);
+            }
+        }
+        self.node =
+            self.nodes.iter().position(|node| Some(node) == present.as_ref()).unwrap_or(self.nodes.len());
+    }
+
+    fn on_reply(&mut self, now: Instant, number: u64, result: Result<A, Refusal<E>>) {
+        let Some(request) = self.requests.get_mut(&number).filter(|_| !self.unsent.contains(&number)) else {
+            return;
+        };
+        let Refusal { error, is_in_doubt, remedy } = match result {
+            Ok(answer) => {
+                self.remove(number);
+                self.setbacks = 0;
+                return self.completed.push_back((number, Ok(answer)));
+            }
+            Err(refusal) => refusal,
+        };
+        request.failure.error = Some(error);
+        // Rule client.doubt: A refusal says nothing about earlier attempts, unless it is that of the log.
+        request.failure.is_in_doubt = is_in_doubt || request.failure.is_in_doubt && remedy != Remedy::Final;
+        request.refusals += usize::from(remedy == Remedy::AnyOther);
+        let is_hopeless = match remedy {
+            Remedy::Final | Remedy::None => true,
+            Remedy::Later | Remedy::Elsewhere => false,
+            // One node is asked twice: it may have skipped the first attempt in a snapshot.
+            Remedy::AnyOther => request.refusals > self.nodes.len(),
+            // Rule client.since: A command keeps its ID once an attempt may have taken effect.
+            Remedy::NewId => request.failure.is_in_doubt,
+        };
+        if is_hopeless {
+            request.failure.is_late = false;
+            return self.fail(number);
+        }
+        request.since.take_if(|_| remedy == Remedy::NewId);
+        self.sent_bytes -= request.size_bytes;
+        self.unsent.insert(number);
+        match (remedy, self.link) {
+            (Remedy::Elsewhere | Remedy::AnyOther, _) => self.link = Link::Closing,
+            (_, Link::Open { until, index, send_at: None }) => {
+                self.link = Link::Open { until, index, send_at: Some(self.end_of_pause(now)) };
+            }
+            (_, _) => {}
+        }
+    }
+
+    fn become_paused(&mut self, now: Instant) -> Action<C, A, E> {
+        for (number, request) in &mut self.requests {
+            // Rule client.unanswered: An attempt without a reply may have taken effect.
+            request.failure.is_in_doubt |= self.unsent.insert(*number);
+        }
+        self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
+        (self.link, self.sent_bytes) = (Link::Paused { until: self.end_of_pause(now) }, 0);
+        Action::Disconnect
+    }
+
+    /// The clients of a node that has failed do not all arrive at the next one at once.
+    fn end_of_pause(&mut self, now: Instant) -> Instant {
+        let longest = MIN_PAUSE_MICROS << self.setbacks.min(5);
+        self.setbacks = self.setbacks.saturating_add(1);
+        now.after_micros(longest / 2 + self.rng.below(longest / 2))
+    }
+
+    fn poll_request(&mut self, index: Index) -> Option<Request<C>> {
+        let number = *self.unsent.first().filter(|_| self.sent_bytes < WINDOW_BYTES)?;
+        let request = self.requests.get_mut(&number)?;
+        if let Some(CommandName::Numbered { sequence, acknowledged, .. }) = &mut request.name {
+            // Rule client.acknowledge: A session acknowledges only the commands that have ended.
+            *acknowledged = self.sequences.first().unwrap_or(sequence) - 1;
+            if *sequence - *acknowledged > MAX_REQUESTS as u64 {
+                return None;
+            }
+        }
+        self.unsent.remove(&number);
+        self.sent_bytes += request.size_bytes;
+        let since = *request.since.get_or_insert(index);
+        let id = request.name.clone().map(|name| CommandId { since, name });
+        Some(Request { number, id, call: request.call.clone() })
+    }
+
+    fn fail(&mut self, number: u64) {
+        let is_sent = !self.unsent.contains(&number);
+        if let Some(mut failure) = self.remove(number) {
+            failure.is_in_doubt |= is_sent && failure.is_late;
+            self.completed.push_back((number, Err(failure)));
+        }
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Failure<E>> {
+        let request = self.requests.remove(&number)?;
+        self.queued_bytes -= request.size_bytes;
+        if !self.unsent.remove(&number) {
+            self.sent_bytes -= request.size_bytes;
+        }
+        if let Some(CommandName::Numbered { sequence, .. }) = request.name {
+            self.sequences.remove(&sequence);
+        }
+        Some(request.failure)
+    }
+}

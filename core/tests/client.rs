@@ -1,0 +1,194 @@
+//! A client's session against the table of executions, over connections that fail at any point.
+#![cfg(feature = "alloc")]
+
+use quorate::client::{
+    Action, CommandId, CommandName, Executions, Failure, Input, Kind, MAX_REQUESTS, Precedent, Refusal,
+    Remedy, Request, Response, Session, WINDOW_BYTES,
+};
+use quorate::{Index, Instant, Rng, codec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+type Client = Session<u64, Index, ()>;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+fn ready(index: u64, nodes: &[&str]) -> Input<Index, ()> {
+    let nodes = nodes.iter().map(ToString::to_string).collect();
+    Input::Response(Response::Ready { index: Index::new(index), nodes })
+}
+
+fn refusal(number: u64, remedy: Remedy) -> Input<Index, ()> {
+    Input::Response(Response::Reply {
+        number,
+        result: Err(Refusal { error: (), is_in_doubt: false, remedy }),
+    })
+}
+
+/// A session whose nodes are all ready.
+struct Script(Client, Instant, Vec<String>);
+
+impl Script {
+    fn new() -> Self {
+        Self(Client::new(Instant::default(), 1, vec!["seed".into()], TIMEOUT), Instant::default(), Vec::new())
+    }
+
+    /// Waits for the next request or outcome.
+    fn next(&mut self) -> Action<u64, Index, ()> {
+        loop {
+            match self.0.poll(self.1) {
+                Some(Action::Connect(address)) => {
+                    self.2.push(address);
+                    self.0.handle(self.1, ready(self.2.len() as u64, &["a", "b"]));
+                }
+                Some(Action::Disconnect) => {}
+                Some(action) => return action,
+                None => self.1 = self.0.deadline(),
+            }
+        }
+    }
+}
+
+#[test]
+fn session_learns_the_members_and_asks_each_before_it_gives_up() {
+    let mut script = Script::new();
+    let number = script.0.request(script.1, 7, 1, Kind::Idempotent).expect("there is room");
+    while let Action::Send(_) = script.next() {
+        script.0.handle(script.1, refusal(number, Remedy::AnyOther));
+    }
+    assert_eq!(script.2, ["seed", "a", "b", "seed"]);
+}
+
+#[test]
+fn refusal_of_the_log_ends_the_doubt_and_no_other_does() {
+    for (remedy, is_in_doubt) in [(Remedy::Final, false), (Remedy::None, true), (Remedy::NewId, true)] {
+        let mut script = Script::new();
+        let number = script.0.request(script.1, 7, 1, Kind::Command).expect("there is room");
+        // The first node is silent.
+        assert_eq!(script.next(), script.next());
+        script.0.handle(script.1, refusal(number, remedy));
+        let failure = Failure { error: Some(()), is_late: false, is_in_doubt };
+        assert_eq!(script.next(), Action::Complete(number, Err(failure)));
+    }
+}
+
+#[test]
+fn session_limits_its_requests_and_the_bytes_in_flight() {
+    let (mut script, now) = (Script::new(), Instant::default());
+    let taken =
+        (0..).take_while(|call| script.0.request(now, *call, WINDOW_BYTES / 512, Kind::Command).is_ok());
+    assert_eq!(taken.count(), MAX_REQUESTS);
+    script.next();
+    assert_eq!(std::iter::from_fn(|| script.0.poll(now)).count(), 511);
+}
+
+#[test]
+fn messages_and_table_have_their_golden_bytes() {
+    fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        codec::encode(value, &mut bytes).map(|()| bytes).expect("a vector is never full")
+    }
+    let name = CommandName::Numbered { client: 9, sequence: 4, acknowledged: 3 };
+    let id = CommandId { since: Index::new(2), name };
+    assert_eq!(bytes(&Request { number: 5, id: Some(id.clone()), call: 7_u8 }), [5, 1, 2, 0, 9, 4, 3, 7]);
+    let responses = [ready(2, &["a"]), refusal(5, Remedy::NewId)].map(|input| match input {
+        Input::Response(response) => bytes(&response),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(responses, [[0, 2, 1, 1, b'a'], [2, 5, 1, 0, 5]]);
+    let mut table = <Executions>::default();
+    table.record(&id, b"", Index::new(6));
+    assert_eq!(bytes(&table), [1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6, 0, 0, 0, 0]);
+}
+
+/// Clients and a log with a table so small that it forgets all the time. Requests reach it in any order.
+#[derive(Default)]
+struct World {
+    table: Executions<6, 2>,
+    last: Index,
+    /// With their client, and the number of their connection.
+    in_flight: Vec<(usize, u64, Request<u64>)>,
+    executed: BTreeMap<u64, Index>,
+    /// The entries whose replies a node would still have.
+    replies: BTreeSet<Index>,
+    without_effect: BTreeSet<u64>,
+}
+
+impl World {
+    fn execute(&mut self, request: &Request<u64>) -> Result<Index, Refusal<()>> {
+        let (id, command) = (request.id.as_ref().expect("it is a command"), request.call.to_le_bytes());
+        self.last = self.last.next();
+        match self.table.find(id, &command) {
+            Precedent::None => {
+                assert!(!self.without_effect.contains(&request.call), "a refused command has no effect");
+                assert_eq!(
+                    self.executed.insert(request.call, self.last),
+                    None,
+                    "no command is applied twice"
+                );
+                self.replies.insert(self.last);
+                self.table
+                    .record(id, &command, self.last)
+                    .iter()
+                    .for_each(|old| assert!(self.replies.remove(old)));
+                assert!(self.replies.len() <= 6 + 2, "the replies are bounded");
+                Ok(self.last)
+            }
+            Precedent::Executed(index) => Ok(*self.replies.get(&index).expect("its reply is kept")),
+            Precedent::Unknown => Err(Refusal { error: (), is_in_doubt: false, remedy: Remedy::NewId }),
+            Precedent::Conflict => panic!("each command has its own key"),
+        }
+    }
+}
+
+#[test]
+fn commands_take_effect_once_whatever_the_table_forgets() {
+    let mut outcomes = [0; 3];
+    for seed in 0..1000 {
+        let (mut rng, mut now, mut world) = (Rng::new(seed), Instant::default(), World::default());
+        let new = |seed| (Client::new(now, seed, vec!["a".into()], TIMEOUT), 0, BTreeMap::new());
+        let mut clients = [(); 4].map(|()| new(rng.next()));
+        for call in 0..600 {
+            now = now.after(Duration::from_millis(rng.below(seed % 5 * 60 + 2)));
+            let at = rng.below(4) as usize;
+            let (client, _, calls) = &mut clients[at];
+            match rng.below(12) {
+                0 | 1 => {
+                    let kind = if rng.below(4) == 0 { Kind::Keyed(call.to_string()) } else { Kind::Command };
+                    calls.insert(client.request(now, call, 1, kind).expect("there is room"), call);
+                }
+                2 => client.handle(now, Input::Disconnected),
+                3..6 => client.handle(now, ready(world.last.get(), &[])),
+                _ if !world.in_flight.is_empty() => {
+                    let (at, connection, request) =
+                        world.in_flight.remove(rng.below(world.in_flight.len() as u64) as usize);
+                    let reply = Response::Reply { number: request.number, result: world.execute(&request) };
+                    if clients[at].1 == connection {
+                        clients[at].0.handle(now, Input::Response(reply));
+                    }
+                }
+                _ => {}
+            }
+            let (client, connection, calls) = &mut clients[at];
+            while let Some(action) = client.poll(now) {
+                match action {
+                    Action::Connect(_) | Action::Disconnect => *connection += 1,
+                    Action::Send(request) => world.in_flight.push((at, *connection, request)),
+                    Action::Complete(number, result) => {
+                        let call = calls.remove(&number).expect("a request ends once");
+                        let executed = world.executed.get(&call).copied();
+                        outcomes[result.as_ref().map_or_else(|it| 1 + usize::from(it.is_in_doubt), |_| 0)] +=
+                            1;
+                        match result {
+                            Ok(index) => assert_eq!(Some(index), executed, "a reply is the first one"),
+                            Err(Failure { is_in_doubt: true, .. }) => {}
+                            Err(_) => assert!(executed.is_none() && world.without_effect.insert(call)),
+                        }
+                    }
+                }
+            }
+            assert!(client.deadline() > now, "a session does not spin");
+        }
+    }
+    assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
+}
