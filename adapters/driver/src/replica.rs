@@ -22,10 +22,12 @@ mod locks;
 mod log;
 #[cfg(feature = "prometheus")]
 mod metrics;
+mod node_port;
 mod service;
 mod state_directory;
 mod state_machine;
 mod status;
+mod submission;
 mod updates;
 
 pub use builder::Builder;
@@ -72,7 +74,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
         let handle = self.handle.borrow().clone();
         R::wait(async move {
             handle.finish_releases().await;
-            unless_shut_down(handle.node.shutdown().await)
+            unless_shut_down(handle.port.node.shutdown().await)
         })
     }
 
@@ -80,7 +82,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     ///
     /// Fails unless it was shut down: it was removed, or its disk or its application has failed.
     pub fn stopped(&self) -> R::Output<Result<(), Error>> {
-        let node = self.handle.borrow().node.clone();
+        let node = self.handle.borrow().port.node.clone();
         R::wait(async move { unless_shut_down(node.stopped().await) })
     }
 
@@ -111,6 +113,6 @@ impl<S: StateMachine, R: Runtime> Clone for Replica<S, R> {
 
 impl<S: StateMachine, R: Runtime> fmt::Debug for Replica<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Replica({})", self.handle.borrow().node.id())
+        write!(f, "Replica({})", self.handle.borrow().port.node.id())
     }
 }

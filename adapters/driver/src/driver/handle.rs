@@ -4,9 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
 use quorate::{ClusterId, Instant, NodeId};
 
@@ -208,21 +209,47 @@ impl<S: Service> Handle<S> {
         self.0.state.read(|state| state.stopped.clone())
     }
 
-    /// Runs a future on the task of the node. It is dropped when the node stops.
-    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        drop(self.0.inbox.send(Input::Future(Box::pin(future))));
+    pub(crate) fn tasks(&self) -> &dyn Tasks {
+        &*self.0
+    }
+}
+
+/// The clock of a driver, its timers, and the futures that it runs.
+pub(crate) trait Tasks: Send + Sync {
+    fn now(&self) -> Instant;
+
+    /// Runs a future on the task of the driver. It is dropped when that ends.
+    fn spawn(&self, future: BoxFuture<'static, ()>);
+
+    /// Ends at a time, or with the driver.
+    fn timer(&self, at: Instant) -> oneshot::Receiver<()>;
+}
+
+impl<S: Service> Tasks for Shared<S> {
+    fn now(&self) -> Instant {
+        self.clock.now()
     }
 
-    /// Waits for a time on the clock of the node, or until that has stopped.
-    pub(crate) async fn sleep_until(&self, at: Instant) {
+    fn spawn(&self, future: BoxFuture<'static, ()>) {
+        drop(self.inbox.send(Input::Future(future)));
+    }
+
+    fn timer(&self, at: Instant) -> oneshot::Receiver<()> {
         let (timer, fired) = oneshot::channel();
-        drop(self.0.inbox.send(Input::Timer(at, timer)));
-        let _ = fired.await;
+        drop(self.inbox.send(Input::Timer(at, timer)));
+        fired
+    }
+}
+
+impl dyn Tasks + '_ {
+    /// Waits for a while, or until the driver has ended.
+    pub(crate) async fn sleep(&self, span: Duration) {
+        let _ = self.timer(self.now().after(span)).await;
     }
 
-    /// Returns `None` if that comes before the output of the future.
+    /// Returns `None` if a time or the end of the driver comes before the output of the future.
     pub(crate) async fn until<T>(&self, at: Instant, future: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(future), pin!(self.sleep_until(at))).await {
+        match select(pin!(future), pin!(async { self.timer(at).await })).await {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::builder::{check_directory, claim_directory};
 use super::log::{self, Delivery, Detached, Log};
-use super::service::RequestKind;
 use super::state_directory::{OpenState, state_directory};
+use super::submission::RequestKind;
 use super::{Builder, Error, ErrorKind, Handle, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
 use crate::storage::body;
@@ -46,10 +46,10 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
-        let (file, key, application) = (file.into(), key.copied(), self.shared.name.clone());
+        let (file, key, application) = (file.into(), key.copied(), self.port.shared.name.clone());
         self.read(|_| ()).await?;
         let ((last, head, body), (done, written)) =
-            (self.ask(RequestKind::Freeze).await?, oneshot::channel());
+            (self.port.ask(RequestKind::Freeze).await?, oneshot::channel());
         let failed = format!("cannot write the backup {}", file.display());
         let write = move || {
             let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

@@ -12,8 +12,8 @@ use std::time::Duration;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
 use quorate::{ClusterId, NodeId, Position, SnapshotId};
 
-use super::handle::Shared;
 use super::log::{self, MAX_MEMBERS};
+use super::node_port::{NodePort, Shared};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
@@ -219,7 +219,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         R::wait(async move {
             let (node, published, shared, settings) = R::unblock(|| self.prepare()).await?;
             let node = Arc::new(node.launch(move || settings.open()).await?);
-            let handle = Handle { node: node.handle().borrow().clone(), published, shared: Arc::new(shared) };
+            let handle = Handle {
+                port: Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared }),
+            };
             Ok(Replica { node, handle: handle.into() })
         })
     }

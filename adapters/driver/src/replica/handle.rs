@@ -11,15 +11,13 @@ use quorate::{Application, Index, NodeId, codec};
 
 use super::applier::{Reader, Seen, Value};
 use super::log::{Encoded, MAX_COMMAND_BYTES};
-use super::service::{Request, RequestKind, StateService};
-use super::updates::Published;
+use super::node_port::NodePort;
+use super::submission::RequestKind;
 use super::{Change, Error, ErrorKind, StateMachine, Status, Updates};
-use crate::driver::handle::reply;
-use crate::sync::{Monitor, lock};
-use crate::{Reply, StopReason};
+use crate::Reply;
+use crate::sync::lock;
 
-/// The longest time before a request is repeated, and the time for which an upgrade is.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The time for which an upgrade is repeated after it was refused.
 const UPGRADE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
@@ -29,23 +27,7 @@ const UPGRADE_PATIENCE: Duration = Duration::from_secs(3);
 /// no effect if it ends then. It has its answer after about twice that time at most, even if the application hangs. Its
 /// future may be dropped at any time, and a command may still take effect then.
 pub struct Handle<S: StateMachine> {
-    pub(super) node: crate::Handle<StateService<S>>,
-    pub(super) published: Arc<Published<S>>,
-    pub(super) shared: Arc<Shared>,
-}
-
-/// What all handles of a replica share.
-pub(super) struct Shared {
-    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
-    pub(super) name: String,
-    pub(super) timeout: Duration,
-    /// The latest version that this node runs.
-    pub(super) version: u8,
-    #[cfg(feature = "tls")]
-    #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
-    pub(super) tls: Option<Arc<crate::tls::Tls>>,
-    /// The number of dropped guards whose locks are being released.
-    pub(super) releases: Monitor<usize>,
+    pub(super) port: Arc<NodePort<S>>,
 }
 
 impl<S: StateMachine> Handle<S> {
@@ -56,15 +38,10 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// # Errors
     /// No majority has answered in time, some node does not run the version of the command, or this node has
-    /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`], or [cannot be decoded
-    /// again](codec::round_trip).
+    /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot
+    /// be decoded again](quorate::codec::round_trip).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        let command = encode::<S>(&command)?;
-        match self.submit(command.clone()).await {
-            Err(error) if error.kind() == ErrorKind::Outdated => self.upgrade_to(command.version).await?,
-            result => return result,
-        }
-        self.submit(command).await
+        self.port.command(encode::<S>(&command)?, RequestKind::Command).await
     }
 
     /// Calls a function with the state, after all commands that any node has answered before. This is
@@ -103,10 +80,10 @@ impl<S: StateMachine> Handle<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let has_entry = |applied: &mut Option<Index>| applied.is_none_or(|at| at >= index).then_some(Ok(()));
-        self.within_timeout(self.published.applied.until(has_entry)).await?;
+        self.port.within_timeout(self.port.published.applied.until(has_entry)).await?;
         // Rule replica.read.index: A node may have lost its state since it has reached the index.
         let read = move |seen: Seen<'_, S>| (seen.index >= index).then(|| read(seen.state));
-        self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.unavailable())
+        self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
     }
 
     /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
@@ -133,14 +110,19 @@ impl<S: StateMachine> Handle<S> {
         let check = Arc::new(Mutex::new(check));
         // Bounded by the life of the node.
         loop {
-            let (seen, check) = (self.published.applied.read(|applied| *applied), Arc::downgrade(&check));
+            let (seen, check) =
+                (self.port.published.applied.read(|applied| *applied), Arc::downgrade(&check));
             match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
                 Ok(Some(value)) => return Ok(value),
                 // Rule replica.wait.missed: A wait looks again if the state has changed since before its look.
                 Ok(None) => {
-                    self.published.applied.until(|now| (*now != seen || now.is_none()).then_some(())).await
+                    self.port
+                        .published
+                        .applied
+                        .until(|now| (*now != seen || now.is_none()).then_some(()))
+                        .await
                 }
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.pause().await,
+                Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
                 Err(error) => return Err(error),
             }
         }
@@ -149,19 +131,19 @@ impl<S: StateMachine> Handle<S> {
     /// The commands that this node applies from now on, in their order.
     #[must_use]
     pub fn changes(&self) -> Updates<Change<S::Command, S::Reply>> {
-        self.published.changes()
+        self.port.published.changes()
     }
 
     /// The members and their leader, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.published.report.read(|(report, _)| report.status.clone())
+        self.port.published.report.read(|(report, _)| report.status.clone())
     }
 
     /// The status now, and after each change. A slow receiver gets the latest one.
     #[must_use]
     pub fn statuses(&self) -> Updates<Status> {
-        Arc::clone(&self.published).statuses()
+        Arc::clone(&self.port.published).statuses()
     }
 
     /// Waits without a limit until this node has joined, has caught up, and reaches a majority. Meanwhile
@@ -170,14 +152,15 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.status_where(|status| {
-            status.members.iter().any(|one| Some(one.id) == status.id && one.state == NodeState::Active)
-        })
-        .await?;
+        self.port
+            .status_where(|status| {
+                status.members.iter().any(|one| Some(one.id) == status.id && one.state == NodeState::Active)
+            })
+            .await?;
         // Bounded by the life of the node. Each attempt takes its timeout.
         loop {
             match self.read(|_| ()).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.pause().await,
+                Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
                 result => return result,
             }
         }
@@ -189,9 +172,9 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// What is wrong.
     pub async fn health(&self) -> Result<(), Error> {
-        let problem = self.published.report.until(|(report, _)| report.problem.clone());
+        let problem = self.port.published.report.until(|(report, _)| report.problem.clone());
         match select(pin!(problem), pin!(self.read(|_| ()))).await {
-            Either::Left((problem, _)) if self.node.stop_reason().is_none() => {
+            Either::Left((problem, _)) if self.port.node.stop_reason().is_none() => {
                 Err(Error::new(ErrorKind::Unavailable, problem))
             }
             Either::Left((_, read)) => read.await,
@@ -205,22 +188,23 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// Some member is down or runs an earlier release, or no majority has answered in time.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
-        let version = self.shared.version;
+        let version = self.port.shared.version;
         // The cluster needs a moment to learn the release of a node that has just started.
-        let until = self.node.now().after(self.shared.timeout.min(UPGRADE_PATIENCE));
-        while let Err(error) = self.operate(Operation::Upgrade(version)).await {
-            if self.node.now() >= until || error.kind() == ErrorKind::Stopped {
+        let (patience, mut until) = (self.port.shared.timeout.min(UPGRADE_PATIENCE), None);
+        while let Err(error) = self.port.operate(Operation::Upgrade(version)).await {
+            let now = self.port.node.now();
+            if now >= *until.get_or_insert(now.after(patience)) || error.kind() == ErrorKind::Stopped {
                 return Err(error);
             }
-            self.pause().await;
+            self.port.pause().await;
         }
         let migrated = async {
             while self.look(RequestKind::Read, |seen| seen.version).await? < version {
-                self.pause().await;
+                self.port.pause().await;
             }
             Ok(())
         };
-        self.within_timeout(migrated).await.map_err(Error::in_doubt)
+        self.port.within_timeout(migrated).await.map_err(Error::in_doubt)
     }
 
     /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The
@@ -229,7 +213,7 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// It is no member or the last voter, or no majority has answered in time.
     pub async fn remove(&self, address: &str) -> Result<(), Error> {
-        self.operate(Operation::Remove(self.member_at(address).await?)).await
+        self.port.operate(Operation::Remove(self.member_at(address).await?)).await
     }
 
     /// Gives the member at an address a vote, or takes it away.
@@ -237,7 +221,7 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// As [`remove`](Self::remove).
     pub async fn set_role(&self, address: &str, role: Role) -> Result<(), Error> {
-        self.operate(Operation::SetRole(self.member_at(address).await?, role)).await
+        self.port.operate(Operation::SetRole(self.member_at(address).await?, role)).await
     }
 
     /// Says how much the member at an address is wanted as leader.
@@ -245,22 +229,18 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// It is no member, or no majority has answered in time.
     pub async fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
-        self.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
+        self.port.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
     }
 
     /// Waits until the node has stopped and has closed its state. Returns why.
     pub async fn closed(&self) -> Error {
-        self.node.stopped().await.into()
+        self.port.node.stopped().await.into()
     }
 
     /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
     pub(super) async fn finish_releases(&self) {
-        let finished = self.shared.releases.until(|count| (*count == 0).then_some(()));
-        self.node.until(self.node.now().after(self.shared.timeout), finished).await;
-    }
-
-    async fn submit(&self, command: Encoded) -> Result<S::Reply, Error> {
-        self.ask(|reply| RequestKind::Command(command, reply)).await
+        let finished = self.port.shared.releases.until(|count| (*count == 0).then_some(()));
+        self.port.node.tasks().until(self.port.node.now().after(self.port.shared.timeout), finished).await;
     }
 
     async fn look<T: Send + 'static>(
@@ -268,38 +248,14 @@ impl<S: StateMachine> Handle<S> {
         request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
         read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let value = self.ask(|reply| request(Box::new(|seen| Box::new(read(seen))), reply)).await?;
+        let value = self.port.ask(|reply| request(Box::new(|seen| Box::new(read(seen))), reply)).await?;
         Ok(*value.downcast().expect("the node returns the value of this read"))
-    }
-
-    pub(super) async fn ask<T: Send + 'static>(
-        &self,
-        request: impl FnOnce(Reply<Result<T, Error>>) -> RequestKind<S>,
-    ) -> Result<T, Error> {
-        let ((reply, result), inbox) = (reply(), &self.node.0.inbox);
-        let request = request(reply);
-        let is_command = matches!(request, RequestKind::Command(..));
-        if inbox.try_request(Request(request)).is_err() {
-            return Err(if inbox.is_closed() { self.closed().await } else { Error::overloaded() });
-        }
-        result.await.unwrap_or_else(|_| {
-            let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
-            Err(if is_command { error.in_doubt() } else { error })
-        })
-    }
-
-    async fn upgrade_to(&self, version: u8) -> Result<(), Error> {
-        // The command has had no effect, whatever becomes of the upgrade.
-        let refused =
-            |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
-        self.operate(Operation::Upgrade(version)).await.map_err(refused)?;
-        self.within_timeout(self.status_where(|status| status.version >= version)).await.map(drop)
     }
 
     /// The latest member at an address. An earlier one is leaving.
     async fn member_at(&self, address: &str) -> Result<NodeId, Error> {
         let Status { members, .. } =
-            self.within_timeout(self.status_where(|status| !status.members.is_empty())).await?;
+            self.port.within_timeout(self.port.status_where(|status| !status.members.is_empty())).await?;
         members.iter().rfind(|member| member.address == address).map(|member| member.id).ok_or_else(|| {
             let known: Vec<_> = members.iter().map(|member| &*member.address).collect();
             Error::new(
@@ -307,41 +263,6 @@ impl<S: StateMachine> Handle<S> {
                 format!("no member has the address {address}; there are {}", known.join(", ")),
             )
         })
-    }
-
-    async fn operate(&self, operation: Operation) -> Result<(), Error> {
-        match self.node.operate(operation).await.map_err(Error::from) {
-            Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
-                Err(self.closed().await)
-            }
-            result => result,
-        }
-    }
-
-    async fn status_where(&self, holds: impl Fn(&Status) -> bool) -> Result<Status, Error> {
-        let mut statuses = self.statuses();
-        while let Some(status) = statuses.next().await {
-            if holds(&status) {
-                return Ok(status);
-            }
-        }
-        Err(self.closed().await)
-    }
-
-    async fn within_timeout<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let limit = self.node.now().after(self.shared.timeout);
-        self.node.until(limit, future).await.unwrap_or_else(|| Err(self.unavailable()))
-    }
-
-    /// The error for a wait that has timed out, or has ended with the node.
-    pub(super) fn unavailable(&self) -> Error {
-        let timed_out = || self.published.report.read(|(report, _)| report.unavailable(self.shared.timeout));
-        self.node.stop_reason().map_or_else(timed_out, Error::from)
-    }
-
-    /// Waits before a request is repeated.
-    async fn pause(&self) {
-        self.node.sleep_until(self.node.now().after((self.shared.timeout / 50).min(MAX_PAUSE))).await;
     }
 }
 
@@ -352,6 +273,12 @@ impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> Handle<A> {
     /// As [`read`](Self::read).
     pub async fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
         self.look(RequestKind::Read, move |seen| seen.state.query(seen.time, &query)).await
+    }
+}
+
+impl<S: StateMachine> Clone for Handle<S> {
+    fn clone(&self) -> Self {
+        Self { port: Arc::clone(&self.port) }
     }
 }
 
@@ -371,16 +298,6 @@ fn encode<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
     let mut bytes = Vec::with_capacity(size);
     codec::encode(command, &mut bytes).map_err(|error| refused(error.to_string()))?;
     Ok(Encoded { version, bytes: bytes.into() })
-}
-
-impl<S: StateMachine> Clone for Handle<S> {
-    fn clone(&self) -> Self {
-        Self {
-            node: self.node.clone(),
-            published: Arc::clone(&self.published),
-            shared: Arc::clone(&self.shared),
-        }
-    }
 }
 
 impl<S: StateMachine> fmt::Debug for Handle<S> {

@@ -86,10 +86,15 @@ impl Handle<Locks> {
         let refused = |reason| Error::new(ErrorKind::Refused, reason);
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
-        let holder = LeaseHolder::new(self.node.now(), random_seed(), ttl, self.shared.timeout);
+        let holder = LeaseHolder::new(self.port.node.now(), random_seed(), ttl, self.port.shared.timeout);
         let (status, (release, released)) =
             (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
-        self.node.spawn(self.clone().hold(holder, (name, wait), Publisher(Arc::clone(&status)), released));
+        self.port.node.tasks().spawn(Box::pin(self.clone().hold(
+            holder,
+            (name, wait),
+            Publisher(Arc::clone(&status)),
+            released,
+        )));
         let request = LockRequest { locks: self.clone(), status, release: Some(release) };
         match request.until(|status| status != Status::Pending).await {
             Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
@@ -115,7 +120,7 @@ impl Handle<Locks> {
             // The clock is read under the lock, here and by the guard. So a lease that a guard has seen run
             // out is never renewed.
             status.0.update(|status| {
-                let now = self.node.now();
+                let now = self.port.node.now();
                 match news.take() {
                     Some(Either::Left(input)) => holder.handle(now, input),
                     Some(Either::Right(releasing)) => {
@@ -131,7 +136,7 @@ impl Handle<Locks> {
             let Some(deadline) = holder.deadline() else { return };
             let outcome =
                 async { if let Some(input) = calls.next().await { input } else { pending().await } };
-            news = self.node.until(deadline, select(pin!(outcome), &mut released)).await.map(
+            news = self.port.node.tasks().until(deadline, select(pin!(outcome), &mut released)).await.map(
                 |news| match news {
                     Either::Left((input, _)) => Either::Left(input),
                     Either::Right((releasing, _)) => Either::Right(releasing.ok()),
@@ -177,14 +182,15 @@ impl LockRequest {
     }
 
     fn remaining(&self) -> Duration {
-        self.status
-            .read(|status| status.map_or(Duration::ZERO, |status| status.remaining(self.locks.node.now())))
+        self.status.read(|status| {
+            status.map_or(Duration::ZERO, |status| status.remaining(self.locks.port.node.now()))
+        })
     }
 
     async fn lost(&self) -> Error {
         match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
             None => lost(self.locks.closed().await),
-            Some(Reason::Unavailable) => self.locks.unavailable(),
+            Some(Reason::Unavailable) => self.locks.port.unavailable(),
             Some(Reason::Full(_)) => {
                 let message =
                     format!("{MAX_SESSIONS} locks are held or waited for: retry when some are free");
@@ -198,7 +204,7 @@ impl LockRequest {
 
     fn release(&mut self) {
         if let Some(release) = self.release.take() {
-            self.locks.shared.releases.update(|count| *count += 1);
+            self.locks.port.shared.releases.update(|count| *count += 1);
             // Fails if the holder has finished.
             let _ = release.send(Releasing(self.locks.clone()));
         }
@@ -234,11 +240,12 @@ impl LockGuard {
             return Err(self.lost().await);
         }
         self.request.release();
-        let (node, has_finished) = (&self.request.locks.node, |status| matches!(status, Status::Closed(_)));
-        let limit = node.now().after(self.request.locks.shared.timeout.saturating_mul(2));
-        match node.until(limit, self.request.until(has_finished)).await {
+        let (node, has_finished) =
+            (&self.request.locks.port.node, |status| matches!(status, Status::Closed(_)));
+        let limit = node.now().after(self.request.locks.port.shared.timeout.saturating_mul(2));
+        match node.tasks().until(limit, self.request.until(has_finished)).await {
             Some(Some(_)) => Ok(()),
-            Some(None) | None => Err(self.request.locks.unavailable().in_doubt()),
+            Some(None) | None => Err(self.request.locks.port.unavailable().in_doubt()),
         }
     }
 }
@@ -257,7 +264,7 @@ impl Drop for Publisher {
 
 impl Drop for Releasing {
     fn drop(&mut self) {
-        self.0.shared.releases.update(|count| *count -= 1);
+        self.0.port.shared.releases.update(|count| *count -= 1);
     }
 }
 

@@ -42,9 +42,9 @@ impl<S: StateMachine> Handle<S> {
 
 impl<S: StateMachine> Collector for Handle<S> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (figures, metrics) = (*lock(&self.published.progress), self.node.metrics());
-        let applied = self.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
-        let is_almost_full = self.node.status().disk != DiskState::Ample;
+        let (figures, metrics) = (*lock(&self.port.published.progress), self.port.node.metrics());
+        let applied = self.port.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
+        let is_almost_full = self.port.node.status().disk != DiskState::Ample;
         // Entries that the application never sees do not count.
         let lag = |raft: quorate::raft::Status| {
             raft.commit.get().saturating_sub(raft.applied.get())
@@ -54,11 +54,12 @@ impl<S: StateMachine> Collector for Handle<S> {
             groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
             leader_changes: figures.leader_changes,
             counters: metrics.read(),
-            commits: self.published.commits.read(),
+            commits: self.port.published.commits.read(),
             syncs: metrics.sync_timer.finished.read(),
-            disk: self.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
+            disk: self.port.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
             #[cfg(feature = "tls")]
             certificate_ends_at: self
+                .port
                 .shared
                 .tls
                 .as_ref()

@@ -14,11 +14,12 @@ use quorate::{
 };
 use tracing::{info, warn};
 
-use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Reader, Task, Value};
+use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
 use super::backlog::{Backlog, Waiter};
 use super::comparisons::Comparisons;
-use super::log::{Delivery, Encoded, Feed, Local, Log, Operation, Proposal};
+use super::log::{Delivery, Feed, Local, Log, Operation, Proposal};
 use super::state_directory::state_directory;
+use super::submission::{Request, RequestKind, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
 use crate::{Conditions, Event, Order, Reply, Service, StopReason, StoredBody};
 
@@ -70,25 +71,6 @@ pub struct StateService<S: StateMachine> {
     report: Report,
     is_report_due: bool,
     leader: Option<NodeId>,
-}
-
-/// A request to a replica.
-pub struct Request<S: StateMachine>(pub(super) RequestKind<S>);
-
-pub(super) enum RequestKind<S: StateMachine> {
-    Command(Encoded, Reply<Result<S::Reply, Error>>),
-    /// Follows all commands that any node has answered.
-    Read(Reader<S>, Reply<Result<Value, Error>>),
-    /// Reads the state as this node has it.
-    LocalRead(Reader<S>, Reply<Result<Value, Error>>),
-    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups need it"))]
-    Freeze(Reply<Result<Frozen, Error>>),
-}
-
-/// A request that needs a majority.
-enum Submission<S: StateMachine> {
-    Command(Encoded, Waiter<S::Reply>),
-    Read(Reader<S>, Waiter<Value>),
 }
 
 /// Passes on what the handles show without a request. No method blocks.
@@ -536,42 +518,5 @@ impl Report {
             ErrorKind::Unavailable,
             format!("timed out after {after:?}; {problem}{}", String::from_iter(connections)),
         )
-    }
-}
-
-impl<S: StateMachine> Request<S> {
-    pub(super) fn fail(self, error: Error) {
-        match self.0 {
-            RequestKind::Command(_, reply) => reply.answer(Err(error)),
-            RequestKind::Read(_, reply) | RequestKind::LocalRead(_, reply) => reply.answer(Err(error)),
-            RequestKind::Freeze(reply) => reply.answer(Err(error)),
-        };
-    }
-}
-
-impl<S: StateMachine> Submission<S> {
-    const fn arrived_at(&self) -> Instant {
-        match self {
-            Self::Command(_, waiter) => waiter.arrived_at,
-            Self::Read(_, waiter) => waiter.arrived_at,
-        }
-    }
-
-    fn is_wanted(&self) -> bool {
-        match self {
-            Self::Command(_, waiter) => waiter.reply.is_waiting(),
-            Self::Read(_, waiter) => waiter.reply.is_waiting(),
-        }
-    }
-
-    fn size_bytes(&self) -> usize {
-        if let Self::Command(command, _) = self { command.bytes.len() } else { 0 }
-    }
-
-    fn fail(self, error: Error) {
-        match self {
-            Self::Command(_, waiter) => waiter.fail(error),
-            Self::Read(_, waiter) => waiter.fail(error),
-        }
     }
 }
