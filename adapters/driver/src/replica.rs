@@ -15,9 +15,12 @@ mod backlog;
 #[cfg(feature = "backup")]
 mod backup;
 mod builder;
+mod call;
+mod client;
 mod comparisons;
 mod error;
 mod handle;
+mod lock_waits;
 mod locks;
 mod log;
 #[cfg(feature = "prometheus")]
@@ -31,6 +34,7 @@ mod submission;
 mod updates;
 
 pub use builder::Builder;
+pub use client::ClientHandle;
 pub use error::{Error, ErrorKind};
 pub use handle::Handle;
 pub use locks::{LockGuard, Locks};
@@ -48,7 +52,7 @@ use std::sync::Arc;
 
 use crate::{Running, Runtime, StopReason};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`], on the runtime
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the runtime
 /// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
 ///
 /// Its requests are those of a [`Handle`]. Clones refer to the same node, which stops as in a crash when the
@@ -73,7 +77,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
         let handle = self.handle.borrow().clone();
         R::wait(async move {
-            handle.finish_releases().await;
+            handle.client.access.finish_releases().await;
             unless_shut_down(handle.port.node.shutdown().await)
         })
     }

@@ -33,7 +33,7 @@
 //! ```
 //!
 //! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on
-//! disk. `Replica<Locks>` grants [locks](ReplicaHandle::lock), and [`Transactions`] commits to several
+//! disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`] commits to several
 //! databases together. `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
 //! # Features
@@ -78,8 +78,8 @@ pub use quorate_driver::backup;
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, Error, ErrorKind, Handle as ReplicaHandle, LockGuard, Locks, Member,
-    StateError, StateMachine, StateWriter, Status, Updates,
+    Builder as ReplicaBuilder, Change, ClientHandle, Error, ErrorKind, Handle as ReplicaHandle, LockGuard,
+    Locks, Member, StateError, StateMachine, StateWriter, Status, Updates,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
@@ -91,7 +91,7 @@ pub use quorate_driver::{
 pub use runtime::Tokio;
 pub use transactions::{Transactions, TransactionsBuilder};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. Begin with `at`, as
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
 

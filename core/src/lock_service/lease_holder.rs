@@ -99,7 +99,7 @@ pub struct Call {
 }
 
 /// The [`Command`]s that a holder uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Action {
     /// Opens the session of the client with this number.
     Open(u64, Ttl),

@@ -11,3 +11,20 @@ pub trait Caller<T>: Send {
 
 /// The caller of a request.
 pub type Reply<T> = Box<dyn Caller<T>>;
+
+/// A reply that converts its result, and passes it on.
+pub(crate) fn map<T: 'static, U>(reply: Reply<T>, convert: impl FnOnce(U) -> T + Send + 'static) -> Reply<U> {
+    struct Mapped<T, F>(Reply<T>, F);
+
+    impl<T, U, F: FnOnce(U) -> T + Send> Caller<U> for Mapped<T, F> {
+        fn is_waiting(&self) -> bool {
+            self.0.is_waiting()
+        }
+
+        fn answer(self: Box<Self>, result: U) -> bool {
+            self.0.answer(self.1(result))
+        }
+    }
+
+    Box::new(Mapped(reply, convert))
+}

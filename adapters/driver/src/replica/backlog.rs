@@ -38,7 +38,7 @@ pub(super) struct Backlog<S: StateMachine> {
     /// The number of steps that jobs have taken.
     taken: u64,
     /// In the order of their entries.
-    commands: VecDeque<(Index, Waiter<S::Reply>)>,
+    commands: VecDeque<(Index, Waiter<(S::Reply, Index)>)>,
     /// Each follows this number of steps.
     reads: VecDeque<(u64, Reader<S>, Waiter<Value>)>,
     /// The commands that the application applies in a `period`, as far as that is known.
@@ -112,7 +112,7 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     /// A caller waits for the reply to the command with this index.
-    pub(super) fn add_command(&mut self, index: Index, waiter: Waiter<S::Reply>) {
+    pub(super) fn add_command(&mut self, index: Index, waiter: Waiter<(S::Reply, Index)>) {
         self.commands.push_back((index, waiter));
     }
 
@@ -255,7 +255,9 @@ impl<S: StateMachine> Backlog<S> {
             && let Some((index, waiter)) = self.commands.pop_front()
         {
             // Rule replica.reply.own: A caller gets the reply to its own command, or none.
-            waiter.reply.answer(reply.take_if(|_| index == through).ok_or_else(Error::reply_lost));
+            waiter.reply.answer(
+                reply.take_if(|_| index == through).map(|reply| (reply, index)).ok_or_else(Error::reply_lost),
+            );
         }
     }
 

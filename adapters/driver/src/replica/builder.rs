@@ -17,9 +17,8 @@ use super::node_port::{NodePort, Shared};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
-use super::{Error, Handle, Replica, StateMachine, StateService};
+use super::{ClientHandle, Error, Handle, Replica, StateMachine, StateService};
 use crate::driver::system::Listen;
-use crate::sync::Monitor;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
 use crate::{
@@ -219,9 +218,10 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         R::wait(async move {
             let (node, published, shared, settings) = R::unblock(|| self.prepare()).await?;
             let node = Arc::new(node.launch(move || settings.open()).await?);
-            let handle = Handle {
-                port: Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared }),
-            };
+            let port = Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared });
+            let tasks = Arc::clone(&port.node.0);
+            let client = ClientHandle::new(Arc::clone(&port) as _, tasks, port.shared.timeout, R::seed());
+            let handle = Handle { port, client };
             Ok(Replica { node, handle: handle.into() })
         })
     }
@@ -251,7 +251,6 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             version: self.version,
             #[cfg(feature = "tls")]
             tls,
-            releases: Monitor::default(),
         };
         let published = Arc::new(Published::new());
         let publisher = Box::new(Publisher(Arc::clone(&published)));

@@ -73,6 +73,10 @@ impl Error {
         Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
     }
 
+    pub(super) fn lock_lost(reason: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::LockLost, format!("the lock is not held: {reason}"))
+    }
+
     pub(super) fn setup(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Setup, message)
     }

@@ -1,19 +1,20 @@
 //! Requests to a replica.
 
 use std::fmt;
+use std::ops::Deref;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
-use quorate::{Application, Index, NodeId, codec};
+use quorate::{Application, Index, NodeId};
 
 use super::applier::{Reader, Seen, Value};
-use super::log::{Encoded, MAX_COMMAND_BYTES};
+use super::log::Encoded;
 use super::node_port::NodePort;
 use super::submission::RequestKind;
-use super::{Change, Error, ErrorKind, StateMachine, Status, Updates};
+use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
 use crate::Reply;
 use crate::sync::lock;
 
@@ -21,13 +22,14 @@ use crate::sync::lock;
 const UPGRADE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
-/// the same node.
+/// the same node. It also has all requests of a [client](ClientHandle), such as locks and watches.
 ///
 /// A request waits up to the [timeout](super::Builder::timeout) for a leader and for its turn, and surely has
 /// no effect if it ends then. It has its answer after about twice that time at most, even if the application hangs. Its
 /// future may be dropped at any time, and a command may still take effect then.
 pub struct Handle<S: StateMachine> {
     pub(super) port: Arc<NodePort<S>>,
+    pub(super) client: ClientHandle<S>,
 }
 
 impl<S: StateMachine> Handle<S> {
@@ -41,7 +43,7 @@ impl<S: StateMachine> Handle<S> {
     /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot
     /// be decoded again](quorate::codec::round_trip).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        self.port.command(encode::<S>(&command)?, RequestKind::Command).await
+        Ok(self.port.command(Encoded::new::<S>(&command)?, RequestKind::Command).await?.0)
     }
 
     /// Calls a function with the state, after all commands that any node has answered before. This is
@@ -237,12 +239,6 @@ impl<S: StateMachine> Handle<S> {
         self.port.node.stopped().await.into()
     }
 
-    /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
-    pub(super) async fn finish_releases(&self) {
-        let finished = self.port.shared.releases.until(|count| (*count == 0).then_some(()));
-        self.port.node.tasks().until(self.port.node.now().after(self.port.shared.timeout), finished).await;
-    }
-
     async fn look<T: Send + 'static>(
         &self,
         request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
@@ -278,26 +274,16 @@ impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> Handle<A> {
 
 impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
-        Self { port: Arc::clone(&self.port) }
+        Self { port: Arc::clone(&self.port), client: self.client.clone() }
     }
 }
 
-fn encode<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
-    let refused = |reason| Error::new(ErrorKind::Refused, reason);
-    let (version, size) = (S::version_of(command), codec::encoded_bytes(command));
-    if size > MAX_COMMAND_BYTES {
-        return Err(refused(format!(
-            "the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most"
-        )));
-    } else if version > S::VERSION {
-        return Err(refused(format!("`version_of` is {version} for the command: raise `VERSION` to that")));
+impl<S: StateMachine> Deref for Handle<S> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &ClientHandle<S> {
+        &self.client
     }
-    // Rule replica.command.decodes: A command that no node could decode does not enter the log.
-    codec::round_trip(command)
-        .map_err(|error| refused(format!("the command cannot be stored, because {error}")))?;
-    let mut bytes = Vec::with_capacity(size);
-    codec::encode(command, &mut bytes).map_err(|error| refused(error.to_string()))?;
-    Ok(Encoded { version, bytes: bytes.into() })
 }
 
 impl<S: StateMachine> fmt::Debug for Handle<S> {

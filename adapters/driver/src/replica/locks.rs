@@ -1,31 +1,42 @@
-//! Locks between the processes that are the nodes of a cluster. A [`LeaseHolder`] decides all about each.
+//! Locks beside the state of a replica. A [`LeaseHolder`] decides all about each.
 
 use std::fmt;
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::num::NonZeroU32;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Reason, Status};
-use quorate::lock_service::{LockStatus, LockTable, Name, Query, QueryReply, Reply, SessionId, Ttl, Wait};
-use quorate::{Application, Timestamp, space::Heap};
+use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reason, Status};
+use quorate::lock_service::{Name, Reply, Ttl};
+use quorate::{EntryMeta, State};
+use serde::{Deserialize, Serialize};
 
-use super::{Error, ErrorKind, Handle};
-use crate::random_seed;
-use crate::sync::Monitor;
+use super::call::{Answer, Call, Fence, LockCall};
+use super::client::Access;
+use super::log::MAX_LOCK_SESSIONS;
+use super::{ClientHandle, Error, ErrorKind, StateMachine};
+use crate::sync::{Monitor, lock};
 
-/// Guards and waiting requests of all nodes together.
-const MAX_SESSIONS: usize = 4096;
-const MAX_NAME_BYTES: usize = 128;
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// The time before a singleton asks for its lock again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The state of a replica that grants [locks](Handle::lock): up to 4,096 that are held or waited for, with
-/// names of up to 128 bytes. [`quorate::lock_service`] has the guarantees.
-pub type Locks = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_NAME_BYTES>;
+/// The empty state, for a cluster that only grants [locks](ClientHandle::lock).
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Locks;
+
+impl State for Locks {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, (): &()) {}
+}
 
 /// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
 /// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease ends.
@@ -35,12 +46,12 @@ pub type Locks = LockTable<Heap, MAX_SESSIONS, MAX_SESSIONS, MAX_SESSIONS, MAX_N
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     request: LockRequest,
-    token: u64,
+    pub(super) fence: Fence,
 }
 
 /// The owner's end of a holder, which releases the lock when this is dropped.
 struct LockRequest {
-    locks: Handle<Locks>,
+    access: Arc<Access>,
     /// `None` once the node has stopped before the holder has finished.
     status: Arc<Monitor<Option<Status>>>,
     release: Option<oneshot::Sender<Releasing>>,
@@ -50,13 +61,15 @@ struct LockRequest {
 struct Publisher(Arc<Monitor<Option<Status>>>);
 
 /// Counts among the releases that a shutdown waits for.
-struct Releasing(Handle<Locks>);
+struct Releasing(Arc<Access>);
 
-impl Handle<Locks> {
+impl<S: StateMachine> ClientHandle<S> {
     /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
     /// s.
     ///
-    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it.
+    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A cluster has up
+    /// to 4,096 guards and waiting requests, and a name has up to 128 bytes. [`quorate::lock_service`] has the
+    /// guarantees.
     ///
     /// # Errors
     /// This node has been without a majority for too long or has stopped, the name is too long, or there are
@@ -71,7 +84,25 @@ impl Handle<Locks> {
     /// # Errors
     /// As [`lock`](Self::lock), or `ttl` is not between a millisecond and a day.
     pub async fn lock_with_ttl(&self, name: &str, ttl: Duration) -> Result<LockGuard, Error> {
-        self.acquire(name, ttl, Wait::Unlimited).await?.ok_or_else(|| lost("its request was cancelled"))
+        self.access.wait_for_lock(name, ttl, NonZeroU32::MIN).await
+    }
+
+    /// As [`lock`](Self::lock), but any number of such guards hold the lock together, while no other does.
+    ///
+    /// # Errors
+    /// As [`lock`](Self::lock).
+    pub async fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> {
+        self.access.wait_for_lock(name, DEFAULT_TTL, NonZeroU32::MAX).await
+    }
+
+    /// As [`lock`](Self::lock), but waits for one permit of a semaphore that has this many.
+    ///
+    /// # Errors
+    /// As [`lock`](Self::lock), or `permits` is zero.
+    pub async fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> {
+        let permits =
+            NonZeroU32::new(permits).ok_or_else(|| refused("a semaphore has at least one permit"))?;
+        self.access.wait_for_lock(name, DEFAULT_TTL, permits).await
     }
 
     /// As [`lock`](Self::lock), but returns `None` if another guard holds it.
@@ -79,38 +110,87 @@ impl Handle<Locks> {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        self.acquire(name, DEFAULT_TTL, Wait::No).await
+        self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, false).await
     }
 
-    async fn acquire(&self, name: &str, ttl: Duration, wait: Wait) -> Result<Option<LockGuard>, Error> {
-        let refused = |reason| Error::new(ErrorKind::Refused, reason);
+    /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when its
+    /// lock may be lost, and begins anew wherever the lock is granted next. Returns once the task has.
+    ///
+    /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
+    /// change the state with [`command_under`](Self::command_under), and give others the [token](LockGuard::token).
+    ///
+    /// # Errors
+    /// This node has stopped, or the name is too long.
+    pub async fn singleton<T, F: Future<Output = T>>(
+        &self,
+        name: &str,
+        mut task: impl FnMut(Arc<LockGuard>) -> F,
+    ) -> Result<T, Error> {
+        // Bounded by the life of the node.
+        loop {
+            match self.lock(name).await.map(Arc::new) {
+                Ok(guard) => {
+                    if let Some(output) = guard.while_held(task(Arc::clone(&guard))).await {
+                        return Ok(output);
+                    }
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::LockLost) => {
+                    self.access.tasks.sleep(RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Access {
+    async fn wait_for_lock(
+        self: &Arc<Self>,
+        name: &str,
+        ttl: Duration,
+        max_holders: NonZeroU32,
+    ) -> Result<LockGuard, Error> {
+        let guard = self.acquire(name, ttl, max_holders, true).await?;
+        guard.ok_or_else(|| Error::lock_lost("its request was cancelled"))
+    }
+
+    async fn acquire(
+        self: &Arc<Self>,
+        name: &str,
+        ttl: Duration,
+        max_holders: NonZeroU32,
+        waits: bool,
+    ) -> Result<Option<LockGuard>, Error> {
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
-        let holder = LeaseHolder::new(self.port.node.now(), random_seed(), ttl, self.port.shared.timeout);
+        let (id, patience) = (lock(&self.rng).next(), waits.then_some(self.timeout / 2));
+        let first =
+            LockCall { holder: id, action: Action::Open(id, ttl), name: name.clone(), max_holders, patience };
+        let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
         let (status, (release, released)) =
             (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
-        self.port.node.tasks().spawn(Box::pin(self.clone().hold(
+        self.tasks.spawn(Box::pin(Arc::clone(self).hold(
             holder,
-            (name, wait),
+            first,
             Publisher(Arc::clone(&status)),
             released,
         )));
-        let request = LockRequest { locks: self.clone(), status, release: Some(release) };
+        let request = LockRequest { access: Arc::clone(self), status, release: Some(release) };
         match request.until(|status| status != Status::Pending).await {
             Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
-                Ok(Some(LockGuard { request, token: token.get() }))
+                Ok(Some(LockGuard { request, fence: Fence { holder: id, name, token } }))
             }
             Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
             Some(_) => Err(request.lost().await),
-            None => Err(self.closed().await),
+            None => Err(self.port.closed().await),
         }
     }
 
     /// Drives a holder until it has finished.
     async fn hold(
-        self,
+        self: Arc<Self>,
         mut holder: LeaseHolder,
-        (name, wait): (Name<MAX_NAME_BYTES>, Wait),
+        first: LockCall,
         status: Publisher,
         released: oneshot::Receiver<Releasing>,
     ) {
@@ -120,7 +200,7 @@ impl Handle<Locks> {
             // The clock is read under the lock, here and by the guard. So a lease that a guard has seen run
             // out is never renewed.
             status.0.update(|status| {
-                let now = self.port.node.now();
+                let now = self.tasks.now();
                 match news.take() {
                     Some(Either::Left(input)) => holder.handle(now, input),
                     Some(Either::Right(releasing)) => {
@@ -129,49 +209,29 @@ impl Handle<Locks> {
                     }
                     None => {}
                 }
-                calls
-                    .extend(std::iter::from_fn(|| holder.poll(now)).map(|call| self.call(call, &name, wait)));
+                calls.extend(std::iter::from_fn(|| holder.poll(now)).map(|call| self.call(call, &first)));
                 *status = Some(holder.status());
             });
             let Some(deadline) = holder.deadline() else { return };
             let outcome =
                 async { if let Some(input) = calls.next().await { input } else { pending().await } };
-            news = self.port.node.tasks().until(deadline, select(pin!(outcome), &mut released)).await.map(
-                |news| match news {
-                    Either::Left((input, _)) => Either::Left(input),
-                    Either::Right((releasing, _)) => Either::Right(releasing.ok()),
-                },
-            );
+            news =
+                self.tasks.until(deadline, select(pin!(outcome), &mut released)).await.map(
+                    |news| match news {
+                        Either::Left((input, _)) => Either::Left(input),
+                        Either::Right((releasing, _)) => Either::Right(releasing.ok()),
+                    },
+                );
         }
     }
 
-    async fn call(&self, call: Call, name: &Name<MAX_NAME_BYTES>, wait: Wait) -> Input {
-        match (self.command(call.command(name, wait)).await, call.action) {
-            (Ok(Reply::Queued { .. }), Action::Acquire(session)) => {
-                match self.end_of_wait(session, name).await {
-                    Ok(LockStatus::Held(token)) => Input::Replied(call, Reply::Granted { token }),
-                    // The reply to the next attempt says what has happened.
-                    Ok(_) | Err(_) => Input::InDoubt(call),
-                }
-            }
-            (Ok(reply), _) => Input::Replied(call, reply),
-            (Err(error), _) if error.may_have_taken_effect() => Input::InDoubt(call),
-            (Err(_), _) => Input::Refused(call),
+    async fn call(&self, call: lease_holder::Call, first: &LockCall) -> Input {
+        match self.port.call(Call::Lock(Box::new(LockCall { action: call.action, ..first.clone() }))).await {
+            Ok(Answer::Lock(Reply::Queued { .. })) => Input::NotificationsMissed,
+            Ok(Answer::Lock(reply)) => Input::Replied(call, reply),
+            Err(error) if !error.may_have_taken_effect() => Input::Refused(call),
+            Ok(_) | Err(_) => Input::InDoubt(call),
         }
-    }
-
-    async fn end_of_wait(
-        &self,
-        session: SessionId,
-        name: &Name<MAX_NAME_BYTES>,
-    ) -> Result<LockStatus, Error> {
-        let query = Query::Status { session, name: name.clone() };
-        let has_ended = move |locks: &Locks| match locks.query(Timestamp::default(), &query) {
-            QueryReply::Status(LockStatus::Waiting { .. }) => None,
-            QueryReply::Status(status) => Some(Ok(status)),
-            _ => Some(Err(lost("its session has ended"))),
-        };
-        self.wait_for(has_ended).await?
     }
 }
 
@@ -182,31 +242,30 @@ impl LockRequest {
     }
 
     fn remaining(&self) -> Duration {
-        self.status.read(|status| {
-            status.map_or(Duration::ZERO, |status| status.remaining(self.locks.port.node.now()))
-        })
+        self.status
+            .read(|status| status.map_or(Duration::ZERO, |status| status.remaining(self.access.tasks.now())))
     }
 
     async fn lost(&self) -> Error {
         match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
-            None => lost(self.locks.closed().await),
-            Some(Reason::Unavailable) => self.locks.port.unavailable(),
+            None => Error::lock_lost(self.access.port.closed().await),
+            Some(Reason::Unavailable) => self.access.port.unavailable(),
             Some(Reason::Full(_)) => {
                 let message =
-                    format!("{MAX_SESSIONS} locks are held or waited for: retry when some are free");
+                    format!("{MAX_LOCK_SESSIONS} locks are held or waited for: retry when some are free");
                 Error::new(ErrorKind::Unavailable, message)
             }
-            Some(Reason::Lapsed) => lost("no majority has renewed its lease in time"),
-            Some(Reason::SessionEnded) => lost("its lease has ended"),
-            Some(Reason::Released | Reason::Denied) => lost("its request has ended"),
+            Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),
+            Some(Reason::SessionEnded) => Error::lock_lost("its lease has ended"),
+            Some(Reason::Released | Reason::Denied) => Error::lock_lost("its request has ended"),
         }
     }
 
     fn release(&mut self) {
         if let Some(release) = self.release.take() {
-            self.locks.port.shared.releases.update(|count| *count += 1);
+            self.access.releases.update(|count| *count += 1);
             // Fails if the holder has finished.
-            let _ = release.send(Releasing(self.locks.clone()));
+            let _ = release.send(Releasing(Arc::clone(&self.access)));
         }
     }
 }
@@ -215,7 +274,7 @@ impl LockGuard {
     /// The fencing token. It is greater than that of all earlier holders.
     #[must_use]
     pub const fn token(&self) -> u64 {
-        self.token
+        self.fence.token.get()
     }
 
     /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
@@ -231,6 +290,19 @@ impl LockGuard {
         self.request.lost().await
     }
 
+    /// Polls a task until it ends, or the lock may be lost.
+    async fn while_held<T>(&self, task: impl Future<Output = T>) -> Option<T> {
+        let (mut task, mut lost) = (pin!(task), pin!(self.lost()));
+        poll_fn(|context| {
+            // Rule replica.singleton: A process that was paused does not go on before it has looked at its lease.
+            if self.remaining().is_zero() || lost.as_mut().poll(context).is_ready() {
+                return Poll::Ready(None);
+            }
+            task.as_mut().poll(context).map(Some)
+        })
+        .await
+    }
+
     /// Releases the lock, and waits for that.
     ///
     /// # Errors
@@ -240,12 +312,12 @@ impl LockGuard {
             return Err(self.lost().await);
         }
         self.request.release();
-        let (node, has_finished) =
-            (&self.request.locks.port.node, |status| matches!(status, Status::Closed(_)));
-        let limit = node.now().after(self.request.locks.port.shared.timeout.saturating_mul(2));
-        match node.tasks().until(limit, self.request.until(has_finished)).await {
+        let (tasks, has_finished) =
+            (&self.request.access.tasks, |status| matches!(status, Status::Closed(_)));
+        let limit = tasks.now().after(self.request.access.timeout.saturating_mul(2));
+        match tasks.until(limit, self.request.until(has_finished)).await {
             Some(Some(_)) => Ok(()),
-            Some(None) | None => Err(self.request.locks.port.unavailable().in_doubt()),
+            Some(None) | None => Err(self.request.access.port.unavailable().in_doubt()),
         }
     }
 }
@@ -264,16 +336,19 @@ impl Drop for Publisher {
 
 impl Drop for Releasing {
     fn drop(&mut self) {
-        self.0.port.shared.releases.update(|count| *count -= 1);
+        self.0.releases.update(|count| *count -= 1);
     }
 }
 
 impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LockGuard").field("token", &self.token).field("remaining", &self.remaining()).finish()
+        f.debug_struct("LockGuard")
+            .field("token", &self.token())
+            .field("remaining", &self.remaining())
+            .finish()
     }
 }
 
-fn lost(reason: impl fmt::Display) -> Error {
-    Error::new(ErrorKind::LockLost, format!("the lock is not held: {reason}"))
+fn refused(reason: &str) -> Error {
+    Error::new(ErrorKind::Refused, reason)
 }

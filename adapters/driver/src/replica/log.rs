@@ -4,10 +4,15 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
+use quorate::codec::{self, BufferFull, Malformed, Sink, decode, encode};
+use quorate::lock_service::lease_holder::{Action, Input};
+use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Wait};
 use quorate::replicated::{Request, Settings};
 use quorate::{Application, EntryMeta, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
 use serde::{Deserialize, Serialize};
+
+use super::call::{Fence, LockCall, MAX_NAME_BYTES};
+use super::{Error, ErrorKind, StateMachine};
 
 /// Maximum size of the encoding of a command.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
@@ -22,6 +27,17 @@ const SESSIONS: usize = 64;
 /// Commands of one node that are in flight. Further ones wait.
 const IN_FLIGHT: usize = 4096;
 
+/// Guards and waiting requests of all nodes and clients together.
+pub(super) const MAX_LOCK_SESSIONS: usize = 4096;
+
+type Locks = LockTable<
+    Heap,
+    MAX_LOCK_SESSIONS,
+    MAX_LOCK_SESSIONS,
+    MAX_LOCK_SESSIONS,
+    MAX_NAME_BYTES,
+    Box<LockOptions>,
+>;
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
 /// The machine that a driver runs for a replica.
@@ -35,6 +51,7 @@ pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSI
 pub struct Feed {
     /// The last entry that was passed on.
     pub(super) last: EntryMeta,
+    locks: Locks,
     next: Option<Delivery>,
     pub(super) local: Cell<Local>,
 }
@@ -66,6 +83,18 @@ pub(super) enum Operation {
     /// All replicas compute their digests.
     Compare,
     Command(Encoded),
+    Lock(Box<LockCall>),
+}
+
+/// What the log has done with a proposal.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    /// It is passed on.
+    Accepted,
+    /// Its lock is not held.
+    LockLost,
+    /// The reply of the lock table.
+    Lock(lock_service::Reply),
 }
 
 /// A command of the application.
@@ -74,6 +103,7 @@ pub(super) struct Encoded {
     /// The first version that knows it.
     pub(super) version: u8,
     pub(super) bytes: Bytes,
+    pub(super) fence: Option<Box<Fence>>,
 }
 
 /// The next step for the application.
@@ -83,6 +113,8 @@ pub enum Delivery {
     Entry(Entry),
     /// A snapshot was loaded. A state that lacks this entry has to be replaced by its body.
     Snapshot(EntryMeta),
+    /// The wait of a session for its lock has ended.
+    WaitEnded(SessionId, lock_service::Reply),
 }
 
 /// An entry for the application: migrations run, time passes, and then there may be a command.
@@ -111,13 +143,74 @@ impl Proposal {
     }
 }
 
+impl Encoded {
+    pub(super) fn new<S: StateMachine>(command: &S::Command) -> Result<Self, Error> {
+        let refused = |reason| Error::new(ErrorKind::Refused, reason);
+        let (version, size) = (S::version_of(command), codec::encoded_bytes(command));
+        if size > MAX_COMMAND_BYTES {
+            return Err(refused(format!(
+                "the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most"
+            )));
+        } else if version > S::VERSION {
+            return Err(refused(format!(
+                "`version_of` is {version} for the command: raise `VERSION` to that"
+            )));
+        }
+        // Rule replica.command.decodes: A command that no node could decode does not enter the log.
+        codec::round_trip(command)
+            .map_err(|error| refused(format!("the command cannot be stored, because {error}")))?;
+        let mut bytes = Vec::with_capacity(size);
+        codec::encode(command, &mut bytes).map_err(|error| refused(error.to_string()))?;
+        Ok(Self { version, bytes: bytes.into(), fence: None })
+    }
+}
+
+impl Feed {
+    /// The lock table.
+    pub const fn locks(&self) -> &Locks {
+        &self.locks
+    }
+
+    fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
+        // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
+        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence)) {
+            return Verdict::LockLost;
+        }
+        entry.command = Some(command.bytes.clone());
+        Verdict::Accepted
+    }
+
+    fn is_held(&self, Fence { holder, name, token }: &Fence) -> bool {
+        let mut grants = self.locks.holders(name).iter();
+        grants.any(|grant| grant.token == *token && self.locks.client(grant.session) == Some(*holder))
+    }
+
+    fn lock(&mut self, call: &LockCall) -> lock_service::Reply {
+        let is_own = |session| self.locks.client(session) == Some(call.holder);
+        let command = match call.action {
+            Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
+            Action::Acquire(session) if is_own(session) => Command::AcquireWith {
+                options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
+                session,
+                name: call.name.clone(),
+                wait: call.patience.map_or(Wait::No, |_| Wait::Unlimited),
+            },
+            Action::Renew(session) if is_own(session) => Command::Renew { session },
+            Action::Close(session) if is_own(session) => Command::Close { session },
+            Action::Close(_) => return lock_service::Reply::Closed,
+            Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
+        };
+        Application::apply(&mut self.locks, self.last, &command)
+    }
+}
+
 impl Application for Feed {
     const CHECKS_SNAPSHOTS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
     const IS_STAMPED: bool = true;
 
     type Command = Proposal;
-    type Reply = ();
+    type Reply = Verdict;
     type Query = ();
     type QueryReply = ();
     type Notification = Delivery;
@@ -135,40 +228,52 @@ impl Application for Feed {
         // An entry without a proposal, such as the opening of a session, has no time of day.
         let wall_time = self.last.wall_time.after(time.since(self.last.time));
         self.last = EntryMeta { index, time, wall_time, ..self.last };
+        Application::tick(&mut self.locks, self.last);
         let (meta, previous_version) = (self.last, self.last.version);
         self.next = Some(Delivery::Entry(Entry { meta, previous_version, command: None, comparison: None }));
     }
 
-    fn apply(&mut self, _: EntryMeta, proposal: &Proposal) {
-        let Some(Delivery::Entry(entry)) = &mut self.next else { unreachable!("time has passed") };
+    fn apply(&mut self, _: EntryMeta, proposal: &Proposal) -> Verdict {
+        let Some(Delivery::Entry(mut entry)) = self.next.take() else { unreachable!("time has passed") };
         // Rule replica.version.rises: The version in force never falls, although a leader may lag.
         self.last.version = self.last.version.max(proposal.version);
         self.last.wall_time = proposal.wall_time;
         entry.meta = self.last;
-        match &proposal.operation {
-            Operation::Tick => {}
-            Operation::Compare => entry.comparison = Some(Comparison::All),
-            Operation::Command(command) => entry.command = Some(command.bytes.clone()),
-        }
+        entry.comparison = matches!(proposal.operation, Operation::Compare).then_some(Comparison::All);
+        let verdict = match &proposal.operation {
+            Operation::Tick | Operation::Compare => Verdict::Accepted,
+            Operation::Command(command) => self.admit(command, &mut entry),
+            Operation::Lock(call) => Verdict::Lock(self.lock(call)),
+        };
+        self.next = Some(Delivery::Entry(entry));
+        verdict
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        self.local.get().deadline
+        self.local.get().deadline.into_iter().chain(Application::deadline(&self.locks)).min()
     }
 
     fn next_notification(&mut self) -> Option<Delivery> {
-        self.next.take()
+        let wait_ended = |notification| match Input::from_notification(&notification)? {
+            (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),
+            _ => None,
+        };
+        self.next
+            .take()
+            .or_else(|| std::iter::from_fn(|| self.locks.next_notification()).find_map(wait_ended))
     }
 
     fn query(&self, _: Timestamp, (): &()) {}
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version), sink)
+        encode(&(index, time, wall_time, version), sink)?;
+        self.locks.write_snapshot(sink)
     }
 
-    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let (index, time, wall_time, version) = decode_exact(bytes)?;
+    fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
+        let (index, time, wall_time, version) = decode(&mut bytes)?;
+        self.locks.load_snapshot(bytes)?;
         self.last = EntryMeta { index, time, wall_time, version };
         self.next = Some(Delivery::Snapshot(self.last));
         Ok(())
@@ -206,18 +311,18 @@ mod tests {
     #[test]
     fn command_and_head_have_their_golden_bytes() {
         let (mut feed, mut bytes) = (Feed::default(), Vec::new());
-        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc") };
+        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), fence: None };
         let mut proposal = Proposal::new(Operation::Command(command));
         let wall_time = WallTime::from_unix(Duration::from_micros(9));
         feed.local.set(Local { deadline: None, wall_time, version: 3 });
         feed.stamp(&mut proposal);
         encode(&proposal, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc");
+        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc\x00");
         let entry = EntryMeta::new(quorate::Index::new(300), Timestamp::from_micros(5));
-        feed.tick(entry);
-        feed.apply(entry, &proposal);
+        Application::tick(&mut feed, entry);
+        Application::apply(&mut feed, entry, &proposal);
         bytes.clear();
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3]);
+        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 1, 0, 0, 0, 0, 0]);
     }
 }

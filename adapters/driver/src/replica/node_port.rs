@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate::cluster::Operation;
 
+use super::call::{Answer, Call};
+use super::client::Port;
 use super::log::Encoded;
 use super::service::StateService;
 use super::submission::{Request, RequestKind};
@@ -27,8 +30,6 @@ pub(super) struct Shared {
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
     pub(super) name: String,
     pub(super) timeout: Duration,
-    /// The number of dropped guards whose locks are being released.
-    pub(super) releases: crate::sync::Monitor<usize>,
     /// The latest version that this node runs.
     pub(super) version: u8,
     #[cfg(feature = "tls")]
@@ -43,7 +44,10 @@ impl<S: StateMachine> NodePort<S> {
     ) -> Result<T, Error> {
         let ((reply, result), inbox) = (reply(), &self.node.0.inbox);
         let request = request(reply);
-        let is_command = matches!(request, RequestKind::Command(..));
+        let is_command = matches!(
+            request,
+            RequestKind::Command(..) | RequestKind::Call(Call::Command(_) | Call::Lock(_), _)
+        );
         if inbox.try_request(Request(request)).is_err() {
             return Err(if inbox.is_closed() { self.stopped().await } else { Error::overloaded() });
         }
@@ -112,5 +116,27 @@ impl<S: StateMachine> NodePort<S> {
     /// Waits before a request is repeated.
     pub(super) async fn pause(&self) {
         self.node.tasks().sleep((self.shared.timeout / 50).min(MAX_PAUSE)).await;
+    }
+}
+
+impl<S: StateMachine> Port for NodePort<S> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async {
+            match call {
+                Call::Command(command) => {
+                    self.command(command, |command, reply| RequestKind::Call(Call::Command(command), reply))
+                        .await
+                }
+                call => self.ask(|reply| RequestKind::Call(call, reply)).await,
+            }
+        })
+    }
+
+    fn closed(&self) -> BoxFuture<'_, Error> {
+        Box::pin(self.stopped())
+    }
+
+    fn unavailable(&self) -> Error {
+        self.unavailable()
     }
 }

@@ -1,6 +1,8 @@
 //! The part of a node that keeps a [`StateMachine`]: it submits requests, turns the events of the log into
 //! jobs, and notices an application that hangs.
 
+mod calls;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +19,8 @@ use tracing::{info, warn};
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
 use super::backlog::{Backlog, Waiter};
 use super::comparisons::Comparisons;
-use super::log::{Delivery, Feed, Local, Log, Operation, Proposal};
+use super::lock_waits::LockWaits;
+use super::log::{Delivery, Feed, Local, Log, Operation, Proposal, Verdict};
 use super::state_directory::state_directory;
 use super::submission::{Request, RequestKind, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
@@ -26,6 +29,8 @@ use crate::{Conditions, Event, Order, Reply, Service, StopReason, StoredBody};
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
 pub(super) const MAX_WAITERS: usize = 1 << 16;
 const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// A time at which all waits have ended.
+const NEVER: Instant = Instant::from_micros(u64::MAX);
 /// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
 /// node as often.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,8 +45,9 @@ pub struct StateService<S: StateMachine> {
     observer: Box<dyn Observer<S>>,
     now: Instant,
     watch_at: Instant,
-    /// Requests that the machine has not taken. They surely have no effect if they end here.
-    queued: VecDeque<Submission<S>>,
+    /// Requests that the machine has not taken. They surely have no effect if they end here. Those for locks
+    /// have the first queue, so that overload ends no lease.
+    queued: [VecDeque<Submission<S>>; 2],
     queued_bytes: usize,
     /// The machine may take them now.
     is_queue_due: bool,
@@ -50,6 +56,7 @@ pub struct StateService<S: StateMachine> {
     pending_commands: usize,
     /// The backups that were asked for since the last step.
     freezes: Vec<Reply<Result<Frozen, Error>>>,
+    lock_waits: LockWaits,
     backlog: Backlog<S>,
     orders: VecDeque<Order<Job<S>>>,
     /// What the machine has to learn.
@@ -108,7 +115,8 @@ impl<S: StateMachine> StateService<S> {
             observer,
             now: Instant::default(),
             watch_at: Instant::default(),
-            queued: VecDeque::new(),
+            queued: Default::default(),
+            lock_waits: LockWaits::default(),
             queued_bytes: 0,
             is_queue_due: false,
             pending: BTreeMap::new(),
@@ -142,11 +150,37 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
+    fn take_request(&mut self, request: Request<S>) {
+        let waiters = self.queued.iter().map(VecDeque::len).sum::<usize>()
+            + self.pending.len()
+            + self.backlog.waiters();
+        if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
+            return request.fail(Error::overloaded());
+        }
+        let arrived_at = self.now;
+        match request.0 {
+            RequestKind::Command(command, reply) => {
+                self.queue(Submission::Command(command, Waiter { arrived_at, reply }))
+            }
+            RequestKind::Call(call, reply) => self.on_call(call, Waiter { arrived_at, reply }),
+            RequestKind::Read(read, reply) => {
+                self.queue(Submission::Read(read, Waiter { arrived_at, reply }))
+            }
+            RequestKind::LocalRead(read, reply) => self.backlog.add_read(read, Waiter { arrived_at, reply }),
+            RequestKind::Freeze(reply) => self.freezes.push(reply),
+        }
+    }
+
+    fn queue(&mut self, submission: Submission<S>) {
+        self.queued_bytes += submission.size_bytes();
+        self.queued[usize::from(!matches!(submission, Submission::Lock(..)))].push_back(submission);
+    }
+
     /// Submits the queued requests in their order, as far as the machine and the application keep up.
-    fn submit(&mut self, machine: &mut Cluster<Log>) {
+    fn submit(&mut self, queue: usize, machine: &mut Cluster<Log>) {
         // A request that waits here for a leader surely has no effect if none comes.
         let is_open = self.is_open();
-        while let Some(submission) = self.queued.pop_front() {
+        while let Some(submission) = self.queued[queue].pop_front() {
             let is_paced = self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
             let submitted = match &submission {
                 _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
@@ -157,12 +191,13 @@ impl<S: StateMachine> StateService<S> {
                 Submission::Command(command, _) => {
                     propose(machine, self.now, Operation::Command(command.clone()))
                 }
+                Submission::Lock(call, _) => propose(machine, self.now, Operation::Lock(call.clone())),
                 Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
             };
             let submitted = match submitted {
                 Ok(ticket) => Ok(ticket),
                 Err(Some(error)) => Err(error),
-                Err(None) => return self.queued.push_front(submission),
+                Err(None) => return self.queued[queue].push_front(submission),
             };
             self.queued_bytes -= submission.size_bytes();
             match submitted {
@@ -180,9 +215,15 @@ impl<S: StateMachine> StateService<S> {
         self.pending_commands -= usize::from(matches!(submission, Submission::Command(..)));
         self.is_queue_due = true;
         match (submission, outcome) {
-            (Submission::Command(_, waiter), replicated::Outcome::Applied { entry, .. }) => {
+            (Submission::Command(_, waiter), replicated::Outcome::Applied { entry, reply }) => {
                 self.observer.on_committed(self.now.since(waiter.arrived_at));
-                self.backlog.add_command(entry.index, waiter);
+                self.on_verdict(entry.index, &reply, waiter);
+            }
+            (
+                Submission::Lock(call, waiter),
+                replicated::Outcome::Applied { reply: Verdict::Lock(reply), .. },
+            ) => {
+                self.on_lock_reply(&call, reply, waiter);
             }
             (Submission::Read(read, waiter), replicated::Outcome::Queried(())) => {
                 self.backlog.add_read(read, waiter)
@@ -240,6 +281,7 @@ impl<S: StateMachine> StateService<S> {
             let _ = machine.request(self.now, cluster::Request::HandOver);
         }
         self.propose_own(machine);
+        self.lock_waits.expire(self.now);
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
@@ -296,7 +338,10 @@ impl<S: StateMachine> StateService<S> {
     }
 
     fn fail_queued(&mut self, error: &Error) {
-        self.queued.drain(..).for_each(|submission| submission.fail(error.clone()));
+        self.queued
+            .iter_mut()
+            .flat_map(|queue| queue.drain(..))
+            .for_each(|submission| submission.fail(error.clone()));
         self.queued_bytes = 0;
     }
 
@@ -341,22 +386,7 @@ impl<S: StateMachine> Service for StateService<S> {
     fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<Log>) {
         self.now = now;
         self.open_state(machine);
-        let waiters = self.queued.len() + self.pending.len() + self.backlog.waiters();
-        if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
-            return request.fail(Error::overloaded());
-        }
-        let submission = match request.0 {
-            RequestKind::Command(command, reply) => {
-                Submission::Command(command, Waiter { arrived_at: now, reply })
-            }
-            RequestKind::Read(read, reply) => Submission::Read(read, Waiter { arrived_at: now, reply }),
-            RequestKind::LocalRead(read, reply) => {
-                return self.backlog.add_read(read, Waiter { arrived_at: now, reply });
-            }
-            RequestKind::Freeze(reply) => return self.freezes.push(reply),
-        };
-        self.queued_bytes += submission.size_bytes();
-        self.queued.push_back(submission);
+        self.take_request(request);
     }
 
     fn refuse(request: Request<S>, reason: &StopReason) {
@@ -372,7 +402,7 @@ impl<S: StateMachine> Service for StateService<S> {
         if now >= self.watch_at {
             self.watch(machine);
         }
-        self.submit(machine);
+        (0..self.queued.len()).for_each(|queue| self.submit(queue, machine));
     }
 
     fn on_event(&mut self, event: Event<'_, Log>) {
@@ -391,10 +421,14 @@ impl<S: StateMachine> Service for StateService<S> {
             replicated::Event::Notification(Delivery::Snapshot(last)) => {
                 self.delivered = last;
                 self.comparisons.on_opened(self.now);
+                self.lock_waits.expire(NEVER);
                 self.body
                     .take()
                     .into_iter()
                     .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last.index, body)));
+            }
+            replicated::Event::Notification(Delivery::WaitEnded(session, outcome)) => {
+                self.lock_waits.on_ended(session, outcome)
             }
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
             replicated::Event::SnapshotLoaded { .. }
@@ -429,7 +463,8 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn deadline(&self) -> Option<Instant> {
         let wait = if self.is_queue_due { Duration::ZERO } else { self.timeout };
-        let queued = self.queued.front().map(|first| first.arrived_at().after(wait));
+        let queued =
+            self.queued.iter().filter_map(|queue| Some(queue.front()?.arrived_at().after(wait))).min();
         let watch = (self.backlog.due_since().is_some() || self.is_stalled).then_some(self.watch_at);
         [queued, watch, self.backlog.deadline()].into_iter().flatten().min()
     }
@@ -487,10 +522,11 @@ impl<S: StateMachine> Service for StateService<S> {
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         let error = Error::from(reason.clone());
         for submission in std::mem::take(&mut self.pending).into_values() {
-            let is_command = matches!(submission, Submission::Command(..));
-            submission.fail(if is_command { error.clone().in_doubt() } else { error.clone() });
+            let is_read = matches!(submission, Submission::Read(..));
+            submission.fail(if is_read { error.clone() } else { error.clone().in_doubt() });
         }
-        self.backlog.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
+        self.lock_waits.expire(NEVER);
+        self.backlog.fail_waiters(NEVER, &|| error.clone());
         self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));

@@ -1,9 +1,10 @@
 //! The requests that a replica takes, and those among them that wait for its log.
 
-use quorate::Instant;
+use quorate::{Index, Instant};
 
 use super::applier::{Frozen, Reader, Value};
 use super::backlog::Waiter;
+use super::call::{Answer, Call, LockCall};
 use super::log::Encoded;
 use super::{Error, StateMachine};
 use crate::Reply;
@@ -12,7 +13,8 @@ use crate::Reply;
 pub struct Request<S: StateMachine>(pub(super) RequestKind<S>);
 
 pub(super) enum RequestKind<S: StateMachine> {
-    Command(Encoded, Reply<Result<S::Reply, Error>>),
+    Command(Encoded, Reply<Result<(S::Reply, Index), Error>>),
+    Call(Call, Reply<Result<Answer, Error>>),
     /// Follows all commands that any node has answered.
     Read(Reader<S>, Reply<Result<Value, Error>>),
     /// Reads the state as this node has it.
@@ -23,7 +25,8 @@ pub(super) enum RequestKind<S: StateMachine> {
 
 /// A request that needs a majority.
 pub(super) enum Submission<S: StateMachine> {
-    Command(Encoded, Waiter<S::Reply>),
+    Command(Encoded, Waiter<(S::Reply, Index)>),
+    Lock(Box<LockCall>, Waiter<Answer>),
     Read(Reader<S>, Waiter<Value>),
 }
 
@@ -32,6 +35,7 @@ impl<S: StateMachine> Request<S> {
         match self.0 {
             RequestKind::Command(_, reply) => reply.answer(Err(error)),
             RequestKind::Read(_, reply) | RequestKind::LocalRead(_, reply) => reply.answer(Err(error)),
+            RequestKind::Call(_, reply) => reply.answer(Err(error)),
             RequestKind::Freeze(reply) => reply.answer(Err(error)),
         };
     }
@@ -41,6 +45,7 @@ impl<S: StateMachine> Submission<S> {
     pub(super) const fn arrived_at(&self) -> Instant {
         match self {
             Self::Command(_, waiter) => waiter.arrived_at,
+            Self::Lock(_, waiter) => waiter.arrived_at,
             Self::Read(_, waiter) => waiter.arrived_at,
         }
     }
@@ -48,6 +53,7 @@ impl<S: StateMachine> Submission<S> {
     pub(super) fn is_wanted(&self) -> bool {
         match self {
             Self::Command(_, waiter) => waiter.reply.is_waiting(),
+            Self::Lock(_, waiter) => waiter.reply.is_waiting(),
             Self::Read(_, waiter) => waiter.reply.is_waiting(),
         }
     }
@@ -59,6 +65,7 @@ impl<S: StateMachine> Submission<S> {
     pub(super) fn fail(self, error: Error) {
         match self {
             Self::Command(_, waiter) => waiter.fail(error),
+            Self::Lock(_, waiter) => waiter.fail(error),
             Self::Read(_, waiter) => waiter.fail(error),
         }
     }

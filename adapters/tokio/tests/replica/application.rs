@@ -138,8 +138,6 @@ async fn dropped_wait_frees_its_function_at_once() {
 
 #[tokio::test]
 async fn lock_requests_that_are_dropped_at_any_point_leave_no_session() {
-    use quorate::lock_service::{Query, QueryReply, Totals};
-
     let (machines, disk) = (Machines::new(), MemoryDisk::default());
     let locks = ready(machines.unlisted::<Locks>(0).storage(disk.open()).alone()).await;
     let guard = locks.lock("report").await.expect("it is free");
@@ -155,6 +153,6 @@ async fn lock_requests_that_are_dropped_at_any_point_leave_no_session() {
         disk.set_paused(false);
     }
     guard.release().await.expect("it runs");
-    let is_empty = |reply| matches!(reply, Ok(QueryReply::Totals(Totals { sessions: 0, .. })));
-    within(async { while !is_empty(locks.query(Query::Totals).await) {} }).await;
+    let sessions = || locks.node().inspect(|log| log.application().locks().totals().sessions);
+    within(async { while sessions().await.expect("it runs") > 0 {} }).await;
 }

@@ -1,0 +1,49 @@
+//! The requests that clients and nodes have in common, as data. `docs/wire.md` describes their bytes.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::Index;
+use quorate::lock_service::lease_holder::Action;
+use quorate::lock_service::{self, Name, Token};
+use serde::{Deserialize, Serialize};
+
+use super::log::Encoded;
+
+pub(super) const MAX_NAME_BYTES: usize = 128;
+
+pub(super) type LockName = Name<MAX_NAME_BYTES>;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Call {
+    Command(Encoded),
+    Lock(Box<LockCall>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Answer {
+    /// A reply, and the entry that it is from.
+    Value(Index, Bytes),
+    Lock(lock_service::Reply),
+}
+
+/// A call of a lease holder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct LockCall {
+    /// The random number of the holder. Nobody else can use its session.
+    pub(super) holder: u64,
+    pub(super) action: Action,
+    pub(super) name: LockName,
+    pub(super) max_holders: NonZeroU32,
+    /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
+    pub(super) patience: Option<Duration>,
+}
+
+/// A grant that has to last until a command is applied.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Fence {
+    pub(super) holder: u64,
+    pub(super) name: LockName,
+    pub(super) token: Token,
+}

@@ -1,0 +1,114 @@
+//! The requests that work alike on a node and from outside its cluster.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate::{Index, Rng, codec};
+use serde::de::DeserializeOwned;
+
+use super::call::{Answer, Call};
+use super::log::Encoded;
+use super::{Error, ErrorKind, LockGuard, StateMachine};
+use crate::driver::handle::Tasks;
+use crate::sync::Monitor;
+
+/// The requests of a `Client`. Each [`Handle`](super::Handle) of a replica has them too, and sends them to its
+/// own node. They work on any runtime, and their futures may be dropped at any time. Clones share a connection.
+pub struct ClientHandle<S> {
+    pub(super) access: Arc<Access>,
+    state: PhantomData<fn() -> S>,
+}
+
+/// What handles, guards and watches share.
+pub(super) struct Access {
+    pub(super) port: Arc<dyn Port>,
+    pub(super) tasks: Arc<dyn Tasks>,
+    pub(super) timeout: Duration,
+    pub(super) rng: Mutex<Rng>,
+    /// The number of dropped guards whose locks are being released.
+    pub(super) releases: Monitor<usize>,
+}
+
+/// The way to a cluster.
+pub(super) trait Port: Send + Sync {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// Waits until no call can succeed any more, and returns why.
+    fn closed(&self) -> BoxFuture<'_, Error>;
+
+    /// The error for a wait that has timed out.
+    fn unavailable(&self) -> Error;
+}
+
+impl<S: StateMachine> ClientHandle<S> {
+    pub(super) fn new(port: Arc<dyn Port>, tasks: Arc<dyn Tasks>, timeout: Duration, seed: u64) -> Self {
+        let access =
+            Access { port, tasks, timeout, rng: Rng::new(seed).into(), releases: Monitor::default() };
+        Self { access: Arc::new(access), state: PhantomData }
+    }
+
+    /// Executes a command on all nodes, exactly once, and returns its reply. A client repeats it on other nodes
+    /// until its timeout.
+    ///
+    /// # Errors
+    /// No majority has answered in time, or the cluster does not use the version of the command. Or the command
+    /// has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
+    /// again](codec::round_trip).
+    pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
+        Ok(self.command_with_index(command).await?.0)
+    }
+
+    /// As [`command`](Self::command), and also returns the index of its entry.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command).
+    pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
+        self.execute(Encoded::new::<S>(&command)?).await
+    }
+
+    /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that entry.
+    /// So a holder that was paused changes nothing.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
+    pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
+        let fence = Some(Box::new(guard.fence.clone()));
+        Ok(self.execute(Encoded { fence, ..Encoded::new::<S>(&command)? }).await?.0)
+    }
+
+    async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
+        decode(&self.access.port.call(Call::Command(command)).await?).map_err(Error::in_doubt)
+    }
+}
+
+impl Access {
+    /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
+    pub(super) async fn finish_releases(&self) {
+        let finished = self.releases.until(|count| (*count == 0).then_some(()));
+        self.tasks.until(self.tasks.now().after(self.timeout), finished).await;
+    }
+}
+
+fn decode<T: DeserializeOwned>(answer: &Answer) -> Result<(T, Index), Error> {
+    let Answer::Value(index, bytes) = answer else { return Err(undecodable()) };
+    Ok((codec::decode_exact(bytes).map_err(|_| undecodable())?, *index))
+}
+
+pub(super) fn undecodable() -> Error {
+    Error::new(ErrorKind::Outdated, "the answer has another type than this program expects: upgrade it")
+}
+
+impl<S> Clone for ClientHandle<S> {
+    fn clone(&self) -> Self {
+        Self { access: Arc::clone(&self.access), state: PhantomData }
+    }
+}
+
+impl<S> fmt::Debug for ClientHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientHandle")
+    }
+}
