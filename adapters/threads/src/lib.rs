@@ -31,8 +31,8 @@
 //! # }
 //! ```
 //!
-//! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and `Replica<Locks>` grants
-//! [locks](ReplicaHandle::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and each replica grants
+//! [locks](ClientHandle::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
 //! # Features
 //!
@@ -70,10 +70,12 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod client;
 mod handle;
 mod replica;
 mod runtime;
 
+pub use client::{ClientHandle, LockGuard};
 pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
@@ -87,10 +89,10 @@ pub use quorate_driver::{
     Contents, Counters, DiskStorage, Driven, Limits, MemoryDisk, RequestError, Security, SnapshotReader,
     SnapshotWriter, StartError, StopReason, Storage, StorageError,
 };
-pub use replica::{LockGuard, ReplicaHandle};
+pub use replica::ReplicaHandle;
 pub use runtime::Threads;
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], or of [`Locks`]. Begin with `at`, as
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
 

@@ -2,17 +2,21 @@
 
 use std::borrow::Borrow;
 use std::fmt;
+use std::ops::Deref;
 
 use pollster::block_on;
 use quorate::cluster::{Leadership, Role};
 use quorate::{Application, Index};
-use quorate_driver::replica::{self, Change, Error, Locks, StateMachine, Status, Updates};
+use quorate_driver::replica::{self, Change, Error, StateMachine, Status, Updates};
+
+use crate::ClientHandle;
 
 /// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
 /// [`replica::Handle`], which describes them and their errors. Clones refer to the same node, and do not keep it
-/// running.
+/// running. It also has all requests of a [client](ClientHandle).
 pub struct ReplicaHandle<S: StateMachine> {
     handle: replica::Handle<S>,
+    client: ClientHandle<S>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
@@ -131,66 +135,27 @@ impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> ReplicaHandle
     }
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
-impl ReplicaHandle<Locks> {
-    /// Waits for a [lock](replica::Handle::lock).
-    pub fn lock(&self, name: &str) -> Result<LockGuard, Error> {
-        block_on(self.handle.lock(name)).map(LockGuard)
-    }
-
-    /// Returns `None` if another guard holds the lock.
-    pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        Ok(block_on(self.handle.try_lock(name))?.map(LockGuard))
-    }
-}
-
-/// A [lock that this process holds](replica::LockGuard), with methods that block.
-#[derive(Debug)]
-#[must_use = "dropping the guard releases the lock"]
-pub struct LockGuard(replica::LockGuard);
-
-impl LockGuard {
-    /// The fencing token. It is greater than that of all earlier holders.
-    #[must_use]
-    pub const fn token(&self) -> u64 {
-        self.0.token()
-    }
-
-    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
-    /// lost.
-    #[must_use]
-    pub fn remaining(&self) -> std::time::Duration {
-        self.0.remaining()
-    }
-
-    /// Waits until the lock may be lost, and returns why.
-    #[must_use]
-    pub fn lost(&self) -> Error {
-        block_on(self.0.lost())
-    }
-
-    /// Releases the lock, and waits for that.
-    ///
-    /// # Errors
-    /// It was lost before, or no majority has answered. It then ends with its lease.
-    pub fn release(self) -> Result<(), Error> {
-        block_on(self.0.release())
-    }
-}
-
 fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 
 impl<S: StateMachine> From<replica::Handle<S>> for ReplicaHandle<S> {
     fn from(handle: replica::Handle<S>) -> Self {
-        Self { handle }
+        Self { client: (*handle).clone().into(), handle }
     }
 }
 
 impl<S: StateMachine> Borrow<replica::Handle<S>> for ReplicaHandle<S> {
     fn borrow(&self) -> &replica::Handle<S> {
         &self.handle
+    }
+}
+
+impl<S: StateMachine> Deref for ReplicaHandle<S> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &ClientHandle<S> {
+        &self.client
     }
 }
 

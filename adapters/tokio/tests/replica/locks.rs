@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use quorate_tokio::{ErrorKind, Locks};
 use tokio::time::sleep;
 
-use crate::nodes::{Machines, TIMEOUT, kill, ready, within};
+use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
 
 #[tokio::test(start_paused = true)]
 async fn guard_renews_itself_and_passes_the_lock_on_when_it_is_dropped() {
@@ -82,4 +82,54 @@ async fn shutdown_without_a_majority_gives_up_on_a_release() {
     drop(guard);
     let shutdown = tokio::time::timeout(3 * TIMEOUT / 2, nodes[0].shutdown());
     assert_eq!(shutdown.await, Ok(Ok(())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shared_lock_and_semaphore_admit_their_holders_beside_a_state() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<List>(0).alone()).await;
+    let readers =
+        tokio::try_join!(node.lock_shared("table"), node.lock_shared("table")).expect("they share it");
+    assert!(node.try_lock("table").await.expect("it runs").is_none());
+    drop(readers);
+    let _writer = within(node.lock("table")).await.expect("it is free");
+
+    let (one, _two) =
+        tokio::try_join!(node.semaphore("pool", 2), node.semaphore("pool", 2)).expect("two permits");
+    let mut third = Box::pin(node.semaphore("pool", 2));
+    assert!(tokio::time::timeout(Duration::from_secs(100), &mut third).await.is_err());
+    drop(one);
+    let third = within(third).await.expect("a permit is free");
+    node.command_under(&third, 7).await.expect("it is held");
+    assert_eq!(numbers(&node).await, [7]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_nothing() {
+    let machines = Machines::new();
+    let nodes = machines.three::<List>().await;
+    let stale = nodes[0].lock("other").await.expect("it is free");
+    let (running, mut runs) = tokio::sync::mpsc::unbounded_channel();
+    let only_one = std::sync::Arc::new(tokio::sync::Mutex::new(()));
+    for (at, node) in nodes.iter().take(2).cloned().enumerate() {
+        let (running, only_one) = (running.clone(), only_one.clone());
+        tokio::spawn(async move {
+            node.singleton("task", async |guard| {
+                let _alone = only_one.try_lock().expect("the other task was dropped");
+                node.command_under(&guard, at as u32).await.expect("it is held");
+                running.send(at).expect("the test waits");
+                std::future::pending::<()>().await;
+            })
+            .await
+        });
+        assert!(at > 0 || within(runs.recv()).await == Some(0));
+    }
+    let cut = |is_cut| nodes[0].status().members.iter().for_each(|it| nodes[0].node().set_cut(it.id, is_cut));
+    cut(true);
+    assert_eq!(within(runs.recv()).await, Some(1));
+    let _next = within(nodes[1].lock("other")).await.expect("the lease ends");
+    cut(false);
+    let refused = within(nodes[0].command_under(&stale, 9)).await.expect_err("the lock has passed on");
+    assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::LockLost, false));
+    assert_eq!(numbers(&nodes[2]).await, [0, 1]);
 }

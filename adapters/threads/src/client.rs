@@ -1,0 +1,107 @@
+//! The requests of a client, with methods that block.
+
+use std::fmt;
+
+use pollster::block_on;
+use quorate::Index;
+use quorate_driver::replica::{self, Error, StateMachine};
+
+/// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block, and are
+/// otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
+pub struct ClientHandle<S>(replica::ClientHandle<S>);
+
+#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
+impl<S: StateMachine> ClientHandle<S> {
+    /// Executes a [command](replica::ClientHandle::command) on all nodes, and returns its reply.
+    pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
+        block_on(self.0.command(command))
+    }
+
+    /// As [`command`](Self::command), and also returns the index of its entry.
+    pub fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
+        block_on(self.0.command_with_index(command))
+    }
+
+    /// Executes a command [only while a guard has its lock](replica::ClientHandle::command_under).
+    pub fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
+        block_on(self.0.command_under(&guard.0, command))
+    }
+
+    /// Waits for a [lock](replica::ClientHandle::lock).
+    pub fn lock(&self, name: &str) -> Result<LockGuard, Error> {
+        block_on(self.0.lock(name)).map(LockGuard)
+    }
+
+    /// Waits for a lock that any number of such guards hold together.
+    pub fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> {
+        block_on(self.0.lock_shared(name)).map(LockGuard)
+    }
+
+    /// Waits for one permit of a semaphore that has this many.
+    pub fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> {
+        block_on(self.0.semaphore(name, permits)).map(LockGuard)
+    }
+
+    /// Returns `None` if another guard holds the lock.
+    pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
+        Ok(block_on(self.0.try_lock(name))?.map(LockGuard))
+    }
+
+    /// The same requests as futures, so that one thread can have many in flight.
+    #[must_use]
+    pub const fn handle(&self) -> &replica::ClientHandle<S> {
+        &self.0
+    }
+}
+
+/// A [lock that this process holds](replica::LockGuard), with methods that block.
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the lock"]
+pub struct LockGuard(replica::LockGuard);
+
+impl LockGuard {
+    /// The fencing token. It is greater than that of all earlier holders.
+    #[must_use]
+    pub const fn token(&self) -> u64 {
+        self.0.token()
+    }
+
+    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
+    /// lost.
+    #[must_use]
+    pub fn remaining(&self) -> std::time::Duration {
+        self.0.remaining()
+    }
+
+    /// Waits until the lock may be lost, and returns why.
+    #[must_use]
+    pub fn lost(&self) -> Error {
+        block_on(self.0.lost())
+    }
+
+    /// Releases the lock, and waits for that.
+    ///
+    /// # Errors
+    /// It was lost before, or no majority has answered. It then ends with its lease.
+    pub fn release(self) -> Result<(), Error> {
+        block_on(self.0.release())
+    }
+}
+
+impl<S> From<replica::ClientHandle<S>> for ClientHandle<S> {
+    fn from(handle: replica::ClientHandle<S>) -> Self {
+        Self(handle)
+    }
+}
+
+impl<S> Clone for ClientHandle<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S> fmt::Debug for ClientHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
