@@ -26,6 +26,8 @@ pub struct Limits {
     pub storage_bytes: usize,
     /// Bytes of entries that wait for the application of a replica. Further ones wait in the log.
     pub backlog_bytes: usize,
+    /// Bytes of the latest events that a replica keeps for watches.
+    pub event_bytes: usize,
     /// Concurrent handshakes of accepted connections. A further one displaces one of
     /// them. After the handshake, each peer has one connection for each lane and for each name under which it
     /// knows this node.
@@ -55,6 +57,7 @@ impl Default for Limits {
             outgoing_bytes: 8 << 20,
             storage_bytes: 64 << 20,
             backlog_bytes: 16 << 20,
+            event_bytes: 16 << 20,
             handshakes: 64,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(4),

@@ -20,6 +20,8 @@ mod client;
 mod comparisons;
 mod error;
 mod handle;
+mod history;
+mod journal;
 mod lock_waits;
 mod locks;
 mod log;
@@ -32,6 +34,7 @@ mod state_machine;
 mod status;
 mod submission;
 mod updates;
+mod watch;
 
 pub use builder::Builder;
 pub use client::ClientHandle;
@@ -43,6 +46,7 @@ pub use service::StateService;
 pub use state_machine::{StateError, StateMachine, StateWriter};
 pub use status::{Member, Status};
 pub use updates::{Change, Updates};
+pub use watch::{Watch, Watched};
 
 use std::borrow::Borrow;
 use std::fmt;

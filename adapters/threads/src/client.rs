@@ -4,7 +4,8 @@ use std::fmt;
 
 use pollster::block_on;
 use quorate::Index;
-use quorate_driver::replica::{self, Error, StateMachine};
+use quorate_driver::replica::{self, Error, StateMachine, Watched};
+use serde::de::DeserializeOwned;
 
 /// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block, and are
 /// otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
@@ -22,9 +23,29 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.command_with_index(command))
     }
 
+    /// Executes a command [once for its key](replica::ClientHandle::command_with_key).
+    pub fn command_with_key(&self, key: impl Into<String>, command: S::Command) -> Result<S::Reply, Error> {
+        block_on(self.0.command_with_key(key, command))
+    }
+
     /// Executes a command [only while a guard has its lock](replica::ClientHandle::command_under).
     pub fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.0.command_under(&guard.0, command))
+    }
+
+    /// The index of an entry that includes all commands that any node has answered before.
+    pub fn index(&self) -> Result<Index, Error> {
+        block_on(self.0.index())
+    }
+
+    /// Follows the [events](replica::ClientHandle::watch) under a key. The iterator never ends.
+    pub fn watch<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        after: Index,
+    ) -> impl Iterator<Item = Result<Watched<T>, Error>> + use<S, T> {
+        let mut watch = self.0.watch(key, after);
+        std::iter::repeat_with(move || block_on(watch.next()))
     }
 
     /// Waits for a [lock](replica::ClientHandle::lock).

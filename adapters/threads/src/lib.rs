@@ -81,7 +81,7 @@ pub use handle::{NodeHandle, PendingOutcome};
 pub use quorate_driver::backup;
 pub use quorate_driver::replica::{
     Builder as ReplicaBuilder, Change, Error, ErrorKind, Locks, Member, StateError, StateMachine,
-    StateWriter, Status,
+    StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

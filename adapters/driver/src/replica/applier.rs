@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::cluster::Digest;
-use quorate::{EntryMeta, GroupId, Index, Position, Timestamp, codec};
+use quorate::{EntryMeta, Event, GroupId, Index, Position, Timestamp, codec};
 use tracing::info;
 
+use super::journal::Journal;
 use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
 use super::{Error, ErrorKind, StateError, StateMachine};
@@ -24,9 +25,9 @@ pub(super) type Reader<S> = Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>;
 /// What a read sees.
 pub(super) struct Seen<'s, S> {
     pub(super) state: &'s S,
-    /// The last entry that the state has, and its version.
+    pub(super) journal: &'s Journal,
+    /// The last entry that the state has.
     pub(super) index: Index,
-    pub(super) version: u8,
     /// An estimate of the time of the cluster.
     pub(super) time: Timestamp,
 }
@@ -47,8 +48,8 @@ pub(super) enum Task<S> {
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the state has the entry with this index.
     Restore(Index, StoredBody),
-    /// Makes the state up to the entry `last` durable, and copies it as [`OpenState::body`] does.
-    Copy { last: Index, version: Option<u8>, purpose: Purpose },
+    /// Makes the state durable, and copies it as [`OpenState::body`] does.
+    Copy { needs_state: bool, purpose: Purpose },
     /// Applies entries. If there are `reads`, even none, it then commits and runs them.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader<S>>>, time: Timestamp },
 }
@@ -70,7 +71,10 @@ pub struct Done<S: StateMachine> {
 /// What the entries of a job have caused, also before a failure.
 pub(super) struct Effects<S: StateMachine> {
     pub(super) applied: Vec<Applied<S>>,
+    pub(super) events: Vec<(Index, Event)>,
     pub(super) digests: Vec<Digest>,
+    /// The state was opened or restored, so the events up to its last entry are unknown.
+    pub(super) has_gap: bool,
 }
 
 pub(super) struct Applied<S: StateMachine> {
@@ -117,7 +121,8 @@ impl<S: StateMachine> Work for Job<S> {
 
     fn run(self) -> Done<S> {
         let Self { mut applier, task, is_cancelled } = self;
-        let mut effects = Effects { applied: Vec::new(), digests: Vec::new() };
+        let mut effects =
+            Effects { applied: Vec::new(), events: Vec::new(), digests: Vec::new(), has_gap: false };
         let run = || {
             let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
             applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
@@ -168,11 +173,11 @@ impl<S: StateMachine> Applier<S> {
         let opened = match task {
             Task::Open(ref directory) => self.open(directory.clone()),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
-                Ok(Outcome::Unchanged)
+                return Ok(Outcome::Unchanged);
             }
             Task::Restore(_, ref body) => self.restore(body, is_cancelled),
-            Task::Copy { last, version, purpose } => {
-                return Ok(Outcome::Copied(purpose, self.copy(last, version)?));
+            Task::Copy { needs_state, purpose } => {
+                return Ok(Outcome::Copied(purpose, self.copy(needs_state)?));
             }
             Task::Apply { entries, reads, time } => {
                 for entry in entries {
@@ -184,6 +189,7 @@ impl<S: StateMachine> Applier<S> {
                 return reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
             }
         };
+        effects.has_gap = true;
         opened.or_else(
             |error| if lacks_descriptors(&error) { Ok(Outcome::Postponed(task)) } else { Err(error) },
         )
@@ -222,7 +228,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The inner error only fails the copy.
-    fn copy(&mut self, last: Index, version: Option<u8>) -> Result<io::Result<Body>, StateError> {
+    fn copy(&mut self, needs_state: bool) -> Result<io::Result<Body>, StateError> {
         let Some(open) = &mut self.open else { return Ok(Err(io::Error::other("this node has no state"))) };
         open.commit()?;
         // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
@@ -230,10 +236,7 @@ impl<S: StateMachine> Applier<S> {
             Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
             synced => synced?,
         }
-        // After a restart the state may be ahead of the head, with commands of any version. Its receiver
-        // skips those entries too.
-        let version = version.map(|version| if open.applied > last { S::VERSION } else { version });
-        Ok(open.body(version).map_err(io::Error::other))
+        Ok(open.body(needs_state).map_err(io::Error::other))
     }
 
     fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
@@ -246,6 +249,7 @@ impl<S: StateMachine> Applier<S> {
                 entry.command.as_ref().map_or(0, |bytes| bytes.len()) + codec::encoded_bytes(&reply);
             effects.applied.push(Applied { entry: entry.meta, command, reply, size_bytes });
         }
+        effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
         if entry.comparison.is_some() && is_new {
             let state_hash = if entry.comparison == Some(Comparison::All) { open.digest()? } else { None };
             // Releases may encode equal values differently.
@@ -261,12 +265,10 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
-        let (index, version) =
-            self.open.as_ref().map(|open| (open.applied, open.version)).unwrap_or_default();
-        let state = self.open.as_mut().map(OpenState::commit).transpose()?;
+        let seen = self.open.as_mut().map(|open| open.show(time)).transpose()?;
         let missing =
             || Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready");
-        let run = |read| call_read(read, Seen { state: state.ok_or_else(missing)?, index, version, time });
+        let run = |read| call_read(read, Seen { ..*seen.as_ref().ok_or_else(missing)? });
         Ok(Outcome::Read(reads.into_iter().map(run).collect()))
     }
 }

@@ -23,8 +23,8 @@ use crate::storage::body;
 use crate::{Runtime, random_seed};
 
 const FORMAT: u32 = 1;
-/// More than all sessions take.
-const MAX_HEAD_BYTES: u64 = 16 << 20;
+/// More than all sessions, keys and locks take.
+const MAX_HEAD_BYTES: u64 = 64 << 20;
 /// The election timeout of machines that are only read.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -133,13 +133,13 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let mut applied = Ok(());
             let state = DetachedState::new(log, wall_clock(Duration::ZERO), |delivery| {
                 if let (Delivery::Entry(entry), Ok(())) = (delivery, &applied) {
-                    applied = open.apply(&entry).map(drop);
+                    applied = open.apply(&entry).map(|_| drop(open.take_events()));
                 }
             })?;
             applied.and_then(|()| open.sync())?;
             let version = state.application().last.version;
             let identity = Identity { version: identity.version.max(version), ..identity };
-            builder.write_node(identity, &state, open.body(Some(version))?)
+            builder.write_node(identity, &state, open.body(true)?)
         })
     }
 
@@ -215,7 +215,7 @@ fn copy_state<S: StateMachine>(
     let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
     let old = old.as_mut().filter(|old| old.applied >= last);
     let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
-    let (body, (from, mut to)) = (old.body(Some(S::VERSION))?, io::pipe()?);
+    let (body, (from, mut to)) = (old.body(true)?, io::pipe()?);
     let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
     let restored = OpenState::restore(directory, from)?;
     writer.join().map_err(|_| "the application panicked")??;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
 use quorate::{ClusterId, NodeId, Position, SnapshotId};
 
+use super::journal::JOURNAL_FILE;
 use super::log::{self, MAX_MEMBERS};
 use super::node_port::{NodePort, Shared};
 use super::service::MAX_WAITERS;
@@ -254,8 +255,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         };
         let published = Arc::new(Published::new());
         let publisher = Box::new(Publisher(Arc::clone(&published)));
-        let service =
-            StateService::new(self.directory.clone(), self.timeout, self.limits.backlog_bytes, publisher);
+        let service = StateService::new(self.directory.clone(), self.timeout, &self.limits, publisher);
         let mut node = crate::Builder::with_service(setup, service);
         node.listen = self
             .listener
@@ -382,7 +382,9 @@ fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
         return None;
     }
     let is_needed = |name: &str| {
-        name.strip_suffix(".new").unwrap_or(name) == IDENTITY_FILE || name == PREVIOUS_STATE || is_state(name)
+        [IDENTITY_FILE, JOURNAL_FILE].contains(&name.strip_suffix(".new").unwrap_or(name))
+            || name == PREVIOUS_STATE
+            || is_state(name)
     };
     let mut entries = std::fs::read_dir(directory).ok()?.flatten();
     entries.find(|entry| entry.file_name().to_str().is_some_and(is_needed)).map(|entry| entry.path())

@@ -4,12 +4,13 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::Index;
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, Name, Token};
+use quorate::{Event, Index, codec};
 use serde::{Deserialize, Serialize};
 
 use super::log::Encoded;
+use super::{Error, ErrorKind};
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
 
@@ -19,6 +20,14 @@ pub(super) type LockName = Name<MAX_NAME_BYTES>;
 pub(super) enum Call {
     Command(Encoded),
     Lock(Box<LockCall>),
+    /// Has an empty value, with an index that includes all commands that were answered before.
+    Index,
+    /// The events under a key after an entry. The node may wait for some.
+    Events {
+        key: String,
+        after: Index,
+        patience: Duration,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,6 +35,8 @@ pub(super) enum Answer {
     /// A reply, and the entry that it is from.
     Value(Index, Bytes),
     Lock(lock_service::Reply),
+    /// All events up to an entry.
+    Events(Index, Vec<(Index, Event)>),
 }
 
 /// A call of a lease holder.
@@ -46,4 +57,12 @@ pub(super) struct Fence {
     pub(super) holder: u64,
     pub(super) name: LockName,
     pub(super) token: Token,
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, Error> {
+    let mut bytes = Vec::new();
+    let encoded = codec::encode(value, &mut bytes);
+    encoded
+        .map(|()| bytes.into())
+        .map_err(|_| Error::new(ErrorKind::Refused, "the value cannot be encoded: correct its `Serialize`"))
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::client::{CommandId, CommandName};
 use quorate::{Index, Rng, codec};
 use serde::de::DeserializeOwned;
 
@@ -14,6 +15,9 @@ use super::log::Encoded;
 use super::{Error, ErrorKind, LockGuard, StateMachine};
 use crate::driver::handle::Tasks;
 use crate::sync::Monitor;
+
+/// The time before a singleton or a watch asks again after a failure.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The requests of a `Client`. Each [`Handle`](super::Handle) of a replica has them too, and sends them to its
 /// own node. They work on any runtime, and their futures may be dropped at any time. Clones share a connection.
@@ -69,6 +73,22 @@ impl<S: StateMachine> ClientHandle<S> {
         self.execute(Encoded::new::<S>(&command)?).await
     }
 
+    /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this key,
+    /// from any client or node, has no effect and returns the first reply. So it is safe to repeat after any
+    /// error or restart. The cluster remembers the last 65,536 keys, and 32 MiB of replies.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command), or the key was used for a command with another encoding.
+    pub async fn command_with_key(
+        &self,
+        key: impl Into<String>,
+        command: S::Command,
+    ) -> Result<S::Reply, Error> {
+        // A node sends its command once. A client names an index.
+        let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key.into()) };
+        Ok(self.execute(Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? }).await?.0)
+    }
+
     /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that entry.
     /// So a holder that was paused changes nothing.
     ///
@@ -77,6 +97,14 @@ impl<S: StateMachine> ClientHandle<S> {
     pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         let fence = Some(Box::new(guard.fence.clone()));
         Ok(self.execute(Encoded { fence, ..Encoded::new::<S>(&command)? }).await?.0)
+    }
+
+    /// The index of an entry that includes all commands that any node has answered before.
+    ///
+    /// # Errors
+    /// No majority has answered in time.
+    pub async fn index(&self) -> Result<Index, Error> {
+        decode(&self.access.port.call(Call::Index).await?).map(|((), index)| index)
     }
 
     async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {

@@ -39,6 +39,8 @@ pub enum ErrorKind {
     /// The command took effect, but this node has skipped it by loading a snapshot, and does not know its
     /// reply.
     ReplyLost,
+    /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its index.
+    TooOld,
     /// A transaction was aborted.
     Aborted,
     /// A lock was lost.
@@ -58,6 +60,9 @@ impl Error {
     /// The same error, for a request whose outcome is unknown.
     #[must_use]
     pub fn in_doubt(self) -> Self {
+        if self.may_have_taken_effect {
+            return self;
+        }
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
     }
 
@@ -71,6 +76,13 @@ impl Error {
         let message =
             "the command took effect, but this node was too far behind to learn its reply: read the state";
         Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
+    }
+
+    pub(super) fn forgotten() -> Self {
+        Self::new(
+            ErrorKind::Unavailable,
+            "the cluster cannot tell any more whether it has executed the command",
+        )
     }
 
     pub(super) fn lock_lost(reason: impl fmt::Display) -> Self {

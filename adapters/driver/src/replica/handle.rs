@@ -201,7 +201,7 @@ impl<S: StateMachine> Handle<S> {
             self.port.pause().await;
         }
         let migrated = async {
-            while self.look(RequestKind::Read, |seen| seen.version).await? < version {
+            while self.look(RequestKind::Read, |seen| seen.journal.version()).await? < version {
                 self.port.pause().await;
             }
             Ok(())

@@ -18,14 +18,12 @@ use quorate::{EntryMeta, State};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Answer, Call, Fence, LockCall};
-use super::client::Access;
+use super::client::{Access, RETRY_DELAY};
 use super::log::MAX_LOCK_SESSIONS;
 use super::{ClientHandle, Error, ErrorKind, StateMachine};
 use crate::sync::{Monitor, lock};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// The time before a singleton asks for its lock again after a failure.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The empty state, for a cluster that only grants [locks](ClientHandle::lock).
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::client::{CommandId, Executions, Precedent};
 use quorate::codec::{self, BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_service::lease_holder::{Action, Input};
 use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Wait};
 use quorate::replicated::{Request, Settings};
-use quorate::{Application, EntryMeta, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
+use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Fence, LockCall, MAX_NAME_BYTES};
@@ -51,6 +52,7 @@ pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSI
 pub struct Feed {
     /// The last entry that was passed on.
     pub(super) last: EntryMeta,
+    executions: Executions,
     locks: Locks,
     next: Option<Delivery>,
     pub(super) local: Cell<Local>,
@@ -91,6 +93,12 @@ pub(super) enum Operation {
 pub enum Verdict {
     /// It is passed on.
     Accepted,
+    /// It was executed in this earlier entry.
+    Repeated(Index),
+    /// Its key belongs to another command.
+    Conflict,
+    /// An earlier execution would be forgotten.
+    Unknown,
     /// Its lock is not held.
     LockLost,
     /// The reply of the lock table.
@@ -103,6 +111,8 @@ pub(super) struct Encoded {
     /// The first version that knows it.
     pub(super) version: u8,
     pub(super) bytes: Bytes,
+    /// `None` if it is sent only once.
+    pub(super) id: Option<Box<CommandId>>,
     pub(super) fence: Option<Box<Fence>>,
 }
 
@@ -124,6 +134,10 @@ pub struct Entry {
     /// The version that was in force before.
     pub(super) previous_version: u8,
     pub(super) command: Option<Bytes>,
+    /// The command may come again.
+    pub(super) keeps_reply: bool,
+    /// The commands of these entries do not.
+    pub(super) forgotten: Vec<Index>,
     pub(super) comparison: Option<Comparison>,
 }
 
@@ -161,7 +175,7 @@ impl Encoded {
             .map_err(|error| refused(format!("the command cannot be stored, because {error}")))?;
         let mut bytes = Vec::with_capacity(size);
         codec::encode(command, &mut bytes).map_err(|error| refused(error.to_string()))?;
-        Ok(Self { version, bytes: bytes.into(), fence: None })
+        Ok(Self { version, bytes: bytes.into(), id: None, fence: None })
     }
 }
 
@@ -172,9 +186,20 @@ impl Feed {
     }
 
     fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
+        // Rule replica.command.once: A command that a client repeats is not applied again.
+        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, &command.bytes)) {
+            Precedent::None => {}
+            Precedent::Executed(index) => return Verdict::Repeated(index),
+            Precedent::Conflict => return Verdict::Conflict,
+            Precedent::Unknown => return Verdict::Unknown,
+        }
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
         if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence)) {
             return Verdict::LockLost;
+        }
+        if let Some(id) = &command.id {
+            (entry.keeps_reply, entry.forgotten) =
+                (true, self.executions.record(id, &command.bytes, entry.meta.index));
         }
         entry.command = Some(command.bytes.clone());
         Verdict::Accepted
@@ -230,7 +255,14 @@ impl Application for Feed {
         self.last = EntryMeta { index, time, wall_time, ..self.last };
         Application::tick(&mut self.locks, self.last);
         let (meta, previous_version) = (self.last, self.last.version);
-        self.next = Some(Delivery::Entry(Entry { meta, previous_version, command: None, comparison: None }));
+        self.next = Some(Delivery::Entry(Entry {
+            meta,
+            previous_version,
+            command: None,
+            keeps_reply: false,
+            forgotten: Vec::new(),
+            comparison: None,
+        }));
     }
 
     fn apply(&mut self, _: EntryMeta, proposal: &Proposal) -> Verdict {
@@ -267,12 +299,13 @@ impl Application for Feed {
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version), sink)?;
+        encode(&(index, time, wall_time, version, &self.executions), sink)?;
         self.locks.write_snapshot(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
         let (index, time, wall_time, version) = decode(&mut bytes)?;
+        self.executions = decode(&mut bytes)?;
         self.locks.load_snapshot(bytes)?;
         self.last = EntryMeta { index, time, wall_time, version };
         self.next = Some(Delivery::Snapshot(self.last));
@@ -311,18 +344,18 @@ mod tests {
     #[test]
     fn command_and_head_have_their_golden_bytes() {
         let (mut feed, mut bytes) = (Feed::default(), Vec::new());
-        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), fence: None };
+        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
         let mut proposal = Proposal::new(Operation::Command(command));
         let wall_time = WallTime::from_unix(Duration::from_micros(9));
         feed.local.set(Local { deadline: None, wall_time, version: 3 });
         feed.stamp(&mut proposal);
         encode(&proposal, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc\x00");
-        let entry = EntryMeta::new(quorate::Index::new(300), Timestamp::from_micros(5));
+        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc\x00\x00");
+        let entry = EntryMeta::new(Index::new(300), Timestamp::from_micros(5));
         Application::tick(&mut feed, entry);
         Application::apply(&mut feed, entry, &proposal);
         bytes.clear();
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 1, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
     }
 }

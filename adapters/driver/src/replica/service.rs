@@ -19,12 +19,13 @@ use tracing::{info, warn};
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
 use super::backlog::{Backlog, Waiter};
 use super::comparisons::Comparisons;
+use super::history::History;
 use super::lock_waits::LockWaits;
 use super::log::{Delivery, Feed, Local, Log, Operation, Proposal, Verdict};
 use super::state_directory::state_directory;
 use super::submission::{Request, RequestKind, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
-use crate::{Conditions, Event, Order, Reply, Service, StopReason, StoredBody};
+use crate::{Conditions, Event, Limits, Order, Reply, Service, StopReason, StoredBody};
 
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
 pub(super) const MAX_WAITERS: usize = 1 << 16;
@@ -57,6 +58,7 @@ pub struct StateService<S: StateMachine> {
     /// The backups that were asked for since the last step.
     freezes: Vec<Reply<Result<Frozen, Error>>>,
     lock_waits: LockWaits,
+    history: History,
     backlog: Backlog<S>,
     orders: VecDeque<Order<Job<S>>>,
     /// What the machine has to learn.
@@ -106,7 +108,7 @@ impl<S: StateMachine> StateService<S> {
     pub(super) fn new(
         directory: PathBuf,
         timeout: Duration,
-        backlog_bytes: usize,
+        limits: &Limits,
         observer: Box<dyn Observer<S>>,
     ) -> Self {
         Self {
@@ -117,12 +119,13 @@ impl<S: StateMachine> StateService<S> {
             watch_at: Instant::default(),
             queued: Default::default(),
             lock_waits: LockWaits::default(),
+            history: History::new(limits.event_bytes),
             queued_bytes: 0,
             is_queue_due: false,
             pending: BTreeMap::new(),
             pending_commands: 0,
             freezes: Vec::new(),
-            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT, backlog_bytes),
+            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT, limits.backlog_bytes),
             orders: VecDeque::new(),
             facts: Vec::new(),
             member: None,
@@ -153,7 +156,8 @@ impl<S: StateMachine> StateService<S> {
     fn take_request(&mut self, request: Request<S>) {
         let waiters = self.queued.iter().map(VecDeque::len).sum::<usize>()
             + self.pending.len()
-            + self.backlog.waiters();
+            + self.backlog.waiters()
+            + self.history.watcher_count;
         if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
             return request.fail(Error::overloaded());
         }
@@ -237,9 +241,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     fn copy_state(&mut self, needs_state: bool, purpose: Purpose) {
-        let EntryMeta { index: last, version, .. } = self.delivered;
-        self.backlog
-            .add_task(self.now, Task::Copy { last, version: needs_state.then_some(version), purpose });
+        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose });
     }
 
     /// Copies the machine and the state for a backup. The machine has to have no outputs: only then does the
@@ -282,6 +284,7 @@ impl<S: StateMachine> StateService<S> {
         }
         self.propose_own(machine);
         self.lock_waits.expire(self.now);
+        self.history.expire(self.now);
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
@@ -470,9 +473,10 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
-        let Self { backlog, observer, local, facts, comparisons, .. } = self;
+        let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
             observer.on_applied(&effects.applied, applier.applied());
+            history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.has_gap);
             local.deadline = applier.deadline;
             if !effects.digests.is_empty() {
                 comparisons.on_cost(took);
@@ -526,6 +530,7 @@ impl<S: StateMachine> Service for StateService<S> {
             submission.fail(if is_read { error.clone() } else { error.clone().in_doubt() });
         }
         self.lock_waits.expire(NEVER);
+        self.history.expire(NEVER);
         self.backlog.fail_waiters(NEVER, &|| error.clone());
         self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);

@@ -5,14 +5,18 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use quorate::codec::decode_exact;
-use quorate::{ClusterId, EntryMeta, Index, NodeId, Timestamp};
+use quorate::{ClusterId, EntryMeta, Event, Index, NodeId, Timestamp};
 use quorate_disk::sync_directory;
 
+use super::applier::Seen;
+use super::call::encode;
+use super::journal::{JOURNAL_FILE, Journal, Record};
 use super::log::Entry;
 use super::{StateError, StateMachine};
 use crate::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
+/// The journal follows, after its length.
 const NO_STATE: u8 = 0;
 /// The directory with the state of the node's last identity.
 pub(super) const PREVIOUS_STATE: &str = "state-previous";
@@ -51,8 +55,7 @@ pub(super) struct OpenState<S> {
     state: S,
     pub(super) applied: Index,
     committed: Index,
-    /// The version in force at `applied`, as far as it is known.
-    pub(super) version: u8,
+    pub(super) journal: Journal,
 }
 
 impl<S: StateMachine> OpenState<S> {
@@ -67,7 +70,16 @@ impl<S: StateMachine> OpenState<S> {
             directory.display()
         );
         let state = S::open(directory).map_err(Failure::of(failure))?;
-        Ok(Self { applied: state.applied(), committed: state.applied(), state, version: 1 })
+        let (applied, file) = (state.applied(), directory.with_file_name(JOURNAL_FILE));
+        let mut journal = Journal::default();
+        if S::IS_DURABLE {
+            // An empty state has nothing to do with the journal of an earlier one.
+            if applied > Index::default() && file.exists() {
+                journal = Journal::read(File::open(&file)?, applied)?;
+            }
+            journal.store(&file)?;
+        }
+        Ok(Self { state, applied, committed: applied, journal })
     }
 
     /// Replaces what the directory has by the state in a body, if that has one.
@@ -82,14 +94,19 @@ impl<S: StateMachine> OpenState<S> {
         } else if S::IS_DURABLE {
             clear(directory)?;
         }
-        let mut applied = [0; 8];
-        body.read_exact(&mut applied)?;
-        let applied = Index::new(u64::from_le_bytes(applied));
+        let mut numbers = [[0; 8]; 2];
+        body.read_exact(numbers.as_flattened_mut())?;
+        let [applied, journal_bytes] = numbers.map(u64::from_le_bytes);
+        let applied = Index::new(applied);
+        let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
         let state = S::restore(directory, version, &mut body);
         let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
         // The digest is checked at the end.
         io::copy(&mut body, &mut io::sink())?;
-        let mut restored = Self { state, applied, committed: Index::default(), version };
+        if S::IS_DURABLE {
+            journal.store(&directory.with_file_name(JOURNAL_FILE))?;
+        }
+        let mut restored = Self { state, applied, committed: Index::default(), journal };
         restored.sync()?;
         if S::IS_DURABLE {
             unmark(directory)?;
@@ -99,12 +116,16 @@ impl<S: StateMachine> OpenState<S> {
 
     /// Applies an entry, unless the state has it. Returns its command with the reply.
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
-        let &Entry { meta: entry, previous_version, ref command, .. } = entry;
+        let &Entry { meta: entry, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
         let (index, version) = (entry.index.get(), entry.version);
         if version > S::VERSION {
             return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
         }
-        self.version = self.version.max(version);
+        if version > self.journal.version() {
+            // No state is migrated before its journal says so.
+            self.journal.add(Record::Version(entry.index, version));
+            self.journal.sync()?;
+        }
         // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
         if entry.index <= self.applied {
             return Ok(None);
@@ -121,6 +142,10 @@ impl<S: StateMachine> OpenState<S> {
         self.state.tick(entry).map_err(failed)?;
         let reply =
             command.as_ref().map(|command| self.state.apply(entry, command)).transpose().map_err(failed)?;
+        forgotten.iter().for_each(|index| self.journal.add(Record::Forgotten(*index)));
+        if keeps_reply && let Some(Ok(reply)) = reply.as_ref().map(encode) {
+            self.journal.add(Record::Reply(entry.index, reply));
+        }
         self.applied = entry.index;
         Ok(command.zip(reply))
     }
@@ -130,6 +155,8 @@ impl<S: StateMachine> OpenState<S> {
     pub(super) fn commit(&mut self) -> Result<&S, StateError> {
         // Rule replica.read.committed: A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
+            // Rule replica.journal.commit: The replies of an entry are stored before a restart can skip it.
+            self.journal.flush().map_err(|error| format!("its replies cannot be stored: {error}"))?;
             self.state
                 .commit(self.applied)
                 .map_err(|error| format!("its state cannot be stored: {error}"))?;
@@ -139,8 +166,18 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     pub(super) fn digest(&mut self) -> Result<Option<u64>, StateError> {
-        let version = self.version;
+        let version = self.journal.version();
         self.commit()?.digest(version).map_err(Failure::of("its state cannot be compared"))
+    }
+
+    pub(super) fn take_events(&mut self) -> Vec<Event> {
+        self.state.take_events()
+    }
+
+    /// Commits, and returns what a read sees.
+    pub(super) fn show(&mut self, time: Timestamp) -> Result<Seen<'_, S>, StateError> {
+        self.commit()?;
+        Ok(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
     }
 
     pub(super) fn is_committed(&self) -> bool {
@@ -153,17 +190,23 @@ impl<S: StateMachine> OpenState<S> {
 
     pub(super) fn sync(&mut self) -> Result<(), StateError> {
         self.commit()?;
+        self.journal.sync()?;
         self.state.sync().map_err(Failure::of("its state cannot be synced"))
     }
 
-    /// The body of a snapshot of the committed state, or one without the state if there is no `version`.
-    pub(super) fn body(&mut self, version: Option<u8>) -> Result<Body, StateError> {
-        let write = version.map(|version| self.state.snapshot(version)).transpose()?;
-        let applied = self.applied.get().to_le_bytes();
+    /// The body of a snapshot of the committed state, or one without it.
+    pub(super) fn body(&mut self, needs_state: bool) -> Result<Body, StateError> {
+        if !needs_state {
+            return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
+        }
+        // After a restart the state may be ahead of the head. Its receiver skips those entries too.
+        let (version, applied, journal) = (self.journal.version(), self.applied.get(), self.journal.freeze());
+        let write = self.state.snapshot(version)?;
         Ok(Box::new(move |to| {
-            to.write_all(&[version.unwrap_or(NO_STATE)])?;
-            let Some(write) = write else { return Ok(()) };
-            to.write_all(&applied)?;
+            let journal = journal();
+            to.write_all(&[version])?;
+            to.write_all([applied, journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+            to.write_all(&journal)?;
             write(to).map_err(io::Error::other)
         }))
     }

@@ -129,7 +129,7 @@ pub trait StateMachine: Sized + Send + 'static {
         Ok(())
     }
 
-    /// Returns the events that the last entry has caused, for their [watchers](super::Handle::watch).
+    /// Returns the events that the last entry has caused, for their [watchers](super::ClientHandle::watch).
     fn take_events(&mut self) -> Vec<Event> {
         Vec::new()
     }

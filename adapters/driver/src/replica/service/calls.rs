@@ -3,17 +3,21 @@
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
+use quorate::client::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{Index, codec};
-use serde::Serialize;
 
 use super::StateService;
 use crate::node::reply::map;
+use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::Waiter;
-use crate::replica::call::{Answer, Call, LockCall};
+use crate::replica::call::{Answer, Call, LockCall, encode};
 use crate::replica::log::{Encoded, MAX_COMMAND_BYTES, Verdict};
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, StateMachine};
+
+/// The longest key of a watch.
+const MAX_WATCHED_BYTES: usize = 1024;
 
 impl<S: StateMachine> StateService<S> {
     pub(super) fn on_call(&mut self, call: Call, waiter: Waiter<Answer>) {
@@ -27,6 +31,16 @@ impl<S: StateMachine> StateService<S> {
                 Err(error) => waiter.fail(error),
             },
             Call::Lock(call) => self.queue(Submission::Lock(call, waiter)),
+            Call::Index => {
+                let (read, waiter) = reading(waiter, |seen| Ok(Answer::Value(seen.index, Bytes::new())));
+                self.queue(Submission::Read(read, waiter));
+            }
+            Call::Events { key, .. } if key.len() > MAX_WATCHED_BYTES => {
+                waiter.fail(too_long(MAX_WATCHED_BYTES))
+            }
+            Call::Events { key, after, patience } => {
+                self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
+            }
         }
     }
 
@@ -34,6 +48,20 @@ impl<S: StateMachine> StateService<S> {
     pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: Waiter<(S::Reply, Index)>) {
         match *verdict {
             Verdict::Accepted => self.backlog.add_command(index, waiter),
+            Verdict::Repeated(first) => {
+                let (read, Waiter { arrived_at, reply }) = reading(waiter, move |seen| {
+                    let reply = seen.journal.reply(first).and_then(|bytes| codec::decode_exact(bytes).ok());
+                    Ok((reply.ok_or_else(Error::reply_lost)?, first))
+                });
+                // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails now.
+                let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
+                self.backlog.add_read(read, Waiter { arrived_at, reply });
+            }
+            Verdict::Conflict => waiter.fail(Error::new(
+                ErrorKind::Refused,
+                "the key was used for another command: give each command its own",
+            )),
+            Verdict::Unknown => waiter.fail(Error::forgotten()),
             Verdict::LockLost | Verdict::Lock(_) => {
                 waiter.fail(Error::lock_lost("the log has refused the command"))
             }
@@ -66,10 +94,28 @@ impl<T: 'static> Waiter<T> {
     }
 }
 
+/// A read whose result answers a caller.
+fn reading<S, T: Send + 'static>(
+    waiter: Waiter<T>,
+    read: impl FnOnce(Seen<'_, S>) -> Result<T, Error> + Send + 'static,
+) -> (Reader<S>, Waiter<Value>) {
+    let result = |value: Value| *value.downcast().expect("the node returns the value of this read");
+    (Box::new(|seen| Box::new(read(seen))), waiter.and_then(result))
+}
+
+fn too_long(limit: usize) -> Error {
+    Error::new(ErrorKind::Refused, format!("the key is too long: shorten it to {limit} bytes"))
+}
+
 /// Checks a command, and returns the first version that knows it.
-fn version_of<S: StateMachine>(Encoded { bytes, .. }: &Encoded) -> Result<u8, Error> {
+fn version_of<S: StateMachine>(Encoded { bytes, id, .. }: &Encoded) -> Result<u8, Error> {
     if bytes.len() > MAX_COMMAND_BYTES {
         return Err(Error::new(ErrorKind::Refused, "the command is too large"));
+    } else if id
+        .as_ref()
+        .is_some_and(|id| matches!(&id.name, CommandName::Key(key) if key.len() > MAX_KEY_BYTES))
+    {
+        return Err(too_long(MAX_KEY_BYTES));
     }
     let bytes = &**bytes;
     let version = catch_unwind(|| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)));
@@ -80,12 +126,4 @@ fn version_of<S: StateMachine>(Encoded { bytes, .. }: &Encoded) -> Result<u8, Er
             "the node cannot decode the command: run the same release on client and nodes",
         )
     })
-}
-
-pub(in crate::replica) fn encode(value: &impl Serialize) -> Result<Bytes, Error> {
-    let mut bytes = Vec::new();
-    let encoded = codec::encode(value, &mut bytes);
-    encoded
-        .map(|()| bytes.into())
-        .map_err(|_| Error::new(ErrorKind::Refused, "the value cannot be encoded: correct its `Serialize`"))
 }

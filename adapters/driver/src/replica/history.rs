@@ -1,0 +1,125 @@
+//! The latest events of the application, and the watchers that wait for more.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate::{Event, Index, Instant};
+
+use super::call::Answer;
+use super::{Error, ErrorKind};
+use crate::Reply;
+
+/// What an event counts besides its key and its value.
+const EVENT_BYTES: usize = 96;
+/// An answer ends with the entry in which it has reached this size, or has passed this many events.
+const MAX_ANSWER_BYTES: usize = 256 << 10;
+const MAX_SCANNED: usize = 4096;
+
+pub(super) struct History {
+    /// Those of all entries after `floor`, up to `applied`.
+    events: VecDeque<(Index, Event)>,
+    floor: Index,
+    applied: Index,
+    size_bytes: usize,
+    max_bytes: usize,
+    /// By key. No event up to `applied` is for them.
+    watchers: BTreeMap<String, Vec<Watcher>>,
+    pub(super) watcher_count: usize,
+}
+
+struct Watcher {
+    after: Index,
+    /// The time at which it learns how far the node is.
+    until: Instant,
+    reply: Reply<Result<Answer, Error>>,
+}
+
+impl History {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        let (events, watchers, (floor, applied)) = (VecDeque::new(), BTreeMap::new(), Default::default());
+        Self { events, floor, applied, size_bytes: 0, max_bytes, watchers, watcher_count: 0 }
+    }
+
+    /// Answers with the events under a key after an entry, as soon as there are any.
+    pub(super) fn watch(
+        &mut self,
+        key: String,
+        after: Index,
+        until: Instant,
+        reply: Reply<Result<Answer, Error>>,
+    ) {
+        // Rule replica.watch.gap: A watch fails rather than skip an event.
+        if after < self.floor {
+            let (after, floor) = (after.get(), self.floor.get());
+            let message = format!(
+                "the events after entry {after} are gone, and this node has those after {floor}: read the state, and watch from its index"
+            );
+            reply.answer(Err(Error::new(ErrorKind::TooOld, message)));
+            return;
+        }
+        let (through, events) = self.collect(&key, after);
+        if events.is_empty() && through >= self.applied {
+            self.watchers.entry(key).or_default().push(Watcher { after, until, reply });
+            self.watcher_count += 1;
+        } else {
+            reply.answer(Ok(Answer::Events(through, events)));
+        }
+    }
+
+    /// The state has the entries up to `applied` now. Without a gap, they have caused these events.
+    pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, has_gap: bool) {
+        let (before, mut woken) = (std::mem::replace(&mut self.applied, applied), Vec::new());
+        if has_gap {
+            (self.events, self.size_bytes, self.floor) = (VecDeque::new(), 0, applied);
+            woken.extend(std::mem::take(&mut self.watchers));
+        }
+        for (index, event) in events {
+            woken.extend(levels(event.key()).filter_map(|key| self.watchers.remove_entry(key)));
+            self.size_bytes += EVENT_BYTES + event.size_bytes();
+            self.events.push_back((index, event));
+        }
+        for (key, watchers) in woken {
+            self.watcher_count -= watchers.len();
+            watchers
+                .into_iter()
+                .for_each(|it| self.watch(key.clone(), it.after.max(before), it.until, it.reply));
+        }
+        while self.size_bytes > self.max_bytes
+            && let Some((index, event)) = self.events.pop_front()
+        {
+            (self.floor, self.size_bytes) = (index, self.size_bytes - EVENT_BYTES - event.size_bytes());
+        }
+    }
+
+    /// Answers the watchers whose time has come up to `now`, and forgets those who have left.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.watchers.retain(|_, watchers| {
+            for watcher in watchers.extract_if(.., |it| it.until <= now || !it.reply.is_waiting()) {
+                watcher.reply.answer(Ok(Answer::Events(watcher.after.max(self.applied), Vec::new())));
+                self.watcher_count -= 1;
+            }
+            !watchers.is_empty()
+        });
+    }
+
+    /// Returns the next events under a key, and the entry up to which they are complete.
+    fn collect(&self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
+        let (mut found, mut size_bytes, mut through) = (Vec::new(), 0, after);
+        let start = self.events.partition_point(|(index, _)| *index <= after);
+        for (scanned, (index, event)) in self.events.range(start..).enumerate() {
+            if *index > through && (size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED) {
+                return (through, found);
+            }
+            through = *index;
+            if levels(event.key()).any(|level| level == key) {
+                size_bytes += EVENT_BYTES + event.size_bytes();
+                found.push((*index, event.clone()));
+            }
+        }
+        (through.max(self.applied), found)
+    }
+}
+
+/// The keys that cover an event: the empty one, each part of its own up to a slash, and its own.
+fn levels(key: &str) -> impl Iterator<Item = &str> {
+    key.match_indices('/').map(|(at, _)| &key[..=at]).chain(["", key])
+}

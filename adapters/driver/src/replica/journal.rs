@@ -1,0 +1,211 @@
+//! What a node keeps beside the state of its application: replies for commands that may come again, and the
+//! entries in which versions began.
+//!
+//! A restart computes both again for the entries that a state lacks. For the others, a state on disk needs a
+//! file. It is written before each commit, and synced with the state. So only a power failure can lose a reply
+//! there, and the other nodes still have it. `docs/storage.md` describes the bytes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use quorate::{Index, Position, SnapshotId, codec};
+use serde::{Deserialize, Serialize};
+
+pub(super) const JOURNAL_FILE: &str = "replies";
+/// The size of all replies. The oldest ones make room.
+const MAX_BYTES: usize = 32 << 20;
+/// What a reply counts besides its bytes.
+const ROW_BYTES: usize = 64;
+/// A file is written anew when it has this much more than twice its content.
+const SLACK_BYTES: usize = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Journal {
+    replies: BTreeMap<Index, Bytes>,
+    size_bytes: usize,
+    versions: BTreeMap<Index, u8>,
+    file: Option<JournalFile>,
+}
+
+struct JournalFile {
+    path: PathBuf,
+    file: File,
+    size_bytes: usize,
+    unwritten: Vec<Record>,
+    is_synced: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Record {
+    Reply(Index, Bytes),
+    Forgotten(Index),
+    Version(Index, u8),
+}
+
+impl Journal {
+    /// Reads what belongs to a state with the entries up to `applied`. It ends at the first damage.
+    pub(super) fn read(from: impl Read, applied: Index) -> io::Result<Self> {
+        let (mut journal, mut bytes) = (Self::default(), Vec::new());
+        from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
+        let mut rest = &*bytes;
+        while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut rest)
+            && checksum == checksum_of(frame)
+            && let Ok(record) = codec::decode_exact(frame)
+        {
+            let (Record::Reply(index, _) | Record::Forgotten(index) | Record::Version(index, _)) = record;
+            if index <= applied {
+                journal.add(record);
+            }
+        }
+        Ok(journal)
+    }
+
+    /// Writes the journal to a new file, and keeps that up to date from now on.
+    pub(super) fn store(&mut self, path: &Path) -> io::Result<()> {
+        let (bytes, new) = (self.freeze()(), path.with_extension("new"));
+        let mut file = File::create(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::rename(new, path)?;
+        let (size_bytes, unwritten) = (bytes.len(), Vec::new());
+        self.file = Some(JournalFile { path: path.into(), file, size_bytes, unwritten, is_synced: true });
+        path.parent().map_or(Ok(()), quorate_disk::sync_directory)
+    }
+
+    pub(super) fn reply(&self, index: Index) -> Option<&Bytes> {
+        self.replies.get(&index)
+    }
+
+    /// The version after the last entry.
+    pub(super) fn version(&self) -> u8 {
+        self.versions.last_key_value().map_or(1, |(_, version)| *version)
+    }
+
+    pub(super) fn add(&mut self, record: Record) {
+        if let Some(file) = &mut self.file {
+            file.unwritten.push(record.clone());
+        }
+        match record {
+            Record::Reply(index, reply) => {
+                self.forget(index);
+                self.size_bytes += ROW_BYTES + reply.len();
+                self.replies.insert(index, reply);
+            }
+            Record::Forgotten(index) => self.forget(index),
+            Record::Version(index, version) => _ = self.versions.insert(index, version),
+        }
+        while self.size_bytes > MAX_BYTES
+            && let Some(&oldest) = self.replies.keys().next()
+        {
+            self.forget(oldest);
+        }
+    }
+
+    /// Writes the new records to the file, if there is one.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        let Some(file) = self.file.as_mut().filter(|file| !file.unwritten.is_empty()) else { return Ok(()) };
+        let bytes = encode(std::mem::take(&mut file.unwritten));
+        (file.size_bytes, file.is_synced) = (file.size_bytes + bytes.len(), false);
+        file.file.write_all(&bytes)?;
+        let path = (file.size_bytes > 2 * self.size_bytes + SLACK_BYTES).then(|| file.path.clone());
+        match path.map_or(Ok(()), |path| self.store(&path)) {
+            Err(error) if quorate_disk::is_out_of_descriptors(&error) => Ok(()),
+            stored => stored,
+        }
+    }
+
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.flush()?;
+        let Some(file) = self.file.as_mut().filter(|file| !file.is_synced) else { return Ok(()) };
+        file.file.sync_data().map(|()| file.is_synced = true)
+    }
+
+    /// Returns a function that encodes the journal as it is now.
+    pub(super) fn freeze(&self) -> impl FnOnce() -> Vec<u8> + use<> {
+        let versions = self.versions.iter().map(|(index, version)| Record::Version(*index, *version));
+        let replies = self.replies.iter().map(|(index, reply)| Record::Reply(*index, reply.clone()));
+        let records = Vec::from_iter(versions.chain(replies));
+        || encode(records)
+    }
+
+    fn forget(&mut self, index: Index) {
+        self.size_bytes -= self.replies.remove(&index).map_or(0, |reply| ROW_BYTES + reply.len());
+    }
+}
+
+fn encode(records: Vec<Record>) -> Vec<u8> {
+    let (mut bytes, mut frame) = (Vec::new(), Vec::new());
+    for record in records {
+        frame.clear();
+        let encoded =
+            codec::encode(&record, &mut frame).and_then(|()| codec::encode(&frame.len(), &mut bytes));
+        bytes.extend(&frame);
+        encoded
+            .and_then(|()| codec::encode(&checksum_of(&frame), &mut bytes))
+            .expect("a vector is never full");
+    }
+    bytes
+}
+
+fn checksum_of(frame: &[u8]) -> u64 {
+    SnapshotId::of(Position::ORIGIN, frame).digest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(index: u64, bytes: usize) -> Record {
+        Record::Reply(Index::new(index), vec![7; bytes].into())
+    }
+
+    fn indexes(journal: &Journal) -> Vec<u64> {
+        journal.replies.keys().map(|index| index.get()).collect()
+    }
+
+    #[test]
+    fn records_have_their_golden_bytes() {
+        let bytes = encode(vec![reply(5, 1)]);
+        assert_eq!(
+            (&bytes[..5], codec::decode_exact(&bytes[5..])),
+            (&[4, 0, 5, 1, 7][..], Ok(checksum_of(&bytes[1..5])))
+        );
+        assert_eq!(encode(vec![Record::Forgotten(Index::new(5))])[..3], [2, 1, 5]);
+        assert_eq!(encode(vec![Record::Version(Index::new(5), 3)])[..4], [3, 2, 5, 3]);
+    }
+
+    #[test]
+    fn journal_ends_at_its_damage_and_at_its_state() {
+        let bytes = encode(vec![reply(1, 3), reply(2, 3), Record::Version(Index::new(3), 2), reply(3, 3)]);
+        let read =
+            |bytes: &[u8], applied| Journal::read(bytes, Index::new(applied)).expect("it is in memory");
+        assert_eq!(
+            [2, 3].map(|at| (indexes(&read(&bytes, at)), read(&bytes, at).version())),
+            [(vec![1, 2], 1), (vec![1, 2, 3], 2)]
+        );
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert!(
+                [&bytes[..at], &damaged].iter().all(|bytes| [1, 2].starts_with(&indexes(&read(bytes, 3))))
+            );
+        }
+    }
+
+    #[test]
+    fn memory_and_file_are_bounded() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (mut journal, path) = (Journal::default(), directory.path().join(JOURNAL_FILE));
+        journal.store(&path).expect("there is space");
+        for index in 1..=9 {
+            journal.add(reply(index, MAX_BYTES / 3));
+            journal.flush().expect("there is space");
+        }
+        assert!(fs::metadata(&path).expect("it exists").len() <= (2 * MAX_BYTES + SLACK_BYTES) as u64);
+        let read = Journal::read(File::open(path).expect("it exists"), Index::new(9)).expect("it is whole");
+        assert_eq!((indexes(&journal), indexes(&read)), (vec![8, 9], vec![8, 9]));
+    }
+}
