@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use quorate_driver::replica::{self, Replica, StateMachine};
 use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Limits, Runtime, Service, Task};
 use smol::future::{Boxed, poll_fn};
 use smol::{Async, Timer, prelude::*};
 
@@ -33,7 +33,7 @@ impl Runtime for Smol {
         smol::unblock(call).await
     }
 
-    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+    fn spawn<N: Drivable>(mut launch: Launch<N>) -> io::Result<()> {
         let listener = launch.listener.take().map(Async::new).transpose()?;
         let io =
             SmolIo { listener, timer: Timer::never(), workers: Workers::default(), limits: launch.limits };

@@ -2,6 +2,7 @@
 
 pub(crate) mod builder;
 pub(crate) mod clock;
+pub(crate) mod drivable;
 pub(crate) mod handle;
 pub(crate) mod inbox;
 pub(crate) mod monitor;
@@ -22,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
 use tracing::warn;
 
-use crate::{Action, ConnectionId, Control, Done, Handle, Node, Queue, Service, StopReason};
+use crate::{Action, ConnectionId, Drivable, Queue, StopReason, Work};
 use handle::Shared;
 
 /// Bytes that are read at once, and the reads of one connection in one turn.
@@ -99,19 +100,19 @@ impl Task {
 }
 
 /// What other threads send to a driver, besides requests.
-pub(crate) enum Input<S: Service> {
-    Control(Control<S::Machine>),
-    Done(Done<S>),
+pub(crate) enum Input<N: Drivable> {
+    Control(N::Control),
+    Done(<N::Job as Work>::Done),
     Timer(Instant, oneshot::Sender<()>),
     /// Runs between the steps of the node, as long as that does.
     Future(BoxFuture<'static, ()>),
 }
 
-/// Moves bytes, time, requests and jobs between a [`Node`] and an [`Io`]. One task or thread polls it, and so
+/// Moves bytes, time, requests and jobs between a [`Node`](crate::Node) or a client and an [`Io`]. One task or thread polls it, and so
 /// serves all sockets of the node. Dropping it stops the node as a crash would.
-pub struct Driver<S: Service, I: Io> {
+pub struct Driver<N: Drivable, I: Io> {
     // The fields are dropped in this order, so the node is reported as stopped when all its files are closed.
-    node: Node<S>,
+    node: N,
     sockets: BTreeMap<ConnectionId, I::Socket>,
     io: I,
     futures: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -126,14 +127,14 @@ pub struct Driver<S: Service, I: Io> {
     has_written: bool,
     panic: Option<StopReason>,
     buffer: Vec<u8>,
-    inputs: Vec<Input<S>>,
-    requests: Vec<S::Request>,
-    end: End<S>,
+    inputs: Vec<Input<N>>,
+    requests: Vec<N::Request>,
+    end: End<N>,
 }
 
 /// Tells the handles that the node has stopped, when it is dropped.
-struct End<S: Service> {
-    shared: Arc<Shared<S>>,
+struct End<N: Drivable> {
+    shared: Arc<Shared<N>>,
     reason: Option<StopReason>,
 }
 
@@ -145,9 +146,8 @@ struct Timers {
     until_sweep: usize,
 }
 
-impl<S: Service, I: Io> Driver<S, I> {
-    /// A driver for the node that a handle was [made for](Handle::new).
-    pub fn new(node: Node<S>, handle: &Handle<S>, io: I) -> Self {
+impl<N: Drivable, I: Io> Driver<N, I> {
+    fn new(node: N, shared: Arc<Shared<N>>, io: I) -> Self {
         Self {
             node,
             sockets: BTreeMap::new(),
@@ -163,7 +163,7 @@ impl<S: Service, I: Io> Driver<S, I> {
             buffer: vec![0; READ_BYTES],
             inputs: Vec::new(),
             requests: Vec::new(),
-            end: End { shared: Arc::clone(&handle.0), reason: None },
+            end: End { shared, reason: None },
         }
     }
 
@@ -191,7 +191,7 @@ impl<S: Service, I: Io> Driver<S, I> {
     }
 
     /// The node.
-    pub const fn node(&self) -> &Node<S> {
+    pub const fn node(&self) -> &N {
         &self.node
     }
 
@@ -318,8 +318,8 @@ impl<S: Service, I: Io> Driver<S, I> {
                     Err(error) => self.node.on_disconnected(id, error),
                 },
                 Action::Close(id) => _ = self.sockets.remove(&id),
-                Action::Run(job) => {
-                    let (queue, shared) = (job.queue(), Arc::clone(&self.end.shared));
+                Action::Run(queue, job) => {
+                    let shared = Arc::clone(&self.end.shared);
                     let run = Box::new(move || {
                         let done = Input::Done(job.run());
                         // After the end of the node, the thread closes what the result has.
@@ -373,24 +373,24 @@ impl Timers {
     }
 }
 
-impl<S: Service, I: Io> Drop for Driver<S, I> {
+impl<N: Drivable, I: Io> Drop for Driver<N, I> {
     fn drop(&mut self) {
         self.node.stop(StopReason::Killed);
     }
 }
 
-impl<S: Service> Drop for End<S> {
+impl<N: Drivable> Drop for End<N> {
     fn drop(&mut self) {
         let reason = self.reason.take().unwrap_or(StopReason::Killed);
         // Rule driver.stop.requests: No request is left without an answer.
         let (inputs, requests) = self.shared.inbox.close();
-        requests.into_iter().for_each(|request| S::refuse(request, &reason));
+        requests.into_iter().for_each(|request| N::refuse(request, &reason));
         drop(inputs);
         self.shared.state.update(|state| state.stopped = Some(reason));
     }
 }
 
-impl<S: Service, I: Io> fmt::Debug for Driver<S, I> {
+impl<N: Drivable, I: Io> fmt::Debug for Driver<N, I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Driver({:?}, {} sockets)", self.node, self.sockets.len())
     }

@@ -34,6 +34,7 @@ pub use bare::error::{RequestError, RequestResult};
 pub use bare::{Bare, PendingOutcome};
 pub use driver::builder::{Builder, Launch, Running, Runtime};
 pub use driver::clock::{Clock, random_seed};
+pub use driver::drivable::Drivable;
 pub use driver::handle::Handle;
 pub use driver::{Driver, Io, Task, system};
 pub use limits::Limits;

@@ -69,13 +69,13 @@ pub struct Node<S: Service> {
 /// Something to do for a [`Node`].
 #[derive(Debug)]
 #[must_use]
-pub enum Action<S: Service> {
+pub enum Action<J> {
     /// Open a TCP connection.
     Connect(ConnectionId, SocketAddr),
     /// Close a connection.
     Close(ConnectionId),
     /// Run a job.
-    Run(Job<S>),
+    Run(Queue, J),
     /// Show this to those who watch the node.
     Show(Box<View>),
     /// The last action. The storage is closed, unless the reason says that it hangs.
@@ -332,9 +332,9 @@ impl<S: Service> Node<S> {
     }
 
     /// The next action. Call it until it has none.
-    pub fn poll(&mut self) -> Option<Action<S>> {
+    pub fn poll(&mut self) -> Option<Action<Job<S>>> {
         let Outputs { service, network, store, has_changed, .. } = &mut self.outputs;
-        let run = |job| Some(Action::Run(Job(job)));
+        let run = |job| Some(Job(job)).map(|job| Action::Run(job.queue(), job));
         match network.poll() {
             Some(NetworkAction::Connect(id, address)) => return Some(Action::Connect(id, address)),
             Some(NetworkAction::Close(id)) => return Some(Action::Close(id)),

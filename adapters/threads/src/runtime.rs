@@ -11,7 +11,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
 use quorate_driver::replica::StateMachine;
 use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Driver, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Service, Task};
 
 use crate::{NodeHandle, ReplicaHandle};
 
@@ -40,7 +40,7 @@ impl Runtime for Threads {
         call()
     }
 
-    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+    fn spawn<N: Drivable>(mut launch: Launch<N>) -> io::Result<()> {
         let (poller, mut listener) = (mio::Poll::new()?, launch.listener.take().map(TcpListener::from_std));
         let waker = Waker::from(Arc::new(Alarm(mio::Waker::new(poller.registry(), WAKER)?)));
         if let Some(listener) = &mut listener {
@@ -56,7 +56,7 @@ impl Runtime for Threads {
     }
 }
 
-fn run<S: Service>(driver: &mut Driver<S, MioIo>, waker: &Waker) {
+fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
     let mut events = Events::with_capacity(1024);
     while driver.poll(&mut Context::from_waker(waker)).is_pending() {
         let MioIo { poller, ready, timer, .. } = driver.io_mut();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_driver::replica::{self, StateMachine};
 use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{coop, spawn_blocking, yield_now};
@@ -49,7 +49,7 @@ impl Runtime for Tokio {
         }
     }
 
-    fn spawn<S: Service>(mut launch: Launch<S>) -> io::Result<()> {
+    fn spawn<N: Drivable>(mut launch: Launch<N>) -> io::Result<()> {
         let listener = launch.listener.take().map(TcpListener::from_std).transpose()?;
         let timer = Box::pin(sleep(Duration::ZERO));
         let io = TokioIo { listener, timer, workers: Workers::default(), limits: launch.limits };
@@ -59,7 +59,7 @@ impl Runtime for Tokio {
     }
 }
 
-async fn run<S: Service>(mut driver: Box<Driver<S, TokioIo>>) {
+async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
     let mut held_since = None;
     poll_fn(|context| {
         let began = Instant::now();

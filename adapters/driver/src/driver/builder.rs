@@ -12,11 +12,12 @@ use quorate::cluster::{Members, Settings};
 use quorate::{Machine, NodeId};
 
 use super::clock::random_seed;
+use super::handle::Shared;
 use super::system::{self, Listen};
 use crate::replica::{self, StateMachine};
 use crate::{
-    Clock, Control, DiskStorage, Driver, Handle, Io, Limits, Node, Security, Service, Setup, StartError,
-    StopReason, Storage, StorageError,
+    Clock, Control, DiskStorage, Drivable, Driver, Handle, Io, Limits, Node, Security, Service, Setup,
+    StartError, StopReason, Storage, StorageError,
 };
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
@@ -58,28 +59,33 @@ pub trait Runtime: Sized + 'static {
         call: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send;
 
-    /// Runs the driver of a node until it ends.
+    /// Runs the driver of a node or a client until it ends.
     ///
     /// # Errors
     /// The system lacks a thread or a descriptor for it.
-    fn spawn<S: Service>(launch: Launch<S>) -> std::io::Result<()>;
+    fn spawn<N: Drivable>(launch: Launch<N>) -> std::io::Result<()>;
 }
 
-/// A node that is restored, and waits for its driver.
-#[derive(Debug)]
-pub struct Launch<S: Service> {
+/// A node that is restored, or a client, which waits for its driver.
+pub struct Launch<N: Drivable> {
     /// Does not block. `None` if the node receives no messages.
     pub listener: Option<TcpListener>,
     /// Has the options of its sockets.
     pub limits: Limits,
-    node: Box<Node<S>>,
-    handle: Handle<S>,
+    pub(crate) node: Box<N>,
+    pub(crate) shared: Arc<Shared<N>>,
 }
 
-impl<S: Service> Launch<S> {
+impl<N: Drivable> Launch<N> {
     /// The driver, to be polled until it ends.
-    pub fn driver<I: Io>(self, io: I) -> Driver<S, I> {
-        Driver::new(*self.node, &self.handle, io)
+    pub fn driver<I: Io>(self, io: I) -> Driver<N, I> {
+        Driver::new(*self.node, self.shared, io)
+    }
+}
+
+impl<N: Drivable> fmt::Debug for Launch<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Launch({:?})", self.node)
     }
 }
 
@@ -179,11 +185,12 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             let contents = storage.load().map_err(StartError::Storage)?;
             let node = Box::new(Node::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-            Ok(Launch { handle: Handle::new(&node, &limits, clock, address), listener, limits, node })
+            let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
+            Ok(Launch { listener, limits, node, shared })
         };
         let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
-        let running = Running(launch.handle.clone().into());
+        let running = Running(Handle(Arc::clone(&launch.shared)).into());
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)
     }
 }

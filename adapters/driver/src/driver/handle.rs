@@ -14,13 +14,15 @@ use quorate::{ClusterId, Instant, NodeId};
 use super::Input;
 use super::inbox::Inbox;
 use super::monitor::Monitor;
-use crate::{Caller, Clock, Control, Counters, Limits, Metrics, Node, Reply, Service, StopReason, View};
+use crate::{
+    Caller, Clock, Control, Counters, Drivable, Limits, Metrics, Node, Reply, Service, StopReason, View,
+};
 
 /// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
-pub struct Handle<S: Service>(pub(crate) Arc<Shared<S>>);
+pub struct Handle<S: Service>(pub(crate) Arc<Shared<Node<S>>>);
 
-pub(crate) struct Shared<S: Service> {
-    pub(crate) inbox: Inbox<Input<S>, S::Request>,
+pub(crate) struct Shared<N: Drivable> {
+    pub(crate) inbox: Inbox<Input<N>, N::Request>,
     pub(super) state: Monitor<State>,
     pub(super) clock: Clock,
     metrics: Arc<Metrics>,
@@ -49,16 +51,22 @@ pub(crate) fn reply<T: Send + 'static>() -> (Reply<T>, oneshot::Receiver<T>) {
     (Box::new(sender), result)
 }
 
-impl<S: Service> Handle<S> {
-    /// The first handle to a node that listens at `address`. It works once a [`Driver`](crate::Driver) runs
-    /// the node.
-    #[must_use]
-    pub fn new(node: &Node<S>, limits: &Limits, clock: Clock, address: Option<SocketAddr>) -> Self {
-        let (inbox, metrics) = (Inbox::new(limits.queued_requests), Arc::clone(node.metrics()));
-        let state = Monitor::new(State { view: node.view(), stopped: None });
-        Self(Arc::new(Shared { inbox, state, clock, metrics, address }))
+impl<N: Drivable> Shared<N> {
+    /// For a node that shows `view`, and listens at `address`.
+    pub(crate) fn new(
+        view: View,
+        limits: &Limits,
+        clock: Clock,
+        metrics: Arc<Metrics>,
+        address: Option<SocketAddr>,
+    ) -> Arc<Self> {
+        let (inbox, state) =
+            (Inbox::new(limits.queued_requests), Monitor::new(State { view, stopped: None }));
+        Arc::new(Self { inbox, state, clock, metrics, address })
     }
+}
 
+impl<S: Service> Handle<S> {
     /// Calls a function with the machine. The node does nothing else meanwhile, so the function must be
     /// short.
     ///
@@ -225,7 +233,7 @@ pub(crate) trait Tasks: Send + Sync {
     fn timer(&self, at: Instant) -> oneshot::Receiver<()>;
 }
 
-impl<S: Service> Tasks for Shared<S> {
+impl<N: Drivable> Tasks for Shared<N> {
     fn now(&self) -> Instant {
         self.clock.now()
     }

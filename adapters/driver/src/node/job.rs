@@ -66,9 +66,13 @@ impl<S: Service> Job<S> {
             JobKind::Application(_) => Queue::Application,
         }
     }
+}
 
-    /// Does the work. A panic becomes a result that stops the node.
-    pub fn run(self) -> Done<S> {
+impl<S: Service> Work for Job<S> {
+    type Done = Done<S>;
+
+    /// A panic becomes a result that stops the node.
+    fn run(self) -> Done<S> {
         let queue = self.queue();
         let run = || match self.0 {
             JobKind::Log(job) => DoneKind::Log(job.run()),

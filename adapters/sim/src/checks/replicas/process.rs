@@ -30,7 +30,7 @@ pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
 
 /// The task of a driver.
 struct Runner<S: Checkable> {
-    driver: Driver<StateService<Probe<S>>, SimulatedIo<S>>,
+    driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo<S>>,
     /// The simulated time, as the clock of the node reads it.
     time: Arc<Mutex<u64>>,
     /// The earliest time of the next turn, and the one for which the task is woken.

@@ -5,7 +5,7 @@ use super::{Cluster, Fault, Path};
 use crate::checks::state::Checkable;
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{self, StateMachine};
-use quorate_driver::{Clock, Handle, Io, Launch, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
 use std::any::Any;
 use std::cell::RefCell;
 use std::io;
@@ -27,11 +27,11 @@ struct Start {
 thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
 
 /// Starts a node, which waits for nothing here.
-pub(super) fn start<S: Service, T>(
+pub(super) fn start<N: Drivable, T>(
     clock: Clock,
     seed: u64,
     start: impl Future<Output = T>,
-) -> (T, Option<Box<Launch<S>>>) {
+) -> (T, Option<Box<Launch<N>>>) {
     START.set(Some(Start { clock, seed, launch: None }));
     let Poll::Ready(started) = pin!(start).poll(&mut Context::from_waker(Waker::noop())) else {
         unreachable!("a start only waits for `unblock`")
@@ -68,7 +68,7 @@ impl Runtime for Simulated {
         call()
     }
 
-    fn spawn<S: Service>(launch: Launch<S>) -> io::Result<()> {
+    fn spawn<N: Drivable>(launch: Launch<N>) -> io::Result<()> {
         with_start(|start| start.launch = Some(Box::new(launch)));
         Ok(())
     }
