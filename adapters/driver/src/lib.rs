@@ -43,6 +43,7 @@ pub use monitoring::metrics::{Counter, Counters, Metrics};
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
 pub use network::ConnectionId;
+pub use network::clients::ClientConnections;
 pub use network::stream::{Security, Session};
 #[cfg(feature = "tls")]
 pub use network::tls;

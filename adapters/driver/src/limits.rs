@@ -32,6 +32,8 @@ pub struct Limits {
     /// them. After the handshake, each peer has one connection for each lane and for each name under which it
     /// knows this node.
     pub handshakes: usize,
+    /// Connections of clients that a replica takes, if it serves any. Each needs a file descriptor.
+    pub clients: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
     pub connect_timeout: Duration,
     /// Timeout of the handshake, with that of TLS.
@@ -59,6 +61,7 @@ impl Default for Limits {
             backlog_bytes: 16 << 20,
             event_bytes: 16 << 20,
             handshakes: 64,
+            clients: 512,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(4),
             tcp_user_timeout: Duration::from_secs(4),

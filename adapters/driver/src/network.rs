@@ -7,6 +7,7 @@
 mod accept;
 pub(crate) mod admission;
 mod backoff;
+pub(crate) mod clients;
 mod dial;
 pub(crate) mod error;
 pub(crate) mod frames;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 
 use quorate::codec::{self, BufferFull, Malformed};
 use quorate::{Instant, NodeId, Rng};
-use tracing::error;
+use tracing::{debug, error};
 
 use crate::{Limits, Metrics};
 use accept::ReportedErrors;
@@ -44,8 +45,16 @@ pub(crate) enum NetworkAction {
     LookUp(NodeId, String),
 }
 
-/// Takes the message in a frame, with the address ID of its sender.
-pub(crate) type Deliver<'d> = dyn FnMut(NodeId, &[u8]) -> Result<(), Malformed> + 'd;
+/// The other end of a connection that carries messages.
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// With its address ID.
+    Peer(NodeId),
+    Client(ConnectionId),
+}
+
+/// Takes the message in a frame.
+pub(crate) type Deliver<'d> = dyn FnMut(Sender, &[u8]) -> Result<(), Malformed> + 'd;
 
 pub(crate) struct Network {
     pub(crate) local: LocalNode,
@@ -56,10 +65,15 @@ pub(crate) struct Network {
     rng: Rng,
     /// By address ID. The machine bounds them.
     peers: BTreeMap<NodeId, Peer>,
-    /// Bounded by the peers, the handshakes and `MAX_CALLERS`.
+    /// Bounded by the peers, the handshakes, the clients and `MAX_CALLERS`.
     connections: BTreeMap<ConnectionId, Connection>,
     last_id: u64,
     handshakes: Handshakes,
+    /// The number of clients that the node takes, and of those that it has.
+    pub(crate) max_clients: usize,
+    clients: usize,
+    /// The clients that have come, with true, or have gone since the last step.
+    client_changes: Vec<(ConnectionId, bool)>,
     /// The address IDs whose names are being looked up.
     look_ups: BTreeSet<NodeId>,
     /// The address IDs whose messages are dropped.
@@ -87,6 +101,8 @@ enum Role {
     Unknown,
     /// It carries the messages of this node.
     Receiving(Caller),
+    /// It carries the requests of a client, and their answers.
+    Client,
     /// The driver makes one attempt to send what is left, such as the reason for a refusal.
     Closed,
 }
@@ -110,6 +126,9 @@ impl Network {
             connections: BTreeMap::new(),
             last_id: 0,
             handshakes: Handshakes::default(),
+            max_clients: 0,
+            clients: 0,
+            client_changes: Vec::new(),
             look_ups: BTreeSet::new(),
             cuts: BTreeSet::new(),
             reported: ReportedErrors::default(),
@@ -135,7 +154,7 @@ impl Network {
         match connection.role {
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) => {}
+            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) | Role::Client => {}
         }
         let read =
             connection.stream.begin_reading(bytes).map_err(ConnectionError::from).and_then(|received| {
@@ -158,11 +177,15 @@ impl Network {
         let used = match self.connection(id).role {
             Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
             Role::Unknown => self.read_hello(id, bytes)?,
-            Role::Sending(_) | Role::Receiving(_) | Role::Closed => 0,
+            Role::Sending(_) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
         };
         match self.connection(id).role {
             Role::Receiving(Caller { address_id, .. }) => {
                 Ok(used + self.read_frames(address_id, &bytes[used..], deliver)?)
+            }
+            Role::Client => {
+                let deliver = |message: &[u8]| deliver(Sender::Client(id), message);
+                Ok(used + clients::read_frames(&bytes[used..], clients::MAX_REQUEST_BYTES, deliver)?)
             }
             Role::Sending(_) if bytes.len() > used => Err(ConnectionError::Unasked),
             Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => Ok(used),
@@ -184,7 +207,7 @@ impl Network {
                 return Err(Malformed::Recipient(from).into());
             }
             if !self.cuts.contains(&from) {
-                deliver(from, message)?;
+                deliver(Sender::Peer(from), message)?;
                 self.metrics.frames_in.add(1);
             }
         }
@@ -202,6 +225,7 @@ impl Network {
             Role::Dialling { peer, .. } | Role::Sending(peer) => self.on_dialled_error(peer, id, error),
             Role::Unknown => self.log_refusal(address, error),
             Role::Receiving(caller) => self.log_end(&caller, address, error),
+            Role::Client => debug!(%address, "lost a client: {error}"),
             Role::Closed => {}
         }
     }
@@ -302,6 +326,10 @@ impl Network {
         let role = std::mem::replace(&mut connection.role, Role::Closed);
         connection.deadline = None;
         self.handshakes.remove(id);
+        if matches!(role, Role::Client) {
+            self.clients -= 1;
+            self.client_changes.push((id, false));
+        }
         if !matches!(role, Role::Closed) {
             self.actions.push_back(NetworkAction::Close(id));
         }

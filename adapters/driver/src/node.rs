@@ -29,8 +29,9 @@ use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request,
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime};
 use tracing::warn;
 
+use crate::network::clients::ClientConnections;
 use crate::network::handshake::LocalNode;
-use crate::network::{ConnectionId, Network, NetworkAction};
+use crate::network::{ConnectionId, Network, NetworkAction, Sender};
 use crate::{Contents, Limits, Metrics, Storage};
 use control::Control;
 use job::{Done, DoneKind, Job, JobKind, Queue, Resolver};
@@ -118,7 +119,8 @@ impl<S: Service> Node<S> {
             Some(Stop::Rejected(rejection)) => return Err(StartError::Rejected(rejection.clone())),
             Some(Stop::Restart(_)) | None => {}
         }
-        let network = Network::new(local, limits, Arc::clone(&metrics), security, rng.next());
+        let mut network = Network::new(local, limits, Arc::clone(&metrics), security, rng.next());
+        network.max_clients = if service.serves_clients() { limits.clients } else { 0 };
         let outputs = Outputs::new(service, network, Store::new(storage, Arc::clone(&metrics), now), metrics);
         Ok(Self { machine, outputs, settings, limits, resolver, rng, now, phase: Phase::Running, disk: None })
     }
@@ -185,8 +187,12 @@ impl<S: Service> Node<S> {
 
     /// Takes bytes of a connection. Call it only while the node [`can_receive`](Self::can_receive).
     pub fn on_received(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let Self { machine, outputs, now, .. } = self;
-        outputs.network.on_received(connection, bytes, &mut |from, bytes| {
+        let Self { machine, outputs: Outputs { service, network, .. }, now, .. } = self;
+        network.on_received(connection, bytes, &mut |sender, bytes| {
+            let from = match sender {
+                Sender::Peer(from) => from,
+                Sender::Client(id) => return service.on_client(*now, id, bytes),
+            };
             let decoded = Cluster::<S::Machine>::decode_message(bytes);
             let message = decoded.inspect_err(|_| machine.handle_undecodable(*now, from, bytes))?;
             machine.handle(*now, Input::Message { from, message });
@@ -305,6 +311,7 @@ impl<S: Service> Node<S> {
         if self.phase.has_machine() {
             let Outputs { service, network, store, .. } = &mut self.outputs;
             service.after_poll(&self.machine, Conditions { network, store });
+            service.write_to_clients(ClientConnections(network));
             has_more |= service.deadline().is_some_and(|deadline| deadline <= self.now);
         }
         self.stop_if_drained();

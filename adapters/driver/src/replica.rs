@@ -28,6 +28,7 @@ mod log;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod node_port;
+mod query;
 mod service;
 mod state_directory;
 mod state_machine;
@@ -42,6 +43,7 @@ pub use error::{Error, ErrorKind};
 pub use handle::Handle;
 pub use locks::{LockGuard, Locks};
 pub use log::{Log, MAX_COMMAND_BYTES};
+pub use query::Query;
 pub use service::StateService;
 pub use state_machine::{StateError, StateMachine, StateWriter};
 pub use status::{Member, Status};

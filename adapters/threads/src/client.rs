@@ -4,7 +4,8 @@ use std::fmt;
 
 use pollster::block_on;
 use quorate::Index;
-use quorate_driver::replica::{self, Error, StateMachine, Watched};
+use quorate_driver::replica::{self, Error, Query, StateMachine, Watched};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block, and are
@@ -31,6 +32,22 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Executes a command [only while a guard has its lock](replica::ClientHandle::command_under).
     pub fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.0.command_under(&guard.0, command))
+    }
+
+    /// Runs a [query](replica::ClientHandle::query). This is linearizable.
+    pub fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+        &self,
+        query: Q,
+    ) -> Result<Q::Reply, Error> {
+        block_on(self.0.query(query))
+    }
+
+    /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
+    pub fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+        &self,
+        query: Q,
+    ) -> Result<(Q::Reply, Index), Error> {
+        block_on(self.0.query_with_index(query))
     }
 
     /// The index of an entry that includes all commands that any node has answered before.

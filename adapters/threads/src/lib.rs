@@ -80,7 +80,7 @@ pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, Error, ErrorKind, Locks, Member, StateError, StateMachine,
+    Builder as ReplicaBuilder, Change, Error, ErrorKind, Locks, Member, Query, StateError, StateMachine,
     StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]

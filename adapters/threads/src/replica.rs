@@ -5,9 +5,9 @@ use std::fmt;
 use std::ops::Deref;
 
 use pollster::block_on;
+use quorate::Index;
 use quorate::cluster::{Leadership, Role};
-use quorate::{Application, Index};
-use quorate_driver::replica::{self, Change, Error, StateMachine, Status, Updates};
+use quorate_driver::replica::{self, Change, Error, Query, StateMachine, Status, Updates};
 
 use crate::ClientHandle;
 
@@ -29,6 +29,11 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// Calls a function with the state. This [read](replica::Handle::read) is linearizable.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&S) -> T + Send + 'static) -> Result<T, Error> {
         block_on(self.handle.read(read))
+    }
+
+    /// Runs a [`Query`] as [`read`](Self::read) does.
+    pub fn query<Q: Query<S>>(&self, query: Q) -> Result<Q::Reply, Error> {
+        block_on(self.handle.query(query))
     }
 
     /// As [`read`](Self::read), with [the index](replica::Handle::read_with_index) of the state.
@@ -124,14 +129,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
     #[must_use]
     pub const fn handle(&self) -> &replica::Handle<S> {
         &self.handle
-    }
-}
-
-impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> ReplicaHandle<A> {
-    /// [Asks](replica::Handle::query) the lock table, the saga table or another [`Application`].
-    #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
-    pub fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
-        block_on(self.handle.query(query))
     }
 }
 

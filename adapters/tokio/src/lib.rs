@@ -79,7 +79,7 @@ pub use quorate_driver::backup;
 pub use quorate_driver::prometheus;
 pub use quorate_driver::replica::{
     Builder as ReplicaBuilder, Change, ClientHandle, Error, ErrorKind, Handle as ReplicaHandle, LockGuard,
-    Locks, Member, StateError, StateMachine, StateWriter, Status, Updates, Watch, Watched,
+    Locks, Member, Query, StateError, StateMachine, StateWriter, Status, Updates, Watch, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

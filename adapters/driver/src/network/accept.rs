@@ -59,6 +59,9 @@ impl Network {
     /// Answers a hello. Returns its size, or zero while it is not complete.
     pub(super) fn read_hello(&mut self, id: ConnectionId, bytes: &[u8]) -> Result<usize, ConnectionError> {
         let Some(hello) = Hello::decode(bytes)? else { return Ok(0) };
+        if hello.is_client() {
+            return self.admit_client(id, &hello).map(|()| hello.size_bytes());
+        }
         let (reply, caller) = self.local.answer(&hello, self.connections[&id].stream.session());
         self.connection(id).stream.buffer().extend(reply);
         let caller = caller?;
@@ -129,7 +132,7 @@ impl Network {
     fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
         self.connections.iter().filter_map(|(id, connection)| match &connection.role {
             Role::Receiving(caller) => Some((*id, caller)),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => None,
+            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Client | Role::Closed => None,
         })
     }
 }

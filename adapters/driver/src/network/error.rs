@@ -46,6 +46,12 @@ pub(crate) enum ConnectionError {
     Rejected,
     /// The peer names this address as its own, which its credential does not cover.
     WrongCredential(String),
+    /// The node that a client has dialled runs another application.
+    OtherApplication,
+    /// It serves no clients.
+    NoClients,
+    /// It has as many as it takes.
+    Crowded,
     /// The handshake had to make room for a newer connection.
     Displaced,
     /// The peer did not answer in time.
@@ -67,15 +73,16 @@ impl ConnectionError {
     pub(crate) fn count(&self, metrics: &Metrics) {
         match self {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),
-            Self::Cluster { .. } => metrics.refused_cluster.add(1),
+            Self::Cluster { .. } | Self::OtherApplication => metrics.refused_cluster.add(1),
             Self::WrongNode { .. }
             | Self::ReachedOther
             | Self::ReachedItself
             | Self::Misaddressed { .. }
             | Self::UnknownPeer(_)
             | Self::Rejected
+            | Self::NoClients
             | Self::WrongCredential(_) => metrics.refused_node.add(1),
-            Self::Displaced => metrics.refused_busy.add(1),
+            Self::Displaced | Self::Crowded => metrics.refused_busy.add(1),
             Self::BadLength(_) => metrics.malformed_length.add(1),
             Self::Malformed(malformed) => metrics.count_malformed(*malformed),
             Self::TimedOut | Self::Replaced | Self::Unasked | Self::Io(_) => {}
@@ -140,6 +147,11 @@ impl fmt::Display for ConnectionError {
                 "the certificate of the peer is not valid for {address}, its own address: give it the certificate of \
                  that host"
             ),
+            Self::OtherApplication => {
+                f.write_str("the node runs another application: check the address, or give the client its `name`")
+            }
+            Self::NoClients => f.write_str("the node serves no clients: start it with `serve_clients`"),
+            Self::Crowded => f.write_str("the node has too many clients: share one, or raise `Limits::clients`"),
             Self::Displaced => f.write_str(
                 "too many connections do not finish their handshake, and this one had to make room: keep other \
                  programs from the port for peers",

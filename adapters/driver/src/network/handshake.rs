@@ -24,6 +24,8 @@ const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 /// The rest of a hello: the lane, the length of the sender's address, and that address with zeros behind it.
 const TAIL_BYTES: usize = 1 + 1 + 255;
 
+/// Stands in the place of the lane in the hello of a client.
+const CLIENT: u8 = 2;
 /// A head and a verdict. Every version has this length.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
@@ -82,6 +84,8 @@ enum Verdict {
     WrongCluster = 2,
     WrongNode = 3,
     Rejected = 4,
+    NoClients = 5,
+    Crowded = 6,
 }
 
 impl LocalNode {
@@ -131,8 +135,24 @@ impl LocalNode {
         session: Option<&dyn Session>,
     ) -> (Vec<u8>, Result<Caller, ConnectionError>) {
         let caller = self.check_hello(hello, session);
-        let verdict = match caller {
-            Ok(_) => Verdict::Accepted,
+        (self.reply(hello, caller.as_ref().map(drop)), caller)
+    }
+
+    /// The same for the hello of a client. `room` says whether the node can take one.
+    pub(super) fn answer_client(
+        &self,
+        hello: &Hello<'_>,
+        room: Result<(), ConnectionError>,
+    ) -> (Vec<u8>, Result<(), ConnectionError>) {
+        let checked = self.check_head(hello.head).and(room);
+        (self.reply(hello, checked.as_ref().copied()), checked)
+    }
+
+    fn reply(&self, hello: &Hello<'_>, checked: Result<(), &ConnectionError>) -> Vec<u8> {
+        let verdict = match checked {
+            Ok(()) => Verdict::Accepted,
+            Err(ConnectionError::NoClients) => Verdict::NoClients,
+            Err(ConnectionError::Crowded) => Verdict::Crowded,
             Err(ConnectionError::Version(_)) => Verdict::WrongVersion,
             Err(ConnectionError::Cluster { .. }) => Verdict::WrongCluster,
             Err(ConnectionError::Misaddressed { .. }) => Verdict::WrongNode,
@@ -140,7 +160,7 @@ impl LocalNode {
         };
         let mut reply = self.head(hello.head.from).encode();
         reply.push(verdict as u8);
-        (reply, caller)
+        reply
     }
 
     fn check_hello(
@@ -207,7 +227,33 @@ impl LocalNode {
     }
 }
 
+/// The first message of a client. It has no address.
+pub(super) fn client_hello(cluster: ClusterId) -> Vec<u8> {
+    let mut bytes =
+        Head { version: VERSION, cluster, from: NodeId::default(), to: NodeId::default() }.encode();
+    bytes.push(CLIENT);
+    bytes.resize(HEAD_BYTES + TAIL_BYTES, 0);
+    bytes
+}
+
+pub(super) fn check_client_reply(reply: &[u8; REPLY_BYTES]) -> Result<(), ConnectionError> {
+    let [head @ .., verdict] = reply;
+    let version = Head::decode(head)?.version;
+    let is = |expected: Verdict| *verdict == expected as u8;
+    match () {
+        () if version != VERSION => Err(ConnectionError::Version(version)),
+        () if is(Verdict::Accepted) => Ok(()),
+        () if is(Verdict::WrongCluster) => Err(ConnectionError::OtherApplication),
+        () if is(Verdict::Crowded) => Err(ConnectionError::Crowded),
+        () => Err(ConnectionError::NoClients),
+    }
+}
+
 impl<'b> Hello<'b> {
+    pub(super) fn is_client(&self) -> bool {
+        self.tail.is_some_and(|tail| tail[0] == CLIENT)
+    }
+
     /// Decodes the first bytes of a connection. Returns `None` while they are too few.
     pub(super) fn decode(bytes: &'b [u8]) -> Result<Option<Self>, ConnectionError> {
         let Some((head, rest)) = bytes.split_first_chunk() else { return Ok(None) };

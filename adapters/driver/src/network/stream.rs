@@ -22,7 +22,7 @@ pub trait Security: fmt::Debug + Send + Sync {
 }
 
 /// The encryption of one connection. It passes no plain byte in either direction before the other end has
-/// proved that it is a node of this cluster.
+/// proved that it is a node of this cluster, or a client that this node serves.
 pub trait Session: Send {
     /// Takes received bytes, and appends their content to `plain`.
     ///

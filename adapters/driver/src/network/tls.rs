@@ -48,7 +48,18 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 /// The certificates of a node. They are read again when the files change.
 pub struct Tls {
     directory: PathBuf,
+    purpose: Purpose,
     current: RwLock<Arc<NodeTls>>,
+}
+
+/// Who uses a [`Tls`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Node,
+    /// Users may connect to its port for peers, as clients.
+    NodeWithClients,
+    /// Such a client. It may have the certificate of a user.
+    Client,
 }
 
 /// The settings for connections that come from one state of the files.
@@ -189,8 +200,9 @@ impl Files {
     }
 
     fn acceptor(&self, needs_certificate: bool) -> Result<Arc<ServerConfig>, String> {
-        let (chain, key) =
-            self.own()?.ok_or_else(|| format!("a node needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
+        let (chain, key) = self
+            .own()?
+            .ok_or_else(|| format!("a node or its client needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = if needs_certificate { verifier } else { verifier.allow_unauthenticated() };
         let verifier = verifier.build().map_err(|error| error.to_string())?;
@@ -206,13 +218,14 @@ impl Files {
         Ok(Arc::new(config))
     }
 
-    fn into_node(self) -> Result<NodeTls, String> {
+    fn into_node(self, is_client: bool) -> Result<NodeTls, String> {
         let (connector, for_peers, for_clients) =
             (self.connector()?, self.acceptor(true)?, self.acceptor(false)?);
         let own = self.own.as_ref().map_or(&[][..], |(certificate, _)| certificate);
         let own = Certificate::read_all(own)?.swap_remove(0);
         let cluster = match own.owner {
             Some(Owner { cluster, role: Role::Node }) => cluster,
+            Some(Owner { cluster, role: Role::User(_) }) if is_client => cluster,
             other => {
                 let owner = other.map_or_else(|| own.subject, |owner| owner.to_string());
                 return Err(format!("{CERTIFICATE_FILE} belongs to {owner}, and not to a node"));
@@ -236,10 +249,18 @@ impl Tls {
     /// # Errors
     /// A file is missing or damaged, or the certificate is not that of a node.
     pub fn open(directory: &Path) -> Result<Arc<Self>, String> {
+        Self::open_for(directory, Purpose::Node)
+    }
+
+    pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, String> {
         let current = Files::read(directory)?
-            .into_node()
+            .into_node(purpose == Purpose::Client)
             .map_err(|error| format!("cannot use the certificates in {}: {error}", directory.display()))?;
-        let tls = Arc::new(Self { directory: directory.to_owned(), current: RwLock::new(Arc::new(current)) });
+        let tls = Arc::new(Self {
+            directory: directory.to_owned(),
+            purpose,
+            current: RwLock::new(Arc::new(current)),
+        });
         let (watched, thread) =
             (Arc::downgrade(&tls), std::thread::Builder::new().name("quorate-tls".into()));
         thread.spawn(move || watch(&watched)).map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -278,6 +299,7 @@ impl Security for Tls {
         Ok(Box::new(TlsSession {
             connection: connection.map_err(io::Error::other)?.into(),
             settings,
+            admits_users: false,
             peer: None,
         }))
     }
@@ -288,6 +310,7 @@ impl Security for Tls {
         Ok(Box::new(TlsSession {
             connection: connection.map_err(io::Error::other)?.into(),
             settings,
+            admits_users: self.purpose == Purpose::NodeWithClients,
             peer: None,
         }))
     }
@@ -296,8 +319,9 @@ impl Security for Tls {
 struct TlsSession {
     connection: Connection,
     settings: Arc<NodeTls>,
-    /// Set once the other end has proved that it is a node of this cluster.
-    peer: Option<PeerCertificate>,
+    admits_users: bool,
+    /// Set once the other end has proved that it belongs to this cluster.
+    peer: Option<(Role, PeerCertificate)>,
 }
 
 impl Session for TlsSession {
@@ -308,7 +332,7 @@ impl Session for TlsSession {
             let state =
                 state.map_err(|error| explain_tls_error(io::Error::new(ErrorKind::InvalidData, error)))?;
             if self.peer.is_none() && !self.connection.is_handshaking() {
-                self.peer = Some(self.settings.check_node(&self.connection)?);
+                self.peer = Some(self.settings.check_peer(&self.connection, self.admits_users)?);
             }
             self.connection.reader().take(state.plaintext_bytes_to_read() as u64).read_to_end(plain)?;
         }
@@ -324,7 +348,8 @@ impl Session for TlsSession {
     }
 
     fn covers(&self, address: &str) -> bool {
-        self.peer.as_ref().is_some_and(|peer| peer.covers(address))
+        // Rule tls.user: A user is no member, whatever hosts its certificate names.
+        self.peer.as_ref().is_some_and(|(role, peer)| *role == Role::Node && peer.covers(address))
     }
 }
 
@@ -337,7 +362,8 @@ fn watch(tls: &Weak<Tls>) {
         let may_warn = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
         let left = current.ends_at.duration_since(SystemTime::now()).ok();
         let read = Files::read(&tls.directory);
-        let new = (read.as_ref() != Ok(&current.files)).then(|| read.and_then(Files::into_node));
+        let new =
+            (read.as_ref() != Ok(&current.files)).then(|| read?.into_node(tls.purpose == Purpose::Client));
         match (new, failed.take()) {
             (Some(Ok(new)), _) => {
                 tracing::info!("new certificates in {directory}");
@@ -390,14 +416,19 @@ impl NodeTls {
         )))
     }
 
-    /// Returns the certificate of a peer, if it is that of a node of this cluster.
-    fn check_node(&self, connection: &CommonState) -> io::Result<PeerCertificate> {
+    /// Returns the certificate of the other end, if it is that of a node of this cluster, or of an admitted user.
+    fn check_peer(
+        &self,
+        connection: &CommonState,
+        admits_users: bool,
+    ) -> io::Result<(Role, PeerCertificate)> {
         let (owner, certificate) =
             peer(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
         let owner =
             owner.ok_or_else(|| invalid("the certificate of the peer does not name a cluster".to_owned()))?;
         match self.check_cluster(owner)? {
-            Role::Node => Ok(certificate),
+            role @ Role::Node => Ok((role, certificate)),
+            role @ Role::User(_) if admits_users => Ok((role, certificate)),
             Role::User(name) => {
                 Err(invalid(format!("the peer has the certificate of user '{name}', and not of a node")))
             }

@@ -3,12 +3,14 @@
 use std::io;
 
 use quorate::cluster::{Cluster, DiskSpace};
+use quorate::codec::Malformed;
 use quorate::{DurableMachine, Instant, Machine, WallTime};
 
 use super::reason::StopReason;
 use super::store::Store;
 use crate::Limits;
-use crate::network::Network;
+use crate::network::clients::ClientConnections;
+use crate::network::{ConnectionId, Network};
 use crate::storage::body::{Body, StoredBody};
 
 /// A machine that a node can run: it replies to requests and can move between threads.
@@ -55,6 +57,22 @@ pub trait Service: Sized + Send + 'static {
 
     /// Takes a request.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);
+
+    /// Returns true if clients may connect to the port for peers.
+    fn serves_clients(&self) -> bool {
+        false
+    }
+
+    /// Takes a message of such a client.
+    ///
+    /// # Errors
+    /// The connection has to be closed.
+    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
+        Err(Malformed::Content)
+    }
+
+    /// Called at the end of each step.
+    fn write_to_clients(&mut self, connections: ClientConnections<'_>) {}
 
     /// Answers a request that has come too late.
     fn refuse(request: Self::Request, reason: &StopReason);

@@ -1,6 +1,7 @@
 //! The settings of a replica, and its data directory.
 
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::marker::PhantomData;
@@ -11,17 +12,20 @@ use std::time::Duration;
 
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
 use quorate::{ClusterId, NodeId, Position, SnapshotId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::journal::JOURNAL_FILE;
 use super::log::{self, MAX_MEMBERS};
 use super::node_port::{NodePort, Shared};
+use super::query::{self, Handler, Query, short_name};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
 use super::{ClientHandle, Error, Handle, Replica, StateMachine, StateService};
 use crate::driver::system::Listen;
 #[cfg(feature = "tls")]
-use crate::tls::Tls;
+use crate::tls::{Purpose, Tls};
 use crate::{
     DiskStorage, IDENTITY_FILE, Limits, Runtime, Setup, StartError, Storage, StorageError, read_identity,
 };
@@ -52,6 +56,8 @@ pub struct Builder<S, R> {
     version: u8,
     rejoins: bool,
     is_alone: bool,
+    serves_clients: bool,
+    queries: BTreeMap<&'static str, Handler<S>>,
     listen: Option<String>,
     listener: Option<TcpListener>,
     pub(super) storage: Option<Box<dyn Storage>>,
@@ -68,16 +74,17 @@ type Prepared<S, R> = (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Sh
 
 impl<S: StateMachine, R: Runtime> Builder<S, R> {
     pub(super) fn new(address: String, directory: PathBuf) -> Self {
-        let path = std::any::type_name::<S>().split('<').next().unwrap_or_default();
         Self {
             address,
             directory,
-            name: path.rsplit("::").next().unwrap_or(path).to_owned(),
+            name: short_name::<S>().to_owned(),
             nodes: Vec::new(),
             role: Role::Voter,
             version: S::VERSION,
             rejoins: false,
             is_alone: false,
+            serves_clients: false,
+            queries: BTreeMap::new(),
             listen: None,
             listener: None,
             storage: None,
@@ -128,6 +135,23 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     pub const fn rejoin(mut self) -> Self {
         self.rejoins = true;
         self
+    }
+
+    /// Lets clients connect to the port of this node. They can send commands, take locks and watch events, and
+    /// have no rights of a member. With `tls` they need a certificate.
+    pub const fn serve_clients(mut self) -> Self {
+        self.serves_clients = true;
+        self
+    }
+
+    /// [Serves clients](Self::serve_clients), and lets them send this query.
+    ///
+    /// # Panics
+    /// Another query has the same [name](Query::name).
+    pub fn serve_query<Q: Query<S, Reply: Serialize> + DeserializeOwned>(mut self) -> Self {
+        let is_new = self.queries.insert(Q::name(), query::handle::<S, Q>).is_none();
+        assert!(is_new, "two queries have the name {}: implement `Query::name` for one", Q::name());
+        self.serve_clients()
     }
 
     /// Listens on another address than the one that the others use, such as `0.0.0.0:7501`.
@@ -243,7 +267,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         });
         setup.limits =
             Limits { shutdown_timeout: self.timeout.max(self.limits.shutdown_timeout), ..self.limits };
-        setup.application = SnapshotId::of(Position::ORIGIN, self.name.as_bytes()).digest;
+        setup.application = application_id(&self.name);
         #[cfg(feature = "tls")]
         tls.iter().for_each(|tls| setup.security = Some(Arc::clone(tls) as _));
         let shared = Shared {
@@ -255,7 +279,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         };
         let published = Arc::new(Published::new());
         let publisher = Box::new(Publisher(Arc::clone(&published)));
-        let service = StateService::new(self.directory.clone(), self.timeout, &self.limits, publisher);
+        let mut service = StateService::new(self.directory.clone(), self.timeout, &self.limits, publisher);
+        (service.serves_clients, service.queries) = (self.serves_clients, std::mem::take(&mut self.queries));
         let mut node = crate::Builder::with_service(setup, service);
         node.listen = self
             .listener
@@ -287,7 +312,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     #[cfg(feature = "tls")]
     fn open_tls(&self) -> Result<Option<Arc<Tls>>, Error> {
         let Some(directory) = &self.certificates else { return Ok(None) };
-        let tls = Tls::open(directory).map_err(Error::setup)?;
+        let purpose = if self.serves_clients { Purpose::NodeWithClients } else { Purpose::Node };
+        let tls = Tls::open_for(directory, purpose).map_err(Error::setup)?;
         tls.check_address(&self.address).map_err(Error::setup)?;
         Ok(Some(tls))
     }
@@ -344,6 +370,11 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         }
         Ok(storage)
     }
+}
+
+/// The number that names an application in a handshake.
+pub(super) fn application_id(name: &str) -> u64 {
+    SnapshotId::of(Position::ORIGIN, name.as_bytes()).digest
 }
 
 fn first_identity<R: Runtime>(address: &str, version: u8) -> Identity {

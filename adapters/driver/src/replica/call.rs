@@ -14,12 +14,15 @@ use super::{Error, ErrorKind};
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
 
+pub(super) type Response = quorate::client::Response<Answer, Error>;
 pub(super) type LockName = Name<MAX_NAME_BYTES>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Call {
     Command(Encoded),
     Lock(Box<LockCall>),
+    /// A query with its name.
+    Query(String, Bytes),
     /// Has an empty value, with an index that includes all commands that were answered before.
     Index,
     /// The events under a key after an entry. The node may wait for some.

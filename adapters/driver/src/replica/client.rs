@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::client::{CommandId, CommandName};
 use quorate::{Index, Rng, codec};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{Answer, Call};
+use super::call::{Answer, Call, encode};
 use super::log::Encoded;
-use super::{Error, ErrorKind, LockGuard, StateMachine};
+use super::{Error, ErrorKind, LockGuard, Query, StateMachine};
 use crate::driver::handle::Tasks;
 use crate::sync::Monitor;
 
@@ -97,6 +98,30 @@ impl<S: StateMachine> ClientHandle<S> {
     pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         let fence = Some(Box::new(guard.fence.clone()));
         Ok(self.execute(Encoded { fence, ..Encoded::new::<S>(&command)? }).await?.0)
+    }
+
+    /// Runs a query after all commands that any node has answered before. This is linearizable.
+    ///
+    /// # Errors
+    /// No majority has answered in time, the nodes do not [serve](super::Builder::serve_query) the query, or it has
+    /// failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
+    pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+        &self,
+        query: Q,
+    ) -> Result<Q::Reply, Error> {
+        Ok(self.query_with_index(query).await?.0)
+    }
+
+    /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
+    ///
+    /// # Errors
+    /// As [`query`](Self::query).
+    pub async fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+        &self,
+        query: Q,
+    ) -> Result<(Q::Reply, Index), Error> {
+        let call = Call::Query(Q::name().into(), encode(&query)?);
+        decode(&self.access.port.call(call).await?)
     }
 
     /// The index of an entry that includes all commands that any node has answered before.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use quorate::cluster::{Reason, Rejection};
+use serde::{Deserialize, Serialize};
 
 use crate::{StartError, StopReason, StorageError};
 
@@ -19,7 +20,7 @@ const IN_DOUBT: &str = "the request may have taken effect: ";
 /// }
 /// assert!(!is_worth_repeating(&Error::new(ErrorKind::Refused, "the command is too large")));
 /// ```
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
     kind: ErrorKind,
     may_have_taken_effect: bool,
@@ -27,7 +28,7 @@ pub struct Error {
 }
 
 /// The kind of an [`Error`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The cluster has not answered in time, or the node is overloaded. A later attempt may succeed.
@@ -64,6 +65,10 @@ impl Error {
             return self;
         }
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
+    }
+
+    pub(super) fn is(&self, other: &Self) -> bool {
+        self.message.ends_with(&other.message)
     }
 
     pub(super) fn overloaded() -> Self {

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
-use quorate::{Application, Index, NodeId};
+use quorate::{Index, NodeId};
 
 use super::applier::{Reader, Seen, Value};
 use super::log::Encoded;
 use super::node_port::NodePort;
+use super::query::{self, Query};
 use super::submission::RequestKind;
 use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
 use crate::Reply;
@@ -58,6 +59,15 @@ impl<S: StateMachine> Handle<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         self.look(RequestKind::Read, |seen| read(seen.state)).await
+    }
+
+    /// Runs a [`Query`] as [`read`](Self::read) does, for example one of the saga table. It need not be served to
+    /// clients.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), or the query has failed.
+    pub async fn query<Q: Query<S>>(&self, query: Q) -> Result<Q::Reply, Error> {
+        self.look(RequestKind::Read, |seen| query::run(query, &seen)).await?
     }
 
     /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.
@@ -259,16 +269,6 @@ impl<S: StateMachine> Handle<S> {
                 format!("no member has the address {address}; there are {}", known.join(", ")),
             )
         })
-    }
-}
-
-impl<A: Application<Query: Send, QueryReply: Send> + StateMachine> Handle<A> {
-    /// Asks the lock table, the saga table or another [`Application`], as [`read`](Self::read) does.
-    ///
-    /// # Errors
-    /// As [`read`](Self::read).
-    pub async fn query(&self, query: A::Query) -> Result<A::QueryReply, Error> {
-        self.look(RequestKind::Read, move |seen| seen.state.query(seen.time, &query)).await
     }
 }
 

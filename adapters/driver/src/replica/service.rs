@@ -2,12 +2,16 @@
 //! jobs, and notices an application that hangs.
 
 mod calls;
+mod clients;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskState, Fact, Problem};
+use quorate::codec::Malformed;
 use quorate::groups::Stall;
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{
@@ -22,10 +26,14 @@ use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
 use super::log::{Delivery, Feed, Local, Log, Operation, Proposal, Verdict};
+use super::query::Handler;
 use super::state_directory::state_directory;
 use super::submission::{Request, RequestKind, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
-use crate::{Conditions, Event, Limits, Order, Reply, Service, StopReason, StoredBody};
+use crate::{
+    ClientConnections, Conditions, ConnectionId, Event, Limits, Order, Reply, Service, StopReason, StoredBody,
+};
+use clients::Clients;
 
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
 pub(super) const MAX_WAITERS: usize = 1 << 16;
@@ -59,6 +67,11 @@ pub struct StateService<S: StateMachine> {
     freezes: Vec<Reply<Result<Frozen, Error>>>,
     lock_waits: LockWaits,
     history: History,
+    pub(super) serves_clients: bool,
+    clients: Clients,
+    pub(super) queries: BTreeMap<&'static str, Handler<S>>,
+    /// The size of the replies to queries in the present job.
+    query_bytes: Arc<AtomicUsize>,
     backlog: Backlog<S>,
     orders: VecDeque<Order<Job<S>>>,
     /// What the machine has to learn.
@@ -76,6 +89,7 @@ pub struct StateService<S: StateMachine> {
     is_stalled: bool,
     /// The node waits for a copy of the state.
     is_lost: bool,
+    is_shutting_down: bool,
     has_ended: bool,
     report: Report,
     is_report_due: bool,
@@ -119,6 +133,11 @@ impl<S: StateMachine> StateService<S> {
             watch_at: Instant::default(),
             queued: Default::default(),
             lock_waits: LockWaits::default(),
+            serves_clients: false,
+            clients: Clients::default(),
+            queries: BTreeMap::new(),
+            query_bytes: Arc::default(),
+            is_shutting_down: false,
             history: History::new(limits.event_bytes),
             queued_bytes: 0,
             is_queue_due: false,
@@ -153,12 +172,18 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
+    fn waiters(&self) -> usize {
+        let queued = self.queued.iter().map(VecDeque::len).sum::<usize>();
+        queued + self.pending.len() + self.backlog.waiters() + self.history.watcher_count
+    }
+
+    /// Clients leave some room for the callers in this process.
+    fn has_room_for_clients(&self) -> bool {
+        self.waiters() < MAX_WAITERS - MAX_WAITERS / 4
+    }
+
     fn take_request(&mut self, request: Request<S>) {
-        let waiters = self.queued.iter().map(VecDeque::len).sum::<usize>()
-            + self.pending.len()
-            + self.backlog.waiters()
-            + self.history.watcher_count;
-        if waiters >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
+        if self.waiters() >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
             return request.fail(Error::overloaded());
         }
         let arrived_at = self.now;
@@ -396,6 +421,21 @@ impl<S: StateMachine> Service for StateService<S> {
         request.fail(reason.clone().into());
     }
 
+    fn serves_clients(&self) -> bool {
+        self.serves_clients
+    }
+
+    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
+        self.now = now;
+        self.read_from_client(client, message)
+    }
+
+    fn write_to_clients(&mut self, mut connections: ClientConnections<'_>) {
+        if self.serves_clients {
+            self.flush_clients(&mut connections);
+        }
+    }
+
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Log>) {
         (self.now, self.is_queue_due) = (now, false);
         self.open_state(machine);
@@ -469,10 +509,11 @@ impl<S: StateMachine> Service for StateService<S> {
         let queued =
             self.queued.iter().filter_map(|queue| Some(queue.front()?.arrived_at().after(wait))).min();
         let watch = (self.backlog.due_since().is_some() || self.is_stalled).then_some(self.watch_at);
-        [queued, watch, self.backlog.deadline()].into_iter().flatten().min()
+        [queued, watch, self.backlog.deadline(), self.clients.deadline()].into_iter().flatten().min()
     }
 
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
+        self.query_bytes.store(0, Ordering::Relaxed);
         let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
             observer.on_applied(&effects.applied, applier.applied());
@@ -520,6 +561,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn on_shutdown(&mut self) {
+        self.is_shutting_down = true;
         self.fail_queued(&StopReason::Shutdown.into());
     }
 

@@ -102,6 +102,18 @@ impl Authority {
         self.issue(&host.replace(':', "-"), vec![host.to_owned()], Role::Node, 365)
     }
 
+    /// Makes or renews the certificate for a client, for a year. It gives no rights of a member. Returns the
+    /// subdirectory with the files.
+    ///
+    /// # Errors
+    /// `name` has other characters than letters, digits, `-` and `_`, or the files cannot be written.
+    pub fn issue_client(&self, name: &str) -> Result<PathBuf, BoxError> {
+        if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
+            return Err(format!("'{name}' is no name for a client: use letters, digits, - and _").into());
+        }
+        self.issue(&format!("client-{name}"), Vec::new(), Role::User(name.into()), 365)
+    }
+
     /// Makes or renews any certificate, in a subdirectory. Returns its path.
     ///
     /// # Errors

@@ -1,6 +1,8 @@
 //! Serves the calls that come as data. Those of a client may be anything.
 
 use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate::client::{CommandName, MAX_KEY_BYTES};
@@ -16,6 +18,8 @@ use crate::replica::log::{Encoded, MAX_COMMAND_BYTES, Verdict};
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, StateMachine};
 
+/// The replies to queries that one job produces. Further ones are refused as overload.
+const MAX_QUERY_BYTES: usize = 32 << 20;
 /// The longest key of a watch.
 const MAX_WATCHED_BYTES: usize = 1024;
 
@@ -31,6 +35,7 @@ impl<S: StateMachine> StateService<S> {
                 Err(error) => waiter.fail(error),
             },
             Call::Lock(call) => self.queue(Submission::Lock(call, waiter)),
+            Call::Query(name, bytes) => self.on_query(&name, bytes, waiter),
             Call::Index => {
                 let (read, waiter) = reading(waiter, |seen| Ok(Answer::Value(seen.index, Bytes::new())));
                 self.queue(Submission::Read(read, waiter));
@@ -42,6 +47,23 @@ impl<S: StateMachine> StateService<S> {
                 self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
             }
         }
+    }
+
+    fn on_query(&mut self, name: &str, bytes: Bytes, waiter: Waiter<Answer>) {
+        let Some(&handler) = self.queries.get(name) else {
+            let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
+            return waiter.fail(Error::new(ErrorKind::Outdated, message));
+        };
+        let produced = Arc::clone(&self.query_bytes);
+        let (read, waiter) = reading(waiter, move |seen| {
+            if produced.load(Ordering::Relaxed) >= MAX_QUERY_BYTES {
+                return Err(Error::overloaded());
+            }
+            let (index, reply) = (seen.index, handler(&bytes, seen)?);
+            produced.fetch_add(reply.len(), Ordering::Relaxed);
+            Ok(Answer::Value(index, reply))
+        });
+        self.queue(Submission::Read(read, waiter));
     }
 
     /// The log has judged the command in the entry `index`.

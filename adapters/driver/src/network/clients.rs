@@ -1,0 +1,88 @@
+//! Connections between a client and a node. They use the port for peers, and carry frames in both directions.
+
+use quorate::codec::{self, FrameHeader, Malformed};
+use quorate::{ClusterId, NodeId};
+use serde::Serialize;
+
+use super::error::ConnectionError;
+use super::handshake::Hello;
+use super::stream::Stream;
+use super::{ConnectionId, Network, Role, frames};
+
+/// The longest frame of a client: a command, and what surrounds it.
+pub(crate) const MAX_REQUEST_BYTES: usize = crate::replica::MAX_COMMAND_BYTES + (4 << 10);
+/// The longest frame of a node.
+pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 20;
+/// The handshake has named the application, and a client has no address ID.
+const HEADER: FrameHeader =
+    FrameHeader { cluster: ClusterId::new(0), from: NodeId::new(0), to: NodeId::new(0) };
+
+/// The connections of a node to its clients.
+pub struct ClientConnections<'n>(pub(crate) &'n mut Network);
+
+impl Network {
+    /// A client is never a peer, whatever it sends.
+    pub(super) fn admit_client(
+        &mut self,
+        id: ConnectionId,
+        hello: &Hello<'_>,
+    ) -> Result<(), ConnectionError> {
+        let room = match self.max_clients {
+            0 => Err(ConnectionError::NoClients),
+            limit if self.clients >= limit => Err(ConnectionError::Crowded),
+            _ => Ok(()),
+        };
+        let (reply, admitted) = self.local.answer_client(hello, room);
+        self.connection(id).stream.buffer().extend(reply);
+        admitted?;
+        self.handshakes.remove(id);
+        self.clients += 1;
+        self.client_changes.push((id, true));
+        let connection = self.connection(id);
+        (connection.role, connection.deadline) = (Role::Client, None);
+        Ok(())
+    }
+}
+
+impl ClientConnections<'_> {
+    /// The clients that have come, with true, or have gone since the last call.
+    pub(crate) fn take_changes(&mut self) -> Vec<(ConnectionId, bool)> {
+        std::mem::take(&mut self.0.client_changes)
+    }
+
+    pub(crate) fn unsent_bytes(&self, id: ConnectionId) -> usize {
+        self.0
+            .connections
+            .get(&id)
+            .filter(|it| matches!(it.role, Role::Client))
+            .map_or(0, |connection| connection.stream.unsent_bytes())
+    }
+
+    /// Returns false if the message is too long.
+    pub(crate) fn send(&mut self, id: ConnectionId, message: &impl Serialize) -> bool {
+        let open =
+            self.0.connections.get_mut(&id).filter(|connection| matches!(connection.role, Role::Client));
+        open.is_none_or(|connection| write_frame(&mut connection.stream, MAX_RESPONSE_BYTES, message))
+    }
+
+    pub(crate) fn close(&mut self, id: ConnectionId) {
+        self.0.on_error(id, &ConnectionError::TimedOut);
+    }
+}
+
+pub(super) fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> bool {
+    frames::append_frame(stream.buffer(), HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
+}
+
+/// Passes on the messages of all complete frames, and returns their size.
+pub(super) fn read_frames(
+    bytes: &[u8],
+    limit: usize,
+    mut deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
+) -> Result<usize, ConnectionError> {
+    let mut rest = bytes;
+    while let Some(frame) = frames::take_frame(&mut rest, limit)? {
+        deliver(codec::decode_frame(frame, HEADER.cluster, HEADER.to)?.1)?;
+    }
+    Ok(bytes.len() - rest.len())
+}

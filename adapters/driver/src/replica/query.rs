@@ -1,0 +1,82 @@
+//! Reads that a client can send.
+
+use bytes::Bytes;
+use quorate::{Application, Timestamp, codec};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::applier::Seen;
+use super::call::encode;
+use super::{Error, ErrorKind, StateError};
+
+/// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
+/// [serve it](super::Builder::serve_query). The query of an [`Application`] is one.
+///
+/// ```
+/// use quorate::Timestamp;
+/// use quorate_driver::replica::{Query, StateError};
+/// # struct Seats(std::collections::HashMap<u32, String>);
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Guest(u32);
+///
+/// impl Query<Seats> for Guest {
+///     type Reply = Option<String>;
+///
+///     fn run(self, seats: &Seats, _: Timestamp) -> Result<Self::Reply, StateError> {
+///         Ok(seats.0.get(&self.0).cloned())
+///     }
+/// }
+/// ```
+pub trait Query<S>: Send + 'static {
+    /// Its result.
+    type Reply: Send + 'static;
+
+    /// Looks at the state, on the thread of the application. `now` is an estimate of the time of the cluster.
+    ///
+    /// # Errors
+    /// An error fails only this query.
+    fn run(self, state: &S, now: Timestamp) -> Result<Self::Reply, StateError>;
+
+    /// The name by which a node knows it. The default is that of the type without its module.
+    #[must_use]
+    fn name() -> &'static str {
+        short_name::<Self>()
+    }
+}
+
+impl<A: Application<Query: Send, QueryReply: Send>> Query<A> for A::Query {
+    type Reply = A::QueryReply;
+
+    fn run(self, state: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
+        Ok(state.query(now, &self))
+    }
+}
+
+/// Runs a query from its encoding.
+pub(super) type Handler<S> = fn(&[u8], Seen<'_, S>) -> Result<Bytes, Error>;
+
+pub(super) fn run<S, Q: Query<S>>(query: Q, seen: &Seen<'_, S>) -> Result<Q::Reply, Error> {
+    query
+        .run(seen.state, seen.time)
+        .map_err(|error| Error::new(ErrorKind::Refused, format!("the query has failed: {error}")))
+}
+
+pub(super) fn handle<S, Q: Query<S, Reply: Serialize> + DeserializeOwned>(
+    bytes: &[u8],
+    seen: Seen<'_, S>,
+) -> Result<Bytes, Error> {
+    let other = |_| {
+        Error::new(
+            ErrorKind::Outdated,
+            "the node cannot decode the query: run the same release on client and nodes",
+        )
+    };
+    encode(&run(codec::decode_exact::<Q>(bytes).map_err(other)?, &seen)?)
+}
+
+/// The name of a type without its module and its parameters.
+pub(super) fn short_name<T: ?Sized>() -> &'static str {
+    let path = std::any::type_name::<T>().split('<').next().unwrap_or_default();
+    path.rsplit("::").next().unwrap_or(path)
+}

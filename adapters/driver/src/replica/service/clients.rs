@@ -1,0 +1,225 @@
+//! The clients that are connected to this node. Their calls are served like those of its own handles.
+//!
+//! A client that follows the protocol stays within the limits here, so one that exceeds them is disconnected.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use quorate::Instant;
+use quorate::client::{self, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
+use quorate::cluster::NodeState;
+use quorate::codec::{self, Malformed};
+
+use super::StateService;
+use crate::replica::call::{Answer, Call, Response};
+use crate::replica::submission::{Request, RequestKind};
+use crate::replica::{Error, ErrorKind, StateMachine};
+use crate::sync::lock;
+use crate::{Caller, ClientConnections, ConnectionId, StopReason};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// The bytes of the requests of all clients together. Further ones are refused as overload.
+const MAX_REQUEST_BYTES: usize = 64 << 20;
+/// A client that has not read this much gets refusals instead of answers.
+const MAX_UNSENT_BYTES: usize = 8 << 20;
+/// Beyond this much for all clients, those with the most are disconnected.
+const MAX_TOTAL_UNSENT_BYTES: usize = 128 << 20;
+/// The number of the read that a node makes before it welcomes a client. A node that is far behind loses its
+/// clients to the others in this way.
+const WELCOME: u64 = 0;
+
+#[derive(Default)]
+pub(super) struct Clients {
+    connected: BTreeMap<ConnectionId, Client>,
+    /// The calls that have ended since the last step.
+    outbox: Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>,
+    request_bytes: usize,
+    heartbeat_at: Instant,
+    was_ready: bool,
+}
+
+#[derive(Default)]
+struct Client {
+    /// Its callers refer to this.
+    life: Arc<()>,
+    is_welcome: bool,
+    requests: usize,
+    request_bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Ticket {
+    client: ConnectionId,
+    number: u64,
+    size_bytes: usize,
+}
+
+struct RemoteCaller {
+    ticket: Ticket,
+    life: Weak<()>,
+    outbox: Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>,
+}
+
+impl Caller<Result<Answer, Error>> for RemoteCaller {
+    fn is_waiting(&self) -> bool {
+        self.life.strong_count() > 0
+    }
+
+    fn answer(self: Box<Self>, result: Result<Answer, Error>) -> bool {
+        lock(&self.outbox).push((self.ticket, result));
+        self.is_waiting()
+    }
+}
+
+impl<S: StateMachine> StateService<S> {
+    pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
+        let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
+        let client =
+            self.clients.connected.get(&id).filter(|client| client.is_welcome).ok_or(Malformed::Content)?;
+        // A node may still have as many requests as the client has given up.
+        // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
+        if number == WELCOME
+            || client.requests >= 2 * MAX_REQUESTS
+            || client.request_bytes >= 4 * WINDOW_BYTES
+        {
+            return Err(Malformed::Content);
+        }
+        if let Call::Command(command) = &mut call {
+            command.id = command_id.map(Box::new);
+        }
+        self.call_for(Ticket { client: id, number, size_bytes: message.len() }, call);
+        Ok(())
+    }
+
+    fn call_for(&mut self, ticket: Ticket, call: Call) {
+        let Clients { connected, outbox, request_bytes, .. } = &mut self.clients;
+        let Some(client) = connected.get_mut(&ticket.client) else { return };
+        (client.requests, client.request_bytes) =
+            (client.requests + 1, client.request_bytes + ticket.size_bytes);
+        *request_bytes += ticket.size_bytes;
+        let caller = RemoteCaller { ticket, life: Arc::downgrade(&client.life), outbox: Arc::clone(outbox) };
+        let request = Request(RequestKind::Call(call, Box::new(caller)));
+        if self.is_shutting_down {
+            request.fail(StopReason::Shutdown.into());
+        } else if *request_bytes > MAX_REQUEST_BYTES && ticket.size_bytes > 512
+            || !self.has_room_for_clients()
+        {
+            request.fail(Error::overloaded());
+        } else {
+            self.take_request(request);
+        }
+    }
+
+    pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
+        let status = self.readiness();
+        for (id, has_come) in connections.take_changes() {
+            if !has_come {
+                self.clients.request_bytes -=
+                    self.clients.connected.remove(&id).map_or(0, |it| it.request_bytes);
+                continue;
+            }
+            self.clients.connected.insert(id, Client::default());
+            match &status {
+                Ok(()) => self.call_for(Ticket { client: id, number: WELCOME, size_bytes: 0 }, Call::Index),
+                Err(error) => _ = connections.send(id, &Response::NotReady(error.clone())),
+            }
+            self.is_queue_due = true;
+        }
+        let ended = std::mem::take(&mut *lock(&self.clients.outbox));
+        let has_written = !ended.is_empty();
+        ended.into_iter().for_each(|(ticket, result)| self.answer_client(ticket, result, connections));
+
+        let Clients { heartbeat_at, was_ready, .. } = &mut self.clients;
+        let is_due =
+            (std::mem::replace(was_ready, status.is_ok()) != status.is_ok()) | (self.now >= *heartbeat_at);
+        if is_due {
+            *heartbeat_at = self.now.after(HEARTBEAT_INTERVAL);
+            let heartbeat = status.map_or_else(Response::NotReady, |()| self.ready());
+            let welcome = self.clients.connected.iter().filter(|(_, client)| client.is_welcome);
+            welcome.for_each(|(id, _)| _ = connections.send(*id, &heartbeat));
+        }
+        if is_due || has_written {
+            self.clients.limit_unsent(connections);
+        }
+    }
+
+    fn answer_client(
+        &mut self,
+        ticket: Ticket,
+        result: Result<Answer, Error>,
+        connections: &mut ClientConnections<'_>,
+    ) {
+        let Ticket { client: id, number, size_bytes } = ticket;
+        let Some(client) = self.clients.connected.get_mut(&id) else { return };
+        (client.requests, client.request_bytes) = (client.requests - 1, client.request_bytes - size_bytes);
+        self.clients.request_bytes -= size_bytes;
+        if number == WELCOME {
+            client.is_welcome = result.is_ok();
+            connections.send(id, &result.map_or_else(Response::NotReady, |_| self.ready()));
+            return;
+        }
+        // Each call can be repeated, also one that has had its effect.
+        let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
+        let result = result
+            .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
+        if !connections.send(id, &Response::Reply { number, result: result.map_err(refusal) }) {
+            let error =
+                Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once");
+            connections.send(id, &Response::Reply { number, result: Err(refusal(error.in_doubt())) });
+        }
+    }
+
+    /// Fails with the reason why clients should use another node.
+    fn readiness(&self) -> Result<(), Error> {
+        if self.is_shutting_down {
+            Err(StopReason::Shutdown.into())
+        } else if self.leader.is_none() || self.is_lost || self.is_stalled {
+            Err(Error::new(
+                ErrorKind::Unavailable,
+                self.report.problem.as_deref().unwrap_or("the node knows no leader"),
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn ready(&self) -> Response {
+        let active = self.report.status.members.iter().filter(|member| member.state == NodeState::Active);
+        Response::Ready {
+            index: self.delivered.index,
+            nodes: active.map(|member| member.address.clone()).collect(),
+        }
+    }
+}
+
+impl Clients {
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        (!self.connected.is_empty()).then_some(self.heartbeat_at)
+    }
+
+    fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {
+        let sizes = self.connected.keys().map(|id| (connections.unsent_bytes(*id), *id));
+        let (total, largest) = (sizes.clone().map(|(bytes, _)| bytes).sum::<usize>(), sizes.max());
+        // Rule replica.client.unread: Clients that do not read keep a limited number of bytes.
+        if let Some((_, id)) =
+            largest.filter(|(bytes, _)| total > MAX_TOTAL_UNSENT_BYTES || *bytes > 3 * MAX_UNSENT_BYTES)
+        {
+            connections.close(id);
+            self.limit_unsent(connections);
+        }
+    }
+}
+
+fn refusal(error: Error) -> Refusal<Error> {
+    let remedy = match error.kind() {
+        _ if error.is(&Error::overloaded()) => Remedy::Later,
+        _ if error.is(&Error::forgotten()) => Remedy::NewId,
+        ErrorKind::Unavailable | ErrorKind::Stopped => Remedy::Elsewhere,
+        // Another node may run another release, or remember more.
+        ErrorKind::Outdated | ErrorKind::ReplyLost | ErrorKind::TooOld => Remedy::AnyOther,
+        ErrorKind::LockLost => Remedy::Final,
+        ErrorKind::Refused | ErrorKind::Aborted | ErrorKind::Setup => Remedy::None,
+    };
+    Refusal { is_in_doubt: error.may_have_taken_effect(), error, remedy }
+}
