@@ -19,6 +19,7 @@ impl Runtime for Smol {
     type Output<T: Send + 'static> = Boxed<T>;
     type Handle<S: Service> = Handle<S>;
     type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();

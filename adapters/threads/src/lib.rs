@@ -80,8 +80,8 @@ pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, Error, ErrorKind, Locks, Member, Query, StateError, StateMachine,
-    StateWriter, Status, Watched,
+    Builder as ReplicaBuilder, Change, ClientBuilder, Error, ErrorKind, Locks, Member, Query, StateError,
+    StateMachine, StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
@@ -95,6 +95,10 @@ pub use runtime::Threads;
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
+
+/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
+/// requests are those of a [`ClientHandle`].
+pub type Client<S> = quorate_driver::replica::Client<S, Threads>;
 
 /// A node that runs any machine `M`.
 ///

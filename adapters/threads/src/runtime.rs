@@ -13,7 +13,7 @@ use quorate_driver::replica::StateMachine;
 use quorate_driver::system::{self, Workers};
 use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Service, Task};
 
-use crate::{NodeHandle, ReplicaHandle};
+use crate::{ClientHandle, NodeHandle, ReplicaHandle};
 
 const WAKER: Token = Token(0);
 const LISTENER: Token = Token(1);
@@ -26,6 +26,7 @@ impl Runtime for Threads {
     type Output<T: Send + 'static> = T;
     type Handle<S: Service> = NodeHandle<S>;
     type ReplicaHandle<S: StateMachine> = ReplicaHandle<S>;
+    type ClientHandle<S: StateMachine> = ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();

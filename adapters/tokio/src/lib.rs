@@ -78,8 +78,9 @@ pub use quorate_driver::backup;
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, ClientHandle, Error, ErrorKind, Handle as ReplicaHandle, LockGuard,
-    Locks, Member, Query, StateError, StateMachine, StateWriter, Status, Updates, Watch, Watched,
+    Builder as ReplicaBuilder, Change, ClientBuilder, ClientHandle, Error, ErrorKind,
+    Handle as ReplicaHandle, LockGuard, Locks, Member, Query, StateError, StateMachine, StateWriter, Status,
+    Updates, Watch, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
@@ -94,6 +95,10 @@ pub use transactions::{Transactions, TransactionsBuilder};
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
+
+/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
+/// requests are those of a [`ClientHandle`].
+pub type Client<S> = quorate_driver::replica::Client<S, Tokio>;
 
 /// A node that runs any machine `M`.
 ///

@@ -30,6 +30,7 @@ impl Runtime for Tokio {
     type Output<T: Send + 'static> = BoxFuture<'static, T>;
     type Handle<S: Service> = Handle<S>;
     type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();

@@ -33,6 +33,9 @@ pub trait Runtime: Sized + 'static {
         + Send
         + Sync;
 
+    /// The handle that they get for a client.
+    type ClientHandle<S: StateMachine>: From<replica::ClientHandle<S>> + Clone + Send + Sync;
+
     /// A clock that begins at zero.
     fn clock() -> Clock;
 

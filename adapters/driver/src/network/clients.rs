@@ -5,8 +5,8 @@ use quorate::{ClusterId, NodeId};
 use serde::Serialize;
 
 use super::error::ConnectionError;
-use super::handshake::Hello;
-use super::stream::Stream;
+use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello};
+use super::stream::{Session, Stream};
 use super::{ConnectionId, Network, Role, frames};
 
 /// The longest frame of a client: a command, and what surrounds it.
@@ -70,7 +70,47 @@ impl ClientConnections<'_> {
     }
 }
 
-pub(super) fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> bool {
+/// The connection of a client to a node.
+pub(crate) struct NodeConnection {
+    pub(crate) id: ConnectionId,
+    pub(crate) stream: Stream,
+    pub(crate) is_accepted: bool,
+}
+
+impl NodeConnection {
+    /// The connection with this number, to a node of an application.
+    pub(crate) fn new(number: u64, application: u64, session: Option<Box<dyn Session>>) -> Self {
+        let mut stream = Stream::new(session);
+        stream.buffer().extend(client_hello(ClusterId::new(application)));
+        Self { id: ConnectionId(number), stream, is_accepted: false }
+    }
+
+    pub(crate) fn receive(
+        &mut self,
+        bytes: &[u8],
+        deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
+    ) -> Result<(), ConnectionError> {
+        let (received, mut used) = (self.stream.begin_reading(bytes)?, 0);
+        if !self.is_accepted
+            && let Some(reply) = received.first_chunk()
+        {
+            check_client_reply(reply)?;
+            (self.is_accepted, used) = (true, REPLY_BYTES);
+        }
+        if self.is_accepted {
+            used += read_frames(&received[used..], MAX_RESPONSE_BYTES, deliver)?;
+        }
+        self.stream.end_reading(received, used);
+        Ok(())
+    }
+
+    pub(crate) fn send(&mut self, message: &impl Serialize) {
+        let fits = write_frame(&mut self.stream, MAX_REQUEST_BYTES, message);
+        assert!(fits, "a call is measured before its session takes it");
+    }
+}
+
+fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> bool {
     frames::append_frame(stream.buffer(), HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
 }
 

@@ -69,6 +69,12 @@ pub(crate) enum ConnectionError {
 }
 
 impl ConnectionError {
+    /// Returns true if the same ends would meet it again, until a person changes a setting.
+    pub(crate) fn is_lasting(&self) -> bool {
+        matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients)
+            || matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData)
+    }
+
     /// Counts the error by its kind.
     pub(crate) fn count(&self, metrics: &Metrics) {
         match self {

@@ -39,7 +39,7 @@ pub trait Session: Send {
 }
 
 #[derive(Default)]
-pub(super) struct Stream {
+pub(crate) struct Stream {
     session: Option<Box<dyn Session>>,
     /// The start of a hello, a reply or a frame. Bounded by the size of a frame and one read.
     incomplete: Vec<u8>,
@@ -96,7 +96,7 @@ impl Stream {
     }
 
     /// The next bytes for the socket.
-    pub(super) fn unsent(&mut self) -> &[u8] {
+    pub(crate) fn unsent(&mut self) -> &[u8] {
         let Some(session) = &mut self.session else { return self.plain.get() };
         if self.encrypted.get().is_empty() {
             let taken = session.encrypt(self.plain.get(), &mut self.encrypted.bytes);
@@ -105,7 +105,7 @@ impl Stream {
         self.encrypted.get()
     }
 
-    pub(super) fn on_sent(&mut self, bytes: usize) {
+    pub(crate) fn on_sent(&mut self, bytes: usize) {
         if self.session.is_some() { &mut self.encrypted } else { &mut self.plain }.advance(bytes);
     }
 }

@@ -319,11 +319,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     }
 
     fn config(&self) -> Result<Config, Error> {
-        let has_port =
-            |address: &&String| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if let Some(wrong) = self.nodes.iter().chain([&self.address]).find(|address| !has_port(address)) {
-            return Err(Error::setup(format!("'{wrong}' is not an address: write it as HOST:PORT")));
-        } else if let Some([twice, _]) = self.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
+        self.nodes.iter().chain([&self.address]).try_for_each(|address| check_address(address))?;
+        if let Some([twice, _]) = self.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Error::setup(format!(
                 "`cluster` lists {twice} twice: give each node its own address"
             )));
@@ -370,6 +367,12 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         }
         Ok(storage)
     }
+}
+
+pub(super) fn check_address(address: &str) -> Result<(), Error> {
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    port.map(drop)
+        .ok_or_else(|| Error::setup(format!("'{address}' is not an address: write it as HOST:PORT")))
 }
 
 /// The number that names an application in a handshake.

@@ -20,7 +20,7 @@ use crate::sync::Monitor;
 /// The time before a singleton or a watch asks again after a failure.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The requests of a `Client`. Each [`Handle`](super::Handle) of a replica has them too, and sends them to its
+/// The requests of a [`Client`](super::Client). Each [`Handle`](super::Handle) of a replica has them too, and sends them to its
 /// own node. They work on any runtime, and their futures may be dropped at any time. Clones share a connection.
 pub struct ClientHandle<S> {
     pub(super) access: Arc<Access>,

@@ -67,6 +67,15 @@ impl Error {
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
     }
 
+    /// The same error, for a request that has had no effect.
+    pub(super) fn certain(self) -> Self {
+        Self::new(self.kind, self.message.strip_prefix(IN_DOUBT).unwrap_or(&self.message))
+    }
+
+    pub(super) fn client_stopped() -> Self {
+        Self::new(ErrorKind::Stopped, "the client has stopped with its runtime")
+    }
+
     pub(super) fn is(&self, other: &Self) -> bool {
         self.message.ends_with(&other.message)
     }

@@ -36,7 +36,7 @@ async fn wrong_settings_are_refused_at_the_start() {
     assert_says(
         machines.unlisted::<Locks>(0).start().await,
         ErrorKind::Setup,
-        "the application 'List', and this is 'LockTable'",
+        "the application 'List', and this is 'Locks'",
     );
     assert_says(machines.unlisted::<List>(0).init(), ErrorKind::Setup, "has the data of a node");
     assert_eq!(numbers(&ready(machines.unlisted(0)).await).await, [1]);

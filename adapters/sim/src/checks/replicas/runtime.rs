@@ -47,6 +47,7 @@ impl Runtime for Simulated {
     type Output<T: Send + 'static> = Pin<Box<dyn Future<Output = T>>>;
     type Handle<S: Service> = Handle<S>;
     type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         with_start(|start| start.clock.clone())

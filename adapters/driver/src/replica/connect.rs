@@ -1,0 +1,166 @@
+//! Starts a client on a runtime.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+#[cfg(feature = "tls")]
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate::Rng;
+use quorate::client::MAX_REQUESTS;
+
+use super::builder::{application_id, check_address};
+use super::call::{Answer, Call};
+use super::client::Port;
+use super::query::short_name;
+use super::remote::{Remote, RemoteRequest};
+use super::{ClientHandle, Error, ErrorKind, StateMachine};
+use crate::driver::Input;
+use crate::driver::handle::{Shared, reply};
+#[cfg(feature = "tls")]
+use crate::tls::{Purpose, Tls};
+use crate::{Launch, Limits, Runtime, StartError, View};
+
+/// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It finds
+/// the members, and moves to another one when its node fails.
+///
+/// Its requests are those of a [`ClientHandle`]. Each is repeated on other nodes until the
+/// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one connection, which
+/// ends with the last clone, guard and watch.
+pub struct Client<S: StateMachine, R: Runtime>(R::ClientHandle<S>);
+
+/// The settings of a client. [`Client::of`] begins them.
+#[must_use = "a builder does nothing until it connects"]
+pub struct ClientBuilder<S, R> {
+    nodes: Vec<String>,
+    name: String,
+    timeout: Duration,
+    #[cfg(feature = "tls")]
+    certificates: Option<PathBuf>,
+    types: PhantomData<fn() -> (S, R)>,
+}
+
+struct RemotePort(Arc<Shared<Remote>>);
+
+impl<S: StateMachine, R: Runtime> Client<S, R> {
+    /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
+    /// [serve clients](super::Builder::serve_clients). End with [`connect`](ClientBuilder::connect).
+    pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
+        ClientBuilder {
+            nodes: nodes.into_iter().map(Into::into).collect(),
+            name: short_name::<S>().into(),
+            timeout: Duration::from_secs(30),
+            #[cfg(feature = "tls")]
+            certificates: None,
+            types: PhantomData,
+        }
+    }
+}
+
+impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
+    /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has made.
+    /// New ones are used without a restart.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.certificates = Some(directory.into());
+        self
+    }
+
+    /// The [name](super::Builder::name) of the application, if the nodes set one.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// The time for which a request is repeated. A command is in doubt only if the cluster is out of reach for
+    /// that long. The default is 30 s.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Starts the client, and waits until a node serves it.
+    ///
+    /// # Errors
+    /// No node has served it within the timeout, all refuse it, or a certificate or an address is not valid.
+    pub fn connect(self) -> R::Output<Result<Client<S, R>, Error>> {
+        R::wait(async move {
+            let (clock, mut seeds) = (R::clock(), Rng::new(R::seed()));
+            let (now, seed, timeout) = (clock.now(), seeds.next(), self.timeout);
+            let node = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
+            let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
+            let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
+            let port = Arc::new(RemotePort(Arc::clone(&shared)));
+            let handle = ClientHandle::new(port, Arc::clone(&shared) as _, timeout, seeds.next());
+            R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
+            handle.index().await?;
+            Ok(Client(handle.into()))
+        })
+    }
+
+    fn prepare(self, now: quorate::Instant, seed: u64) -> Result<Remote, Error> {
+        self.nodes.iter().try_for_each(|address| check_address(address))?;
+        if self.nodes.is_empty() {
+            return Err(Error::setup("a client needs the address of at least one node"));
+        }
+        let remote = Remote::new(now, seed, self.nodes, application_id(&self.name), self.timeout);
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certificates {
+            return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client).map_err(Error::setup)?));
+        }
+        Ok(remote)
+    }
+}
+
+impl Port for RemotePort {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async {
+            let (reply, result) = reply();
+            self.0.inbox.request(RemoteRequest(call, reply)).await.map_err(|_| Error::client_stopped())?;
+            result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+        })
+    }
+
+    fn closed(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async { Error::client_stopped() })
+    }
+
+    fn unavailable(&self) -> Error {
+        Error::new(ErrorKind::Unavailable, "timed out: check that a majority of the nodes runs")
+    }
+}
+
+impl Drop for RemotePort {
+    fn drop(&mut self) {
+        drop(self.0.inbox.send(Input::Control(())));
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
+    type Target = R::ClientHandle<S>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Client({})", short_name::<S>())
+    }
+}
+
+impl<S, R> fmt::Debug for ClientBuilder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClientBuilder({} at {:?})", self.name, self.nodes)
+    }
+}

@@ -1,0 +1,343 @@
+//! A client outside the cluster, as one value without I/O. Its [`Session`] decides; this has the bytes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use quorate::client::{self, CommandName, Failure, Input, Kind, Session};
+use quorate::{Instant, WallTime, codec};
+use tracing::debug;
+
+use super::call::{Answer, Call, Response};
+use super::{Error, ErrorKind, MAX_COMMAND_BYTES};
+use crate::network::clients::NodeConnection;
+use crate::network::error::ConnectionError;
+use crate::{Action, ConnectionId, Drivable, Queue, Reply, Security, StopReason, Work};
+
+/// Time between two looks for callers who have left.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+/// Look-ups in progress, the IP addresses of one name, and the nodes whose errors are kept.
+const MAX_ADDRESSES: usize = 16;
+
+/// What a [`Driver`](crate::Driver) runs for a client.
+pub struct Remote {
+    session: Session<Call, Answer, Error>,
+    security: Option<Arc<dyn Security>>,
+    application: u64,
+    timeout: Duration,
+    now: Instant,
+    /// The session bounds them. With true for those whose call changes something.
+    callers: BTreeMap<u64, (Reply<Result<Answer, Error>>, bool)>,
+    sweep_at: Instant,
+    /// The name of the present node, and its IP addresses that are left to try.
+    node: String,
+    addresses: Vec<SocketAddr>,
+    connection: Option<NodeConnection>,
+    /// The number of the latest look-up or connection.
+    attempt: u64,
+    look_ups: usize,
+    /// The seeds that have not refused this client for good. Empty once a node has served it.
+    untried: Vec<String>,
+    errors: BTreeMap<String, String>,
+    actions: VecDeque<Action<LookUp>>,
+}
+
+/// A request to a [`Remote`].
+pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>>);
+
+/// Finds the IP addresses of a name, for the attempt with a number.
+#[derive(Debug)]
+pub struct LookUp(u64, String);
+
+impl Work for LookUp {
+    type Done = (u64, io::Result<Vec<SocketAddr>>);
+
+    fn run(self) -> Self::Done {
+        (self.0, self.1.to_socket_addrs().map(|found| found.take(MAX_ADDRESSES).collect()))
+    }
+}
+
+impl Remote {
+    pub(super) fn new(
+        now: Instant,
+        seed: u64,
+        nodes: Vec<String>,
+        application: u64,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            session: Session::new(now, seed, nodes.clone(), timeout),
+            security: None,
+            application,
+            timeout,
+            now,
+            callers: BTreeMap::new(),
+            sweep_at: now,
+            node: String::new(),
+            addresses: Vec::new(),
+            connection: None,
+            attempt: 0,
+            look_ups: 0,
+            untried: nodes,
+            errors: BTreeMap::new(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    #[cfg(feature = "tls")]
+    pub(super) fn with_security(self, security: Arc<dyn Security>) -> Self {
+        Self { security: Some(security), ..self }
+    }
+
+    fn look_up(&mut self, node: String) {
+        self.attempt += 1;
+        self.node.clone_from(&node);
+        self.note_error(&ConnectionError::TimedOut);
+        match node.parse() {
+            Ok(address) => self.connect(address),
+            Err(_) if self.look_ups < MAX_ADDRESSES => {
+                self.look_ups += 1;
+                self.actions.push_back(Action::Run(Queue::LookUp, LookUp(self.attempt, node)));
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn connect(&mut self, address: SocketAddr) {
+        match self.security.as_ref().map(|security| security.connect(&self.node)).transpose() {
+            Ok(session) => {
+                self.attempt += 1;
+                let connection =
+                    self.connection.insert(NodeConnection::new(self.attempt, self.application, session));
+                self.actions.push_back(Action::Connect(connection.id, address));
+            }
+            Err(error) => self.on_error(&error.into()),
+        }
+    }
+
+    fn close(&mut self) {
+        self.attempt += 1;
+        self.actions.extend(self.connection.take().map(|connection| Action::Close(connection.id)));
+    }
+
+    fn on_error(&mut self, error: &ConnectionError) {
+        debug!(node = self.node, "lost the connection: {error}");
+        let was_accepted = self.connection.as_ref().is_some_and(|connection| connection.is_accepted);
+        self.close();
+        let is_lasting = match error {
+            ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof && !was_accepted => {
+                self.note_error(&"the node has closed the connection: use `tls` on both, or on neither");
+                false
+            }
+            error => {
+                self.note_error(error);
+                error.is_lasting()
+            }
+        };
+        // Until its first success, a client does not wait for nodes that will never take it.
+        if is_lasting
+            && self.untried.extract_if(.., |seed| *seed == self.node).count() > 0
+            && self.untried.is_empty()
+        {
+            self.fail_all(&Error::setup(format!("no node takes this client{}", self.causes())));
+        }
+        match self.addresses.pop().filter(|_| !was_accepted) {
+            Some(next) => self.connect(next),
+            None => self.session.handle(self.now, Input::Disconnected),
+        }
+    }
+
+    fn note_error(&mut self, error: &dyn fmt::Display) {
+        if self.errors.len() >= MAX_ADDRESSES {
+            self.errors.pop_first();
+        }
+        self.errors.insert(self.node.clone(), error.to_string());
+    }
+
+    fn causes(&self) -> String {
+        self.errors.iter().map(|(node, error)| format!("; {node}: {error}")).collect()
+    }
+
+    fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
+        let Some((caller, changes)) = self.callers.remove(&number) else { return };
+        caller.answer(result.map_err(|Failure { error, is_late, is_in_doubt }| {
+            let error = match error {
+                Some(error) if !is_late => error,
+                last => {
+                    let last = last
+                        .map_or_else(|| "no node has answered".into(), |error| error.certain().to_string());
+                    Error::new(
+                        ErrorKind::Unavailable,
+                        format!("timed out after {:?}; {last}{}", self.timeout, self.causes()),
+                    )
+                }
+            };
+            if is_in_doubt && changes { error.in_doubt() } else { error.certain() }
+        }));
+    }
+
+    fn fail_all(&mut self, error: &Error) {
+        for (number, (caller, changes)) in std::mem::take(&mut self.callers) {
+            self.session.cancel(number);
+            caller.answer(Err(if changes { error.clone().in_doubt() } else { error.clone() }));
+        }
+    }
+}
+
+impl Drivable for Remote {
+    type Request = RemoteRequest;
+    /// Stops it.
+    type Control = ();
+    type Job = LookUp;
+
+    fn set_time(&mut self, now: Instant, _: WallTime) {
+        self.now = self.now.max(now);
+    }
+
+    fn capacity(&self) -> usize {
+        usize::MAX
+    }
+
+    fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
+        let (size_bytes, changes) =
+            (codec::encoded_bytes(&call), matches!(call, Call::Command(_) | Call::Lock(_)));
+        if size_bytes > MAX_COMMAND_BYTES + (1 << 10) {
+            reply.answer(Err(Error::new(ErrorKind::Refused, "the request has more than 1 MiB: split it")));
+            return;
+        }
+        let kind = match &mut call {
+            Call::Command(command) => match command.id.take().map(|id| id.name) {
+                Some(CommandName::Key(key)) => Kind::Keyed(key),
+                Some(CommandName::Numbered { .. }) | None => Kind::Command,
+            },
+            Call::Lock(_) | Call::Query(..) | Call::Index | Call::Events { .. } => Kind::Idempotent,
+        };
+        match self.session.request(self.now, call, size_bytes, kind) {
+            Ok(number) => _ = self.callers.insert(number, (reply, changes)),
+            Err(_) => {
+                let message = "this client has 4,096 requests, or 64 MiB of them: wait until some have ended";
+                reply.answer(Err(Error::new(ErrorKind::Unavailable, message)));
+            }
+        }
+    }
+
+    fn refuse(RemoteRequest(_, reply): RemoteRequest, _: &StopReason) {
+        reply.answer(Err(Error::client_stopped()));
+    }
+
+    fn control(&mut self, (): ()) {
+        self.stop(StopReason::Shutdown);
+    }
+
+    fn on_done(&mut self, (attempt, found): <LookUp as Work>::Done) {
+        self.look_ups -= 1;
+        if attempt != self.attempt {
+            return;
+        }
+        match found {
+            Ok(found) => {
+                // An address that never answers does not always come first.
+                self.addresses = found;
+                let turn =
+                    (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();
+                self.addresses.rotate_left(turn);
+                self.addresses.pop().into_iter().for_each(|address| self.connect(address));
+            }
+            Err(error) => self.on_error(&error.into()),
+        }
+    }
+
+    fn can_accept(&self) -> bool {
+        false
+    }
+
+    fn on_accepted(&mut self, _: SocketAddr) -> ConnectionId {
+        unreachable!("a client accepts no connection")
+    }
+
+    fn can_receive(&self, _: ConnectionId) -> bool {
+        true
+    }
+
+    fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
+        let Self { session, connection, errors, untried, node, now, .. } = self;
+        let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
+        session.handle(*now, Input::Progress);
+        let received = connection.receive(bytes, |message| {
+            let response = codec::decode_exact(message)?;
+            match &response {
+                Response::Ready { .. } => _ = (errors.remove(node), untried.drain(..)),
+                Response::NotReady(error) => _ = errors.insert(node.clone(), error.to_string()),
+                Response::Reply { .. } => {}
+            }
+            session.handle(*now, Input::Response(response));
+            Ok(())
+        });
+        received.unwrap_or_else(|error| self.on_error(&error));
+    }
+
+    fn on_sent(&mut self, _: ConnectionId, bytes: usize) {
+        self.connection.iter_mut().for_each(|connection| connection.stream.on_sent(bytes));
+    }
+
+    fn on_disconnected(&mut self, id: ConnectionId, error: io::Error) {
+        if self.connection.as_ref().is_some_and(|connection| connection.id == id) {
+            self.on_error(&error.into());
+        }
+    }
+
+    fn step(&mut self, _: impl Fn() -> Instant) -> bool {
+        if self.now >= self.sweep_at {
+            self.sweep_at = self.now.after(SWEEP_INTERVAL);
+            for number in
+                Vec::from_iter(self.callers.iter().filter(|(_, it)| !it.0.is_waiting()).map(|(at, _)| *at))
+            {
+                self.callers.remove(&number);
+                self.session.cancel(number);
+            }
+        }
+        while let Some(action) = self.session.poll(self.now) {
+            match action {
+                client::Action::Connect(node) => self.look_up(node),
+                client::Action::Disconnect => {
+                    self.addresses.clear();
+                    self.close();
+                }
+                client::Action::Send(request) => self.connection.iter_mut().for_each(|it| it.send(&request)),
+                client::Action::Complete(number, result) => self.complete(number, result),
+            }
+        }
+        false
+    }
+
+    fn unsent(&mut self, id: ConnectionId) -> &[u8] {
+        self.connection.as_mut().filter(|connection| connection.id == id).map_or(&[], |it| it.stream.unsent())
+    }
+
+    fn poll(&mut self) -> Option<Action<LookUp>> {
+        self.actions.pop_front()
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        Some(self.session.deadline())
+    }
+
+    fn stop(&mut self, reason: StopReason) {
+        self.fail_all(&Error::client_stopped());
+        self.actions.push_back(Action::Stopped(reason));
+    }
+}
+
+impl fmt::Debug for Remote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Remote({}, {} requests)", self.node, self.callers.len())
+    }
+}
+
+impl fmt::Debug for RemoteRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RemoteRequest")
+    }
+}
