@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::{EntryMeta, State};
 use quorate_threads::tls::Authority;
-use quorate_threads::{Change, Locks, Replica};
+use quorate_threads::{Change, Client, Locks, Replica};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,5 +129,20 @@ fn shutdown_releases_the_lock_of_a_dropped_guard() {
         let locks = locks.expect("it starts");
         drop(locks.try_lock("printer").expect("it runs").expect("the last run has released it"));
         locks.shutdown().expect("it ran");
+    }
+}
+
+#[test]
+fn blocking_client_finds_its_node_by_name_and_repeats_a_command_by_its_key() {
+    let root = TempDir::new().expect("a directory");
+    let node =
+        Replica::<Text>::at("127.0.0.1:0", root.path()).alone().serve_clients().timeout(TIMEOUT).start();
+    let node = node.expect("it starts");
+    let name = format!("localhost:{}", node.node().address().expect("it listens").port());
+    for _ in 0..2 {
+        let client = Client::<Text>::of([&name]).timeout(TIMEOUT).connect().expect("it serves");
+        assert_eq!(client.command_with_key("first", "abc".into()), Ok(3));
+        let guard = client.lock("report").expect("it is free");
+        assert_eq!(client.command_under(&guard, String::new()), Ok(3));
     }
 }

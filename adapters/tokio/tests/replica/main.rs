@@ -4,6 +4,7 @@ mod application;
 mod backups;
 mod bad_input;
 mod certificates;
+mod clients;
 mod durable;
 mod life;
 mod locks;

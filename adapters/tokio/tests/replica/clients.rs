@@ -1,0 +1,215 @@
+//! Clients outside the cluster, their keys and their watches.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate::{EntryMeta, Event, Index, State, Timestamp};
+use quorate_tokio::tls::Authority;
+use quorate_tokio::{Client, ErrorKind, Query, Replica, StateError, StateMachine};
+use serde::{Deserialize, Serialize};
+
+use crate::durable::Sum;
+use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
+
+/// Repeats the numbers of a list this many times.
+#[derive(Serialize, Deserialize)]
+pub struct Numbers(pub usize);
+
+impl Query<List> for Numbers {
+    type Reply = Vec<u32>;
+
+    fn run(self, list: &List, _: Timestamp) -> Result<Vec<u32>, StateError> {
+        Ok(list.0.repeat(self.0))
+    }
+}
+
+pub async fn client<S: StateMachine>(addresses: &[String]) -> Client<S> {
+    Client::of(addresses).timeout(TIMEOUT).connect().await.expect("a node serves")
+}
+
+/// `.ci/deep` sets `QUORATE_RESTARTS` to 100.
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
+    let restarts = std::env::var("QUORATE_RESTARTS").map_or(2, |count| count.parse().expect("a number"));
+    let machines = Machines::new();
+    let mut nodes = machines.three_with::<List>(|node| node.serve_clients()).await;
+    let is_over = &AtomicBool::new(false);
+    let work = async |at: u32| {
+        // It learns the other nodes from the first.
+        let (client, mut sent) = (client::<List>(&machines.addresses[..1]).await, Vec::new());
+        while !is_over.load(Ordering::Relaxed) {
+            sent.push(at << 24 | sent.len() as u32);
+            client.command(sent[sent.len() - 1]).await.expect("it is repeated");
+        }
+        sent
+    };
+    let restart = async {
+        for turn in 0..3 * restarts {
+            let before = nodes[0].read(|list| list.0.len()).await.expect("a majority runs");
+            within(nodes[0].wait_for(move |list| (list.0.len() > before + 128).then_some(())))
+                .await
+                .expect("it runs");
+            let node = nodes.remove(0);
+            if turn % 2 == 0 {
+                kill(node).await
+            } else {
+                node.shutdown().await.expect("it ran")
+            }
+            nodes.push(ready(machines.builder(turn % 3).serve_clients()).await);
+        }
+        is_over.store(true, Ordering::Relaxed);
+    };
+    let (sent, ()) = tokio::join!(join_all((0..64).map(work)), restart);
+    let mut applied = numbers(&nodes[0]).await;
+    applied.sort_unstable();
+    println!("{} commands", applied.len());
+    assert!(applied == sent.concat());
+}
+
+#[tokio::test]
+async fn key_returns_its_first_reply_after_a_restart_of_everything() {
+    let machines = Machines::new();
+    let start = || ready(machines.unlisted::<Sum>(0).alone().serve_clients());
+    let node = start().await;
+    assert_eq!(client::<Sum>(&machines.addresses[..1]).await.command_with_key("order", 5).await, Ok(5));
+    // A backup syncs the state, so the next start skips the command.
+    node.backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    kill(node).await;
+    let (node, client) = (start().await, client::<Sum>(&machines.addresses[..1]).await);
+    assert_eq!(client.command(1).await, Ok(6));
+    assert_eq!(client.command_with_key("order", 5).await, Ok(5));
+    for (key, command, cause) in [("order".into(), 6, "another command"), ("x".repeat(129), 5, "too long")] {
+        let error = client.command_with_key(key, command).await.expect_err("it is not valid");
+        assert!(error.to_string().contains(cause) && !error.may_have_taken_effect(), "{error}");
+    }
+    assert_eq!(node.read(|state| state.sum).await, Ok(6));
+
+    let restored = machines.unlisted::<Sum>(1).restore(machines.root.path().join("backup"), None);
+    assert_eq!(ready(restored.expect("it is whole")).await.command_with_key("order", 5).await, Ok(5));
+}
+
+#[tokio::test]
+async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
+    let machines = Machines::new();
+    let authority = Authority::open(machines.root.path().join("ca"), "list").expect("a directory");
+    let for_node = authority.issue_node("127.0.0.1").expect("a host");
+    let node = ready(
+        machines.unlisted::<List>(0).tls(for_node).serve_query::<Numbers>().init().expect("it is empty"),
+    )
+    .await;
+    let of = || Client::<List>::of(&machines.addresses[..1]);
+    let client =
+        of().tls(authority.issue_client("worker").expect("a name")).connect().await.expect("it is known");
+
+    let guard = client.lock("report").await.expect("it is free");
+    assert!(node.try_lock("report").await.expect("it runs").is_none());
+    client.command_under(&guard, 7).await.expect("it is held");
+    assert_eq!(client.query(Numbers(2)).await, Ok(vec![7, 7]));
+    let error = client.query(Numbers(9 << 20)).await.expect_err("it is too large");
+    assert!(error.to_string().contains("8 MiB") && !error.may_have_taken_effect(), "{error}");
+    drop((guard, client));
+    drop(within(node.lock("report")).await.expect("the client releases it before it ends"));
+
+    let other = Authority::open(machines.root.path().join("other"), "list").expect("a directory");
+    let foreign = other.issue_client("worker").expect("a name");
+    std::fs::copy(machines.root.path().join("ca/ca.crt"), foreign.join("ca.crt")).expect("both exist");
+    for stranger in [of(), of().tls(foreign)] {
+        stranger
+            .timeout(Duration::from_millis(500))
+            .connect()
+            .await
+            .expect_err("it has no certificate of ours");
+    }
+}
+
+#[tokio::test]
+async fn client_that_no_node_can_serve_learns_why() {
+    let machines = Machines::new();
+    let _closed = ready(machines.unlisted::<List>(0).alone()).await;
+    let _open = ready(machines.unlisted::<List>(1).alone().serve_clients().limits(|it| it.clients = 2)).await;
+    let of = |at: usize| Client::<List>::of([&machines.addresses[at]]).timeout(TIMEOUT);
+    for (client, cause) in [(of(0), "`serve_clients`"), (of(1).name("Other"), "another application")] {
+        let error = client.connect().await.expect_err("it is refused");
+        assert!(error.kind() == ErrorKind::Setup && error.to_string().contains(cause), "{error}");
+    }
+    let first = of(1).connect().await.expect("there is room");
+    let error = first.query(Numbers(1)).await.expect_err("it is not served");
+    assert!(error.to_string().contains("`serve_query`"), "{error}");
+
+    let of_other_release = Client::<Alarms>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
+    let second = of_other_release.connect().await.expect("there is room");
+    let error = second.command(("abc".into(), 1)).await.expect_err("it is no number");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Outdated, false), "{error}");
+    within(async {
+        let third = || of(1).timeout(Duration::from_millis(200)).connect();
+        while !third().await.expect_err("there is no room").to_string().contains("too many clients") {}
+    })
+    .await;
+    first.command(1).await.expect("the node has not applied anything that stops it");
+}
+
+/// Each command is an event under its key, and rings again after its milliseconds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Alarms {
+    due: Vec<(Timestamp, String)>,
+    #[serde(skip)]
+    events: Vec<Event>,
+}
+
+impl State for Alarms {
+    type Command = (String, u64);
+    type Reply = ();
+
+    fn apply(&mut self, entry: EntryMeta, (key, millis): &(String, u64)) {
+        self.due.push((entry.time.after(Duration::from_millis(*millis)), key.clone()));
+        self.events.push(Event::new(key, &"set"));
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.due.iter().map(|(at, _)| *at).min()
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        let rung = self.due.extract_if(.., |(at, _)| *at <= entry.time);
+        self.events.extend(rung.map(|(_, key)| Event::new(key, &"rung")));
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+}
+
+#[tokio::test]
+async fn watch_has_the_events_of_commands_and_timers_and_goes_on_at_another_node() {
+    let machines = Machines::new();
+    let mut nodes = machines.three_with::<Alarms>(|node| node.serve_clients()).await;
+    let client = client::<Alarms>(&machines.addresses[..1]).await;
+    let mut watch = client.watch::<String>("jobs/", client.index().await.expect("a majority runs"));
+    let mut next = async || within(watch.next()).await.map(|event| format!("{} {}", event.key, event.value));
+    nodes[1].command(("jobs/1".into(), 3_600_000)).await.expect("a majority runs");
+    assert_eq!(next().await.as_deref(), Ok("jobs/1 set"));
+    kill(nodes.remove(0)).await;
+    for key in ["jobs", "other/2", "jobs/2"] {
+        client.command((key.into(), 20)).await.expect("a majority runs");
+    }
+    assert_eq!([next().await, next().await], ["jobs/2 set", "jobs/2 rung"].map(|it| Ok(it.into())));
+}
+
+#[tokio::test]
+async fn watch_from_an_index_that_is_gone_says_so() {
+    let machines = Machines::new();
+    let small = machines.unlisted(0).alone().serve_clients().limits(|it| it.event_bytes = 1000);
+    let (node, client): (Replica<Alarms>, Client<Alarms>) =
+        (ready(small).await, client(&machines.addresses[..1]).await);
+    let mut last = Index::default();
+    for _ in 0..20 {
+        last = node.command_with_index(("key".into(), 3_600_000)).await.expect("it runs").1;
+    }
+    for handle in [&**node, &*client] {
+        let error = handle.watch::<String>("", Index::default()).next().await.expect_err("it is gone");
+        assert_eq!(error.kind(), ErrorKind::TooOld, "{error}");
+        let recent = handle.watch::<String>("key", Index::new(last.get() - 1)).next().await;
+        assert_eq!(recent.map(|event| event.index), Ok(last));
+    }
+}
