@@ -14,11 +14,13 @@
 mod clients;
 mod executor;
 mod host;
+mod locks;
 mod nemesis;
 mod network;
 mod path;
 mod probe;
 mod process;
+mod programs;
 mod runtime;
 mod storage;
 mod trials;
@@ -37,6 +39,7 @@ use host::Host;
 use path::Path;
 use probe::History;
 use process::Node;
+use programs::Handle;
 use quorate::Instant;
 use quorate::codec::encoded_bytes;
 use std::cell::{Cell, RefCell, RefMut};
@@ -70,6 +73,8 @@ struct Cluster<S: Checkable> {
     settings: Settings,
     /// `None` while a host has no process.
     nodes: Vec<RefCell<Option<Node<S>>>>,
+    /// The clients of the programs outside the cluster, while they are connected.
+    clients: Vec<RefCell<Option<Handle<S>>>>,
     commands: Rc<[S::Command]>,
     inspect: Inspect<S>,
     history: RefCell<History>,
@@ -87,6 +92,10 @@ struct Settings {
     election_micros: u64,
     snapshot_entries: usize,
     backlog_bytes: usize,
+    event_bytes: usize,
+    /// The number of programs outside the cluster, and the timeout of their clients.
+    programs: usize,
+    client_timeout_micros: u64,
     storage_bytes: usize,
     outgoing_bytes: usize,
     /// The bytes that a connection holds.
@@ -111,6 +120,9 @@ pub(super) fn run<S: Checkable>(
         election_micros: rng.choose(&[150_000, 300_000]),
         snapshot_entries: rng.choose(&[8, 16, 48]),
         backlog_bytes: rng.choose(&[1 << 10, 4 << 10, 16 << 20]),
+        event_bytes: rng.choose(&[2 << 10, 16 << 20]),
+        programs: rng.choose(&[0, 1, 3]),
+        client_timeout_micros: rng.choose(&[SECOND, 30 * SECOND]),
         storage_bytes: rng.choose(&[small_bytes, 64 << 20]),
         outgoing_bytes: rng.choose(&[2 * small_bytes, 8 << 20]),
         window_bytes: rng.choose(&[small_bytes, 64 << 20]),
@@ -129,8 +141,10 @@ pub(super) fn run<S: Checkable>(
     });
     site.trace.borrow_mut().recorder = is_recorded.then(Box::default);
     let nodes = (0..nodes).map(|_| RefCell::default()).collect();
-    let history = RefCell::default();
-    let cluster = Rc::new(Cluster { site: Rc::clone(&site), settings, nodes, commands, inspect, history });
+    let (history, clients) =
+        (RefCell::default(), (0..settings.programs).map(|_| RefCell::default()).collect());
+    let cluster =
+        Rc::new(Cluster { site: Rc::clone(&site), settings, nodes, clients, commands, inspect, history });
 
     cluster.begin();
     let result = panics::catch(|| site.run(&forks, max_steps.min(MAX_STEPS)));
@@ -138,6 +152,7 @@ pub(super) fn run<S: Checkable>(
     let _ = panics::catch(|| {
         site.tasks.abort(|_| true);
         cluster.nodes.iter().for_each(|node| drop(node.take()));
+        cluster.clients.iter().for_each(|client| drop(client.take()));
         Ok(())
     });
     site.outcome(seed, result)
@@ -149,6 +164,7 @@ impl<S: Checkable> Cluster<S> {
         self.history.borrow_mut().allowed_version = self.settings.first_version;
         (0..self.hosts.len()).for_each(|at| self.spawn(Rc::clone(self).supervise(at)));
         self.spawn(Rc::clone(self).send_requests());
+        (0..self.settings.programs).for_each(|at| self.spawn(Rc::clone(self).run_program(at)));
         self.spawn(Rc::clone(self).cause_faults());
         self.spawn(Rc::clone(self).change_releases());
         let this = Rc::clone(self);

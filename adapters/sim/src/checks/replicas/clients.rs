@@ -2,6 +2,7 @@
 
 use super::probe::Probe;
 use super::process::Node;
+use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
 use crate::checks::state::Checkable;
 use crate::{BrokenInvariant, Check, Happening, ensure};
@@ -33,7 +34,8 @@ impl<S: Checkable> Cluster<S> {
 
     async fn send_request(self: Rc<Self>, at: usize, node: Node<S>) -> Check {
         self.history.borrow_mut().open_requests += 1;
-        match self.below(20) {
+        match self.below(21) {
+            20 => self.use_handle(Handle::clone(&node)).await?,
             0..11 => drop(self.command(at, &node).await?),
             11..15 => drop(self.read(at, &node).await?),
             15 => {
@@ -66,18 +68,38 @@ impl<S: Checkable> Cluster<S> {
     }
 
     pub(super) async fn command(&self, at: usize, node: &Node<S>) -> Answer {
+        let (command, seen) = (self.new_command(), self.history.borrow().acknowledged);
+        let result =
+            self.in_time(at, &format!("Command({})", command.0), node.command(command.clone())).await?;
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ReplyLost) {
+            let host = self.host(at);
+            let has_skipped =
+                host.process.restores > 0 || host.loss.is_some() || host.process.waker.is_none();
+            ensure(has_skipped, "only a snapshot loses a reply", || format!("n{}", at + 1))?;
+        }
+        self.check_answer(&command, seen, result)
+    }
+
+    /// A command with a number that no other has.
+    pub(super) fn new_command(&self) -> (u64, S::Command) {
         let command = self.commands[self.below(self.commands.len() as u64) as usize].clone();
-        self.history.borrow_mut().sent_at.push(self.now());
-        let (version, first_version) = (S::version_of(&command), self.settings.first_version);
-        self.allow_version(version);
-        let (number, seen) = (self.history.borrow().sent_at.len() as u64, self.history.borrow().acknowledged);
-        let name = format!("Command({number})");
-        let result = self.in_time(at, &name, node.command((number, command))).await?;
+        self.allow_version(S::version_of(&command));
+        let sent_at = &mut self.history.borrow_mut().sent_at;
+        sent_at.push(self.now());
+        (sent_at.len() as u64, command)
+    }
+
+    /// Checks the last answer to a command that was first sent after the entry `seen`.
+    pub(super) fn check_answer(
+        &self,
+        (number, command): &(u64, S::Command),
+        seen: Index,
+        result: Result<(Index, S::Reply, bool), Error>,
+    ) -> Answer {
         let mut history = self.history.borrow_mut();
-        let applied = history.indexes.get(&number).copied();
-        let detail = || {
-            format!("n{} answers {name} with {result:?}; it was applied at {applied:?}, after {seen}", at + 1)
-        };
+        let applied = history.indexes.get(number).copied();
+        let detail =
+            || format!("command {number} gets {result:?}; it was applied at {applied:?}, after {seen}");
         match &result {
             Ok((index, ..)) => {
                 ensure(applied == Some(*index), "a caller gets the reply to its own command", detail)?;
@@ -86,19 +108,17 @@ impl<S: Checkable> Cluster<S> {
             }
             Err(error) if error.kind() == ErrorKind::ReplyLost => {
                 self.reach(Path::ReplyLost);
-                let host = self.host(at);
-                let has_skipped =
-                    host.process.restores > 0 || host.loss.is_some() || host.process.waker.is_none();
-                ensure(has_skipped, "only a snapshot loses a reply", detail)?;
-                history.unanswered.insert(number);
+                history.unanswered.insert(*number);
             }
             Err(error) if error.may_have_taken_effect() => self.reach(Path::InDoubt),
             Err(error) => {
                 self.reach(Path::Refused);
-                let is_early = error.kind() == ErrorKind::Outdated && version > first_version;
-                ensure(is_passing(error) || is_early, "a valid request is not refused", detail)?;
+                let is_early = error.kind() == ErrorKind::Outdated
+                    && S::version_of(command) > self.settings.first_version;
+                let is_fenced = error.kind() == ErrorKind::LockLost && history.fences.contains_key(number);
+                ensure(is_passing(error) || is_early || is_fenced, "a valid request is not refused", detail)?;
                 ensure(applied.is_none(), "a refused command has no effect", detail)?;
-                history.refused.insert(number);
+                history.refused.insert(*number);
             }
         }
         Ok(result.map(drop))
@@ -183,7 +203,7 @@ impl<S: Checkable> Cluster<S> {
 }
 
 /// The last entry that a read sees.
-fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
+pub(super) fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
     let Probe { applied, committed, .. } = *probe;
     ensure(applied == Some(committed), "a read sees a committed state", || {
         format!("{applied:?} after {committed}")
@@ -191,6 +211,6 @@ fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
     Ok(committed)
 }
 
-const fn is_passing(error: &Error) -> bool {
+pub(super) const fn is_passing(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Stopped)
 }

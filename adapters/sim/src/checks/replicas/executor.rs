@@ -5,13 +5,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 #[derive(Default)]
 pub(super) struct Executor {
-    now: Cell<u64>,
+    now: Arc<AtomicU64>,
     /// The last number of a task or a timer.
     last: Cell<u64>,
     tasks: RefCell<BTreeMap<u64, Task>>,
@@ -42,8 +42,14 @@ impl Wake for Signal {
 
 impl Executor {
     /// The simulated time in microseconds.
-    pub(super) const fn now(&self) -> u64 {
-        self.now.get()
+    pub(super) fn now(&self) -> u64 {
+        self.now.load(Ordering::Relaxed)
+    }
+
+    /// The same for the clock of a node or a client.
+    pub(super) fn clock(&self) -> impl Fn() -> u64 + Send + Sync + use<> {
+        let now = Arc::clone(&self.now);
+        move || now.load(Ordering::Relaxed)
     }
 
     pub(super) fn spawn(&self, owner: Option<usize>, future: impl Future<Output = ()> + 'static) {
@@ -71,7 +77,7 @@ impl Executor {
                 Some(None) => {}
                 None => {
                     let ((at, _), waker) = self.timers.borrow_mut().pop_first()?;
-                    self.now.set(at);
+                    self.now.store(at, Ordering::Relaxed);
                     waker.wake();
                 }
             }

@@ -33,6 +33,12 @@ crate::paths! {
         TooOld = "an earlier release was refused",
         Upgraded = "an upgrade was finished among faults",
         Differed = "a node that differed gave up its state",
+        ClientKilled = "a client was killed",
+        Repeated = "a key returned its first reply",
+        WatchTooOld = "a watch was too old",
+        Granted = "a lock was granted",
+        Fenced = "a command was refused for its lock",
+        RestartsHidden = "a client worked through restarts of all nodes",
         DeadlineServed = "a deadline of the application got its entry",
     }
 }

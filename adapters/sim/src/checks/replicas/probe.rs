@@ -2,13 +2,14 @@
 //! lets the process fail or crash between any two calls.
 
 use super::host::{Fuse, Loss, Skew, StateFiles};
+use super::locks::Grant;
 use super::{Cluster, Path};
 use crate::checks::state::directory::Image;
 use crate::checks::state::{Checkable, failed};
 use crate::trace::Trace;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
-use quorate::{EntryMeta, Index, Timestamp, WallTime};
+use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
 use std::any::Any;
@@ -37,6 +38,11 @@ pub(super) struct History {
     /// The commands whose errors have said that they have no effect, and that they had one.
     pub(super) refused: BTreeSet<u64>,
     pub(super) unanswered: BTreeSet<u64>,
+    /// The token under which each such command was sent.
+    pub(super) fences: BTreeMap<u64, u64>,
+    /// The guards that exist, and the tokens of all exclusive ones so far.
+    pub(super) grants: Vec<Grant>,
+    pub(super) tokens: BTreeSet<u64>,
     /// The latest entry that a reply or a read has shown.
     pub(super) acknowledged: Index,
     /// The requests and the watchers that have not ended.
@@ -61,6 +67,7 @@ pub(super) struct Probe<S> {
     is_broken: bool,
     /// The versions of the migrations since the last entry.
     migrations: Vec<u8>,
+    events: Vec<Event>,
     open: Arc<()>,
 }
 
@@ -103,6 +110,11 @@ fn check_descriptors<S: Checkable>() -> io::Result<()> {
         return Err(out_of_descriptors());
     }
     Ok(())
+}
+
+/// The keys of the events of the command with this number.
+pub(super) fn keys_of(number: u64) -> impl Iterator<Item = &'static str> {
+    ["a/1", "a/12", "b"].into_iter().skip(number as usize % 3).take(number as usize % 4)
 }
 
 /// The time of day on a host.
@@ -152,6 +164,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 committed: applied,
                 is_broken: false,
                 migrations: Vec::new(),
+                events: Vec::new(),
                 open: cluster.note_open(at),
             })
         })
@@ -166,6 +179,11 @@ impl<S: Checkable> StateMachine for Probe<S> {
             this.migrations.push(entry.version);
             this.state.migrate(entry).map_err(failed("migrate"))
         })
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        drop(self.state.take_events());
+        std::mem::take(&mut self.events)
     }
 
     fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
@@ -202,6 +220,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
             ensure(is_right, "an entry has the leader's time of day", || {
                 format!("{entry:?} was sent at {sent_at} us")
             })?;
+            this.events.extend(keys_of(*number).map(|key| Event::new(key, number)));
             Ok((entry.index, reply, cluster.host(at).process.skew == Some(Skew::Replies)))
         })
     }
@@ -276,6 +295,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 committed: Index::default(),
                 is_broken: false,
                 migrations: Vec::new(),
+                events: Vec::new(),
                 open: cluster.note_open(at),
             })
         })

@@ -3,6 +3,7 @@
 use super::host::{Crash, Loss, Process};
 use super::network::{Listener, address_of};
 use super::probe::{self, Probe, wall_time};
+use super::programs::Look;
 use super::runtime::{self, Simulated, SimulatedIo};
 use super::storage::WatchedStorage;
 use super::{Cluster, Fault, Path, SECOND};
@@ -16,9 +17,10 @@ use quorate_driver::replica::{Error, Replica, StateService};
 use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
 use std::future::poll_fn;
 use std::io::ErrorKind;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -31,8 +33,6 @@ pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
 /// The task of a driver.
 struct Runner<S: Checkable> {
     driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo<S>>,
-    /// The simulated time, as the clock of the node reads it.
-    time: Arc<Mutex<u64>>,
     /// The earliest time of the next turn, and the one for which the task is woken.
     next_turn: (u64, u64),
     /// The turns since a time.
@@ -81,23 +81,25 @@ impl<S: Checkable> Cluster<S> {
         if now > 0 && self.happens(self.faults.aimed / 2) {
             self.cut_power_after(at, self.below(20) as usize);
         }
-        let (time, skew) = (Arc::new(Mutex::new(now)), SkewedClock::new(now, 0, drift));
-        let read = Arc::clone(&time);
-        let clock = Clock::new(move || skew.read(*read.lock().expect("no panic holds it")));
-        let read = Arc::clone(&time);
-        let clock = clock.with_wall_time(move || wall_time(at, *read.lock().expect("no panic holds it")));
+        let (time, date, skew) = (self.tasks.clock(), self.tasks.clock(), SkewedClock::new(now, 0, drift));
+        let clock = Clock::new(move || skew.read(time())).with_wall_time(move || wall_time(at, date()));
         disk.set_time(Duration::from_micros(now));
         let release = self.host(at).release;
         self.host(at).process.release = release;
         let seed = self.rng.borrow_mut().next_u64();
-        let started = runtime::start(clock, seed, self.build(at));
+        let started = runtime::start(clock, seed, pin!(self.build(at)));
         let is_cut_off = self.check_power(at, Path::CrashInStart);
         match started {
-            (Ok(node), Some(launch)) => {
+            (Poll::Ready(Ok(node)), Some(launch)) => {
                 self.nodes[at].replace(Some(node));
                 self.host(at).process.listener = Some(Listener::default());
-                let driver = launch.driver(SimulatedIo { cluster: Rc::clone(self), at, timer: (0, 0) });
-                Ok(Some(Runner { driver, time, next_turn: (0, 0), turns: (0, now) }))
+                let driver = launch.driver(SimulatedIo {
+                    cluster: Rc::clone(self),
+                    at,
+                    is_client: false,
+                    timer: (0, 0),
+                });
+                Ok(Some(Runner { driver, next_turn: (0, 0), turns: (0, now) }))
             }
             (failed, _) => {
                 let is_excused = is_cut_off || now < self.host(at).full_until || self.replace_old_release(at);
@@ -114,7 +116,7 @@ impl<S: Checkable> Cluster<S> {
         let options = Options {
             first_segment_bytes: 32 << 10,
             reserve_bytes: 16 << 10,
-            max_record_bytes: (2_000 * (64 + settings.command_bytes)).min(80 << 20) as u32,
+            max_record_bytes: (4_000 * (64 + settings.command_bytes)).min(80 << 20) as u32,
             ..Options::default()
         };
         let options = Options { segment_bytes: u64::from(options.max_record_bytes) + (16 << 10), ..options };
@@ -124,6 +126,7 @@ impl<S: Checkable> Cluster<S> {
         let builder = Node::at(address_of(at).to_string(), directory)
             .cluster(listed.map(|host| address_of(host).to_string()))
             .storage(WatchedStorage(storage, Arc::clone(&self.host(at).process.storage)))
+            .serve_query::<Look>()
             .rejoin()
             .max_version(release)
             .timeout(Duration::from_micros(settings.timeout_micros))
@@ -131,6 +134,7 @@ impl<S: Checkable> Cluster<S> {
             .snapshot_entries(settings.snapshot_entries)
             .limits(|limits| {
                 limits.backlog_bytes = settings.backlog_bytes;
+                limits.event_bytes = settings.event_bytes;
                 limits.storage_bytes = settings.storage_bytes;
                 limits.outgoing_bytes = settings.outgoing_bytes;
             });
@@ -141,7 +145,6 @@ impl<S: Checkable> Cluster<S> {
     /// Returns `Ready` when the process has ended.
     fn poll_turn(&self, at: usize, runner: &mut Runner<S>, context: &mut Context<'_>) -> Poll<Check> {
         let (now, paused_until) = (self.now(), self.host(at).paused_until);
-        *runner.time.lock().expect("no panic holds it") = now;
         if self.host(at).process.crash.is_some() {
             return Poll::Ready(Ok(()));
         }

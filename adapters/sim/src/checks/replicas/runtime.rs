@@ -10,7 +10,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -26,16 +26,14 @@ struct Start {
 
 thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
 
-/// Starts a node, which waits for nothing here.
+/// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing here.
 pub(super) fn start<N: Drivable, T>(
     clock: Clock,
     seed: u64,
-    start: impl Future<Output = T>,
-) -> (T, Option<Box<Launch<N>>>) {
+    start: Pin<&mut impl Future<Output = T>>,
+) -> (Poll<T>, Option<Box<Launch<N>>>) {
     START.set(Some(Start { clock, seed, launch: None }));
-    let Poll::Ready(started) = pin!(start).poll(&mut Context::from_waker(Waker::noop())) else {
-        unreachable!("a start only waits for `unblock`")
-    };
+    let started = start.poll(&mut Context::from_waker(Waker::noop()));
     (started, START.take().and_then(|start| start.launch?.downcast().ok()))
 }
 
@@ -78,6 +76,8 @@ impl Runtime for Simulated {
 pub(super) struct SimulatedIo<S: Checkable> {
     pub(super) cluster: Rc<Cluster<S>>,
     pub(super) at: usize,
+    /// It shares only the network of its host.
+    pub(super) is_client: bool,
     /// The time of the timer, and the one for which the task is woken.
     pub(super) timer: (u64, u64),
 }
@@ -94,7 +94,9 @@ impl<S: Checkable> Io for SimulatedIo<S> {
 
     fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
         let (descriptors, mut host) = (self.check_descriptors(), self.cluster.host(self.at));
-        let Some(Listener(waiting)) = &mut host.process.listener else { return Poll::Pending };
+        let Some(Listener(waiting)) = host.process.listener.as_mut().filter(|_| !self.is_client) else {
+            return Poll::Pending;
+        };
         let Some(first) = waiting.iter().position(|(at, _)| *at <= self.cluster.now()) else {
             return Poll::Pending;
         };

@@ -36,7 +36,7 @@ impl<S: Checkable> Cluster<S> {
         self.upgrade_all();
         self.heal().await?;
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(10) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(14) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -46,16 +46,20 @@ impl<S: Checkable> Cluster<S> {
             6 => self.try_hung_shutdown().await?,
             7 => self.try_absence().await?,
             8 => self.try_difference().await?,
+            9 | 10 => self.try_restarts().await?,
+            11 => self.try_singleton().await?,
+            12 => self.try_locks().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
+        self.check_fences()?;
         let history = self.history.borrow();
         let missing = history.unanswered.iter().find(|number| !history.indexes.contains_key(number));
         ensure(missing.is_none(), "a command whose reply is lost has taken effect", || format!("{missing:?}"))
     }
 
     /// Waits until each node serves and is healthy, has all entries, and has answered all requests.
-    async fn heal(&self) -> Check {
+    pub(super) async fn heal(&self) -> Check {
         let (limit, mut missing) = (self.now() + HEALING_MICROS, String::new());
         while self.now() < limit {
             self.tasks.sleep(self.settings.election_micros).await;
@@ -91,8 +95,18 @@ impl<S: Checkable> Cluster<S> {
                 return Ok(Some(format!("n{}: {error}", at + 1)));
             }
         }
+        for client in &self.clients {
+            let Some(client) = client.borrow().clone() else {
+                return Ok(Some("a client has no node".into()));
+            };
+            if let Err(error) = self.send_command(&client).await?.and(self.send_query(&client).await?) {
+                return Ok(Some(format!("a client: {error}")));
+            }
+        }
         self.tasks.sleep(self.settings.election_micros).await;
-        if let Some(at) = (0..nodes.len()).find(|at| self.host(*at).sockets > 4 * (nodes.len() - 1)) {
+        if let Some(at) = (0..nodes.len())
+            .find(|at| self.host(*at).sockets > 4 * (nodes.len() - 1) + 2 * self.clients.len())
+        {
             return Ok(Some(format!("n{} has more than two connections to and from each peer", at + 1)));
         }
         // Each node has one watcher.
