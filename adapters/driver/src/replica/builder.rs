@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::journal::JOURNAL_FILE;
 use super::log::{self, MAX_MEMBERS};
 use super::node_port::{NodePort, Shared};
-use super::query::{self, Handler, Query, short_name};
+use super::query::{self, Handler, Query};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
@@ -77,7 +77,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         Self {
             address,
             directory,
-            name: short_name::<S>().to_owned(),
+            name: S::default_name(),
             nodes: Vec::new(),
             role: Role::Voter,
             version: S::VERSION,

@@ -15,7 +15,6 @@ use quorate::client::MAX_REQUESTS;
 use super::builder::{application_id, check_address};
 use super::call::{Answer, Call};
 use super::client::Port;
-use super::query::short_name;
 use super::remote::{Remote, RemoteRequest};
 use super::{ClientHandle, Error, ErrorKind, StateMachine};
 use crate::driver::Input;
@@ -51,7 +50,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
         ClientBuilder {
             nodes: nodes.into_iter().map(Into::into).collect(),
-            name: short_name::<S>().into(),
+            name: S::default_name(),
             timeout: Duration::from_secs(30),
             #[cfg(feature = "tls")]
             certificates: None,
@@ -155,7 +154,7 @@ impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
 
 impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({})", short_name::<S>())
+        write!(f, "Client({})", S::default_name())
     }
 }
 

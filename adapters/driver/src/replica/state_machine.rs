@@ -92,6 +92,11 @@ pub trait StateMachine: Sized + Send + 'static {
     /// The result of a command. Replicas compare it, and store it for a client that asks again.
     type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
 
+    /// The [name](super::Builder::name) of the application, unless one is set. A wrapper adds what it wraps.
+    fn default_name() -> String {
+        super::query::short_name::<Self>().into()
+    }
+
     /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets
     /// a new ID gets a new directory. It exists only for a durable state.
     fn open(directory: &Path) -> Result<Self, StateError>;
