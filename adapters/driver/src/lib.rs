@@ -11,7 +11,8 @@
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a node on one.
 //! - [`Storage`] keeps records and snapshots.
 //!
-//! The features `tls`, `prometheus` and `backup` add the modules with these names.
+//! The features `tls`, `prometheus` and `backup` add the modules with these names, and `redb` adds one to
+//! [`replica`].
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]

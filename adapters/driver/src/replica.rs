@@ -30,6 +30,8 @@ mod log;
 mod metrics;
 mod node_port;
 mod query;
+#[cfg(feature = "redb")]
+pub mod redb;
 mod remote;
 mod service;
 mod state_directory;

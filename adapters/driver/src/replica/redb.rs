@@ -1,0 +1,383 @@
+//! A replicated state in [redb](https://www.redb.org), for which you write only [`apply`](RedbState::apply).
+//!
+//! Declare each [`Table`] as a constant, implement [`RedbState`] for a type `T`, and run a
+//! `Replica<Redb<T>>`. Commands change the tables through a [`Transaction`]. Any thread reads them through a
+//! [`View`].
+//!
+//! The library commits batches with their index, syncs, streams snapshots, and keeps a digest that replicas
+//! compare. Memory does not grow with the state, and a start after a crash does not scan it.
+//!
+//! ```
+//! use quorate::EntryMeta;
+//! use quorate_driver::replica::redb::{Redb, RedbState, Result, Table, Transaction};
+//! use quorate_driver::replica::StateMachine;
+//!
+//! const GUESTS: Table<u32, String> = Table::new("guests");
+//!
+//! struct Seats;
+//!
+//! impl RedbState for Seats {
+//!     type Command = (u32, String);
+//!     type Reply = bool;
+//!
+//!     fn apply(write: &Transaction, _: EntryMeta, (seat, guest): &(u32, String)) -> Result<bool> {
+//!         let is_free = write.get(GUESTS, seat)?.is_none();
+//!         if is_free {
+//!             write.insert(GUESTS, seat, guest)?;
+//!         }
+//!         Ok(is_free)
+//!     }
+//! }
+//!
+//! // A replica makes these calls.
+//! let (directory, entry) = (tempfile::tempdir()?, EntryMeta::default());
+//! let mut seats = Redb::<Seats>::open(directory.path())?;
+//! assert!(seats.apply(entry, &(7, "Ann".into()))?);
+//! seats.commit(entry.index)?;
+//! assert_eq!(seats.view().first(GUESTS)?, Some((7, "Ann".into())));
+//! # Result::Ok(())
+//! ```
+
+mod key;
+mod tables;
+
+/// The release of redb that is used. A failure of the database is one of its errors, or an `io::Error`.
+pub use ::redb;
+pub use key::Key;
+pub use tables::{MAX_ROW_BYTES, Rows, Table, Transaction, View};
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::marker::PhantomData;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate::codec::{decode_exact, encode};
+use quorate::{EntryMeta, Event, Index, Timestamp};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::query::short_name;
+use super::{Error, Handle, StateError, StateMachine, StateWriter};
+use tables::{Committed, ROWS, Source};
+
+/// The version of the file and of snapshots.
+const FORMAT: u8 = 1;
+const FILE: &str = "state.redb";
+/// Has the [`Header`] under the key [`FORMAT`].
+const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");
+/// The least that redb copies for a change.
+const PAGE_BYTES: usize = 4096;
+/// A commit is durable after about this many bytes of pages. Only then does redb reuse those that it has
+/// replaced.
+const MAX_UNSYNCED_BYTES: usize = 64 << 20;
+
+/// The result of a call that may fail on this node alone.
+pub type Result<T, E = StateError> = std::result::Result<T, E>;
+
+/// An application whose whole state is in [tables](Table). [`Redb`] runs it.
+///
+/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes. **An error stops the
+/// node**, so use it only to pass on those of the tables. Refuse an invalid command in its reply.
+#[allow(clippy::missing_errors_doc, reason = "each error is a `StateError`")]
+pub trait RedbState: 'static {
+    /// The version of this release, from 1 on.
+    const VERSION: u8 = 1;
+    /// The memory for pages of the database. The operating system caches the file too.
+    const CACHE_BYTES: usize = 32 << 20;
+
+    /// A request to change the state. Any type that [postcard can decode again](quorate::codec::round_trip).
+    type Command: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// The result of a command.
+    type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+
+    /// Executes a command. `entry` has its index, which only rises and so makes a good ID, and the time.
+    fn apply(write: &Transaction, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply>;
+
+    /// The time at which [`tick`](Self::tick) has work to do, such as the [first](View::first) key of a
+    /// table.
+    fn deadline(_view: &View) -> Result<Option<Timestamp>> {
+        Ok(None)
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    fn tick(_write: &Transaction, _entry: EntryMeta) -> Result<()> {
+        Ok(())
+    }
+
+    /// The first version that knows a command.
+    fn version_of(_command: &Self::Command) -> u8 {
+        1
+    }
+
+    /// Brings the tables to `entry.version`, as [`State::migrate`](quorate::State::migrate). Until then, all
+    /// methods and readers use the old types of the tables: [`View::version`] says which.
+    fn migrate(_write: &Transaction, _entry: EntryMeta) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The [`StateMachine`] that keeps the tables of `T` in a file. Its default name is `Redb<T>`, without
+/// modules.
+pub struct Redb<T> {
+    /// The changes since the last commit. The other fields are as of that commit.
+    open: Option<Transaction>,
+    committed: Arc<Committed>,
+    database: Database,
+    header: Header,
+    unsynced_bytes: usize,
+    deadline: Option<Timestamp>,
+    events: Vec<Event>,
+    application: PhantomData<fn() -> T>,
+}
+
+/// What each commit stores beside the rows.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Header {
+    applied: Index,
+    version: u8,
+    digest: u64,
+}
+
+impl<T: RedbState> Redb<T> {
+    /// The tables as of the last commit. In a read of a replica, that is the present state.
+    #[must_use]
+    pub fn view(&self) -> View {
+        let Header { applied: index, version, .. } = self.header;
+        View { source: Source::Committed(Arc::clone(&self.committed)), index, version }
+    }
+
+    /// Opens the file without calling the application.
+    fn load(directory: &Path) -> Result<Self> {
+        let (file, new) = (directory.join(FILE), directory.join("new.redb"));
+        // A crash would leave a file that is no database yet.
+        if !file.try_exists()? {
+            File::create(&new)?;
+            let database = Database::create(&new).map_err(failed)?;
+            let header = Header { applied: Index::default(), version: 1, digest: 0 };
+            write_commit(database.begin_write().map_err(failed)?, header, false)?;
+            database.close().map_err(failed)?;
+            fs::rename(new, &file)?;
+        }
+        quorate_disk::sync_directory(directory)?;
+        let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(file).map_err(failed)?;
+        let read = database.begin_read().map_err(failed)?;
+        let header = read.open_table(HEADER).map_err(failed)?.get_owned(FORMAT).map_err(failed)?;
+        Ok(Self {
+            open: None,
+            committed: Arc::new(read.open_table(ROWS).map_err(failed)?),
+            database,
+            header: decode_exact(header.ok_or("another release of quorate has written it")?.value())?,
+            unsynced_bytes: 0,
+            deadline: None,
+            events: Vec::new(),
+            application: PhantomData,
+        })
+    }
+
+    /// Returns the open transaction, or a new one. The caller puts it back or stores it.
+    fn begin(&mut self) -> Result<Transaction> {
+        if let Some(open) = self.open.take() {
+            return Ok(open);
+        }
+        let source = Source::Open(Box::new(self.database.begin_write().map_err(failed)?));
+        Ok(Transaction {
+            view: View { source, ..self.view() },
+            digest: self.header.digest.into(),
+            unsynced_bytes: (self.unsynced_bytes + PAGE_BYTES).into(),
+            events: Default::default(),
+        })
+    }
+
+    fn change<R>(&mut self, entry: EntryMeta, change: impl FnOnce(&Transaction) -> Result<R>) -> Result<R> {
+        let mut write = self.begin()?;
+        (write.view.index, write.view.version) = (entry.index, entry.version);
+        let result = change(&write)?;
+        self.events.append(write.events.get_mut());
+        self.open = Some(write);
+        Ok(result)
+    }
+
+    fn store(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
+        let View { source: Source::Open(open), index: applied, version } = write.view else {
+            unreachable!("a transaction is open")
+        };
+        let header = Header { applied, version, digest: write.digest.get() };
+        // Rule redb.commit.reuse: The file does not grow without a limit between two syncs.
+        let is_due = write.unsynced_bytes.get() >= MAX_UNSYNCED_BYTES;
+        write_commit(*open, header, is_sync || is_due)?;
+        self.unsynced_bytes = if is_sync || is_due { 0 } else { write.unsynced_bytes.get() };
+        let read = self.database.begin_read().map_err(failed)?;
+        (self.header, self.committed) = (header, Arc::new(read.open_table(ROWS).map_err(failed)?));
+        Ok(())
+    }
+
+    fn with_deadline(mut self) -> Result<Self> {
+        self.deadline = T::deadline(&self.view())?;
+        Ok(self)
+    }
+}
+
+impl<T: RedbState> StateMachine for Redb<T> {
+    const IS_DURABLE: bool = true;
+    const VERSION: u8 = T::VERSION;
+
+    type Command = T::Command;
+    type Reply = T::Reply;
+
+    fn default_name() -> String {
+        format!("Redb<{}>", short_name::<T>())
+    }
+
+    fn open(directory: &Path) -> Result<Self> {
+        Self::load(directory)?.with_deadline()
+    }
+
+    fn applied(&self) -> Index {
+        self.header.applied
+    }
+
+    fn apply(&mut self, entry: EntryMeta, command: &T::Command) -> Result<T::Reply> {
+        self.change(entry, |write| T::apply(write, entry, command))
+    }
+
+    fn commit(&mut self, applied: Index) -> Result<()> {
+        let mut write = self.begin()?;
+        write.view.index = applied;
+        self.store(write, false)?;
+        self.deadline = T::deadline(&self.view())?;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<()> {
+        let write = self.begin()?;
+        self.store(write, true)
+    }
+
+    /// The rows have the layout of the version in force, which each running release reads.
+    fn snapshot(&mut self, _version: u8) -> Result<StateWriter> {
+        let (rows, version) = (Arc::clone(&self.committed), self.header.version);
+        Ok(Box::new(move |to| {
+            to.write_all(&[FORMAT, version])?;
+            for row in rows.iter().map_err(failed)? {
+                let (path, value) = row.map_err(failed)?;
+                write_block(to, path.value())?;
+                write_block(to, value.value())?;
+            }
+            write_block(to, &[])
+        }))
+    }
+
+    fn restore(directory: &Path, _version: u8, from: &mut dyn Read) -> Result<Self> {
+        let [format, version] = read_array(from)?;
+        if format != FORMAT {
+            return Err("it is not of a state in redb, or another release of quorate has written it".into());
+        }
+        let mut state = Self::load(directory)?;
+        state.header.version = version;
+        let mut write = state.begin()?;
+        // Bounded by the snapshot.
+        while let path @ [_, ..] = &*read_block(from)? {
+            write.put(path, Some(&read_block(from)?))?;
+            // A transaction keeps the numbers of all its pages in memory.
+            if write.unsynced_bytes.get() >= 16 * MAX_UNSYNCED_BYTES {
+                state.store(write, true)?;
+                write = state.begin()?;
+            }
+        }
+        state.store(write, false)?;
+        state.with_deadline()
+    }
+
+    fn version_of(command: &T::Command) -> u8 {
+        T::version_of(command)
+    }
+
+    fn migrate(&mut self, entry: EntryMeta) -> Result<()> {
+        self.change(entry, |write| T::migrate(write, entry))
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    fn digest(&self, _version: u8) -> Result<Option<u64>> {
+        Ok(Some(self.header.digest))
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<()> {
+        self.change(entry, |write| T::tick(write, entry))
+    }
+}
+
+impl<T> fmt::Debug for Redb<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Redb").field(&self.header).finish()
+    }
+}
+
+impl<T: RedbState> Handle<Redb<T>> {
+    /// Returns a view with all commands that any node has answered before. This is linearizable. Commands do
+    /// not wait for its reader.
+    ///
+    /// # Errors
+    /// No majority has answered in time, or this node has stopped.
+    pub async fn view(&self) -> Result<View, Error> {
+        self.read(Redb::view).await
+    }
+
+    /// Returns a view once this node has the entry `index`, without asking any other node. With the index of
+    /// their last command or view, callers see their own writes and never go back, on any node.
+    ///
+    /// # Errors
+    /// This node has not reached the index in time, or has stopped.
+    pub async fn view_at_least(&self, index: Index) -> Result<View, Error> {
+        self.read_at_least(index, Redb::view).await
+    }
+}
+
+fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: bool) -> Result<()> {
+    let mut bytes = Vec::new();
+    encode(&header, &mut bytes)?;
+    write.open_table(HEADER).map_err(failed)?.insert(FORMAT, &*bytes).map_err(failed)?;
+    write.open_table(ROWS).map_err(failed)?;
+    write.set_durability(if is_durable { Durability::Immediate } else { Durability::None })?;
+    // Rule redb.commit.repair: A start after a crash does not scan the file.
+    write.set_quick_repair(is_durable);
+    write.commit().map_err(failed)
+}
+
+fn write_block(to: &mut dyn Write, bytes: &[u8]) -> Result<()> {
+    to.write_all(&u32::try_from(bytes.len())?.to_le_bytes())?;
+    Ok(to.write_all(bytes)?)
+}
+
+fn read_block(from: &mut dyn Read) -> Result<Vec<u8>> {
+    let length = u32::from_le_bytes(read_array(from)?) as usize;
+    let mut bytes = (length <= MAX_ROW_BYTES).then(|| vec![0; length]).ok_or("a row is too large")?;
+    from.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn read_array<const N: usize>(from: &mut dyn Read) -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    from.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// The errors of redb have no `source`, and the node has to see whether it lacks file descriptors.
+fn failed(error: impl Into<redb::Error>) -> StateError {
+    match error.into() {
+        redb::Error::Io(error) => error.into(),
+        redb::Error::DatabaseClosed => {
+            "the node has stopped or has replaced its state since this view was taken: take a new one".into()
+        }
+        error => error.into(),
+    }
+}
