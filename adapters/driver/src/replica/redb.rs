@@ -40,6 +40,8 @@
 
 mod key;
 mod tables;
+#[cfg(test)]
+mod tests;
 
 /// The release of redb that is used. A failure of the database is one of its errors, or an `io::Error`.
 pub use ::redb;

@@ -1,0 +1,225 @@
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{Bound, RangeBounds};
+
+use tempfile::TempDir;
+
+use super::*;
+
+const NUMBERS: Table<u8, u32> = Table::new("n");
+const BLOBS: Table<u32, String> = Table::new("blobs");
+
+/// The tests write through [`write`].
+struct Plain;
+
+impl RedbState for Plain {
+    const CACHE_BYTES: usize = 0;
+
+    type Command = ();
+    type Reply = ();
+
+    fn apply(write: &Transaction, entry: EntryMeta, (): &()) -> Result<()> {
+        write.emit("applied", &entry.index);
+        Ok(())
+    }
+}
+
+fn open() -> (Redb<Plain>, TempDir) {
+    let directory = TempDir::new().expect("a directory");
+    (Redb::open(directory.path()).expect("it opens"), directory)
+}
+
+/// Applies and commits the next entry.
+fn write(state: &mut Redb<Plain>, change: impl FnOnce(&Transaction) -> Result<()>) -> Result<()> {
+    let entry = EntryMeta::new(state.applied().next(), Timestamp::default());
+    state.change(entry, change)?;
+    state.commit(entry.index)
+}
+
+fn snapshot(state: &mut Redb<Plain>) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    state.snapshot(1)?(&mut bytes).map(|()| bytes)
+}
+
+/// The files as a kill leaves them.
+fn copy(directory: &TempDir) -> Result<TempDir> {
+    let copy = TempDir::new()?;
+    fs::copy(directory.path().join(FILE), copy.path().join(FILE))?;
+    Ok(copy)
+}
+
+#[test]
+fn ranges_are_those_of_a_map_and_stay_in_their_table() -> Result<()> {
+    let ((mut state, _directory), model) = (open(), BTreeMap::from([(0, 1), (3, 2), (4, 3), (255, 4)]));
+    let check = |view: &View| {
+        let keys = [0, 2, 3, 4, 255].into_iter().flat_map(|key| [Bound::Included(key), Bound::Excluded(key)]);
+        let bounds = keys.chain([Bound::Unbounded]);
+        for range in bounds.clone().flat_map(|start| bounds.clone().map(move |end| (start, end))) {
+            let mut expected = model.clone().into_iter().filter(|(key, _)| range.contains(key));
+            let mut rows = view.range(NUMBERS, range);
+            for _ in 0..3 {
+                assert_eq!(rows.next().transpose()?, expected.next(), "{range:?}");
+                assert_eq!(rows.next_back().transpose()?, expected.next_back(), "{range:?}");
+            }
+        }
+        assert_eq!((view.first(NUMBERS)?, view.last(NUMBERS)?), (Some((0, 1)), Some((255, 4))));
+        assert_eq!((view.get(NUMBERS, &3)?, view.get(NUMBERS, &2)?), (Some(2), None));
+        Ok(())
+    };
+    let empty = state.view();
+    write(&mut state, |write| {
+        for name in ["", "m", "n\0", "n\u{1}", "nn"] {
+            write.insert(Table::new(name), &(), &9_u32)?;
+        }
+        model.iter().try_for_each(|(key, value)| write.insert(NUMBERS, key, value))?;
+        check(write)
+    })?;
+    assert_eq!((empty.first(NUMBERS)?, empty.index()), (None, Index::default()));
+    check(&state.view())
+}
+
+#[test]
+fn table_is_changed_during_a_scan() -> Result<()> {
+    let (mut state, _directory) = open();
+    write(&mut state, |write| {
+        (0..4).try_for_each(|key| write.insert(NUMBERS, &key, &0))?;
+        for row in write.range(NUMBERS, ..) {
+            let (key, _) = row?;
+            assert_eq!(write.remove(NUMBERS, &(key + 1))?, Some(0));
+            write.insert(NUMBERS, &key, &7)?;
+        }
+        Ok(())
+    })?;
+    assert_eq!(state.view().range(NUMBERS, ..).collect::<Result<Vec<_>>>()?, [(0, 7), (2, 7)]);
+    Ok(())
+}
+
+#[test]
+fn digest_depends_on_the_rows_alone() -> Result<()> {
+    const MAPS: Table<u8, HashMap<u32, u32>> = Table::new("maps");
+    let digest_after = |changes: &[(u8, Option<u32>)]| {
+        let (mut state, _directory) = open();
+        for (key, size) in changes {
+            write(&mut state, |write| match size {
+                Some(size) => write.insert(MAPS, key, &(0..*size).zip(1..).collect()),
+                None => write.remove(MAPS, key).map(drop),
+            })?;
+        }
+        state.digest(1)
+    };
+    let expected = digest_after(&[(1, Some(50)), (2, Some(60))])?;
+    assert_eq!(
+        digest_after(&[(2, Some(9)), (3, Some(1)), (1, Some(50)), (2, Some(60)), (3, None)])?,
+        expected
+    );
+    assert_ne!(digest_after(&[(1, Some(60)), (2, Some(50))])?, expected);
+    assert_ne!(digest_after(&[(1, Some(50)), (2, Some(60)), (3, Some(0))])?, expected);
+    Ok(())
+}
+
+#[test]
+fn snapshot_and_header_have_their_golden_bytes() -> Result<()> {
+    let (mut state, _directory) = open();
+    write(&mut state, |write| write.insert(NUMBERS, &7, &300))?;
+    let bytes = snapshot(&mut state)?;
+    assert_eq!(bytes, b"\x01\x01\x04\0\0\0n\0\0\x07\x02\0\0\0\xac\x02\0\0\0\0");
+    let header = state.database.begin_read()?.open_table(HEADER)?.get_owned(1)?.expect("it has one");
+    assert_eq!(header.value(), [1, 1, 170, 175, 198, 196, 241, 133, 155, 234, 115]);
+
+    let restore = |bytes: &[u8]| Redb::<Plain>::restore(TempDir::new()?.path(), 1, &mut &*bytes)?.digest(1);
+    assert_eq!(restore(&bytes)?, state.digest(1)?);
+    assert!((0..bytes.len()).all(|end| restore(&bytes[..end]).is_err()));
+    assert!(restore(b"\x02\x01\0\0\0\0").is_err());
+    assert!(restore(b"\x01\x01\xff\xff\xff\xff").is_err_and(|error| error.to_string().contains("too large")));
+    Ok(())
+}
+
+#[test]
+fn kill_leaves_the_last_sync_and_needs_no_repair() -> Result<()> {
+    let (mut state, directory) = open();
+    let new = copy(&directory)?;
+    write(&mut state, |write| write.insert(NUMBERS, &1, &1))?;
+    state.sync()?;
+    write(&mut state, |write| write.insert(NUMBERS, &1, &2))?;
+    let once = copy(&directory)?;
+    let reopened = Redb::<Plain>::open(once.path())?;
+    assert_eq!((reopened.applied().get(), reopened.view().get(NUMBERS, &1)?), (1, Some(1)));
+    for killed in [new, copy(&directory)?, copy(&once)?] {
+        Database::builder().set_repair_callback(|repair| repair.abort()).open(killed.path().join(FILE))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn kill_during_the_first_open_leaves_an_empty_state() -> Result<()> {
+    let directory = TempDir::new()?;
+    fs::write(directory.path().join("new.redb"), [0; 5000])?;
+    assert_eq!(Redb::<Plain>::open(directory.path())?.applied(), Index::default());
+    Ok(())
+}
+
+#[test]
+fn replaced_pages_are_reused_without_a_sync() -> Result<()> {
+    // Each of these counts as many bytes as a commit may leave unsynced.
+    let heavy = |write: &Transaction, key| {
+        write.unsynced_bytes.update(|bytes| bytes + MAX_UNSYNCED_BYTES);
+        write.insert(BLOBS, &key, &"x".repeat(100_000))
+    };
+    let (mut state, directory) = open();
+    (0..40).try_for_each(|key| write(&mut state, |write| heavy(write, key)))?;
+    state.sync()?;
+    let allocated =
+        |state: &Redb<Plain>| Result::<_>::Ok(state.database.begin_write()?.stats()?.allocated_pages());
+    let before = allocated(&state)?;
+    (0..40).try_for_each(|key| write(&mut state, |write| heavy(write, key)))?;
+    assert!(allocated(&state)? < before * 5 / 4);
+    assert_eq!(Redb::<Plain>::open(copy(&directory)?.path())?.applied().get(), 80);
+    Ok(())
+}
+
+#[test]
+fn view_does_not_keep_the_file_open() -> Result<()> {
+    let (mut state, directory) = open();
+    write(&mut state, |write| (0..9).try_for_each(|key| write.insert(BLOBS, &key, &"x".repeat(3000))))?;
+    let view = state.view();
+    // A transaction is open.
+    state.apply(EntryMeta::default(), &())?;
+    drop(state);
+    assert!(Redb::<Plain>::open(directory.path())?.view().get(BLOBS, &1)?.is_some());
+    let error = view.get(BLOBS, &1).expect_err("it has ended");
+    assert!(error.to_string().contains("take a new one"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn events_are_taken_once_and_outlast_a_commit() -> Result<()> {
+    let ((mut state, _directory), entry) = (open(), EntryMeta::default());
+    state.apply(entry, &())?;
+    state.commit(entry.index)?;
+    assert_eq!(
+        (state.take_events(), state.take_events()),
+        (vec![Event::new("applied", &entry.index)], vec![])
+    );
+    Ok(())
+}
+
+#[test]
+fn errors_say_what_to_do() -> Result<()> {
+    let (mut state, directory) = open();
+    write(&mut state, |write| write.insert(NUMBERS, &1, &300))?;
+    let view = state.view();
+    let mut other_value = view.range(Table::<u8, String>::new("n"), ..);
+    let error = other_value.next().expect("a row").expect_err("it is a number").to_string();
+    assert!(error.contains("String>(\"n\")") && error.contains("`migrate`"), "{error}");
+    assert!(other_value.next().is_none());
+    assert!(view.first(Table::<(), u32>::new("n")).is_err());
+
+    let json = write(&mut state, |write| write.insert(Table::new("json"), &(), &serde_json::json!(1)));
+    assert!(json.is_err_and(|error| error.to_string().contains("cannot store")));
+    let large = write(&mut state, |write| write.insert(BLOBS, &1, &"x".repeat(MAX_ROW_BYTES)));
+    assert!(large.is_err_and(|error| error.to_string().contains("split it")));
+
+    fs::create_dir_all(directory.path().join("other").join(FILE))?;
+    let error = Redb::<Plain>::open(&directory.path().join("other")).expect_err("it is no file");
+    assert!(error.is::<std::io::Error>(), "{error:?}");
+    Ok(())
+}
