@@ -40,6 +40,7 @@
 //! |---|---|
 //! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
 //! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
+//! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 //! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
 //!
 //! # Any other machine
@@ -79,6 +80,8 @@ pub use client::{ClientHandle, LockGuard};
 pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
+#[cfg(feature = "redb")]
+pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
     Builder as ReplicaBuilder, Change, ClientBuilder, Error, ErrorKind, Locks, Member, Query, StateError,
     StateMachine, StateWriter, Status, Watched,

@@ -132,6 +132,20 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 }
 
+#[cfg(feature = "redb")]
+#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
+impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
+    /// Returns a linearizable [view](replica::Handle::view) of the tables.
+    pub fn view(&self) -> Result<crate::redb::View, Error> {
+        block_on(self.handle.view())
+    }
+
+    /// Returns a view [once this node has an entry](replica::Handle::view_at_least).
+    pub fn view_at_least(&self, index: Index) -> Result<crate::redb::View, Error> {
+        block_on(self.handle.view_at_least(index))
+    }
+}
+
 fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::{EntryMeta, State};
 use quorate_threads::tls::Authority;
-use quorate_threads::{Change, Client, Locks, Replica};
+use quorate_threads::{Change, Client, Locks, Replica, redb};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -145,4 +145,27 @@ fn blocking_client_finds_its_node_by_name_and_repeats_a_command_by_its_key() {
         let guard = client.lock("report").expect("it is free");
         assert_eq!(client.command_under(&guard, String::new()), Ok(3));
     }
+}
+
+#[test]
+fn views_of_a_state_in_redb_block() -> redb::Result<()> {
+    const LAST: redb::Table<(), u8> = redb::Table::new("last");
+    struct Register;
+
+    impl redb::RedbState for Register {
+        type Command = u8;
+        type Reply = quorate::Index;
+
+        fn apply(write: &redb::Transaction, entry: EntryMeta, value: &u8) -> redb::Result<Self::Reply> {
+            write.insert(LAST, &(), value).map(|()| entry.index)
+        }
+    }
+
+    let root = TempDir::new()?;
+    let node =
+        Replica::<redb::Redb<Register>>::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start()?;
+    let first = node.view_at_least(node.command(1)?)?;
+    node.command(2)?;
+    assert_eq!((first.get(LAST, &())?, node.view()?.get(LAST, &())?), (Some(1), Some(2)));
+    Ok(node.shutdown()?)
 }

@@ -42,6 +42,7 @@
 //! |---|---|
 //! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
 //! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
+//! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 //! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
 //!
 //! # Any other machine
@@ -77,6 +78,8 @@ pub use cluster::TestCluster;
 pub use quorate_driver::backup;
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
+#[cfg(feature = "redb")]
+pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
     Builder as ReplicaBuilder, Change, ClientBuilder, ClientHandle, Error, ErrorKind,
     Handle as ReplicaHandle, LockGuard, Locks, Member, Query, StateError, StateMachine, StateWriter, Status,

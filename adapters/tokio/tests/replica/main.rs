@@ -9,5 +9,6 @@ mod durable;
 mod life;
 mod locks;
 mod nodes;
+mod redb;
 mod transactions;
 mod upgrades;
