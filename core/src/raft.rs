@@ -9,8 +9,9 @@
 //! sees every command that any node had applied when the read was requested.
 //!
 //! **Assumes.** Nodes fail by crashing, and restart with their durable records. Messages may be lost,
-//! duplicated, reordered or delayed. Timeouts affect progress, never safety. A node that lost its disk
-//! returns under a new ID. Byzantine faults are not tolerated.
+//! duplicated, reordered or delayed. Timeouts affect progress, never safety, unless reads use
+//! [leases](Config::lease_drift_percent). A node that lost its disk returns under a new ID. Byzantine faults are
+//! not tolerated.
 //!
 //! ```text
 //!             election            majority of            majority
@@ -25,11 +26,9 @@
 //! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
-//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `restore` for restarts,
-//! `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, and `stall` for a leader that
-//! cannot commit. Every majority decision goes through [`Quorum`].
-//!
-//! **Not included**: leader leases.
+//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `lease` (thesis 6.4.1),
+//! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, and
+//! `stall` for a leader that cannot commit. Every majority decision goes through [`Quorum`].
 
 mod commit;
 mod config;
@@ -37,6 +36,7 @@ mod divergence;
 mod durable_machine;
 mod election;
 mod heartbeat;
+mod lease;
 mod log;
 mod member;
 mod membership;
@@ -59,6 +59,7 @@ mod transfer;
 
 pub use crate::groups::{Member, MemberRole, Stall, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
+pub use lease::MAX_CLOCK_ERROR;
 pub(crate) use member::TooManyMembers;
 pub use member::{ChangeRefusal, LoggedChange, MembershipChange};
 pub use message::{Campaign, Content, Entry, Message, Round};
@@ -159,6 +160,8 @@ pub struct Raft<C: Command, S: Space> {
     withholds_snapshot: bool,
     /// Until then, this node refuses to take over from another leader.
     resigned_until: Instant,
+    /// Until then, the lease of a leader may rest on this node.
+    promised_until: S::HeapOnly<Instant>,
     heartbeat_at: Instant,
     reads: Reads,
     pending_load: Option<PendingLoad>,
@@ -460,7 +463,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             Message::Heartbeat { matched, leader_commit, round, sent_at, round_trip_micros, .. } => {
                 self.on_heartbeat(from, matched, leader_commit, round, sent_at, round_trip_micros)
             }
-            Message::HeartbeatReply { round, sent_at, sync_micros, .. } => {
+            Message::HeartbeatReply { round, sent_at, sync_micros, promise_micros, .. } => {
+                self.on_promise(from, round, promise_micros);
                 self.on_heartbeat_reply(from, round, sent_at, sync_micros)
             }
             Message::HigherTerm { .. } => {}

@@ -122,8 +122,8 @@ fn heartbeat_and_flush_bytes_are_stable() {
         &[11, 0xAC, 2, 2, 5, 4, 9, 0xC8, 1, 7],
     );
     assert_message_bytes::<RaftNode>(
-        &Message::HeartbeatReply { term, round, sent_at, sync_micros: 6 },
-        &[12, 0xAC, 2, 9, 0xC8, 1, 6],
+        &Message::HeartbeatReply { term, round, sent_at, sync_micros: 6, promise_micros: 8 },
+        &[12, 0xAC, 2, 9, 0xC8, 1, 6, 8],
     );
     assert_message_bytes::<ReplicatedNode>(&replicated::Message::Flush { id: 3 }, &[2, 3]);
     let reply = replicated::Message::FlushReply { id: 3, last: Index::new(5) };

@@ -28,14 +28,15 @@ use quorate::election::{Bully, Ring};
 /// run each of them. A new protocol needs its module above and one line here.
 pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("raft", "Raft alone: proposals, reads, snapshots", |run| {
-        run.workload(raft::Proposals::new)
+        let leases = run.leases();
+        run.workload(|seed| raft::Proposals::new(seed).with_leases(leases))
     })
-    .prepared(Simulation::with_slowness)
+    .prepared(|run| run.with_slowness().with_leases())
     .explored(explore::search::<raft::Machine, raft::Proposals>),
     SimulatedMachine::new("members", "Raft with members that join and leave", |run| {
-        run.with_more_nodes(raft::members::SPARE_NODES)
-            .with_slowness()
-            .workload(raft::members::Operators::new)
+        let run = run.with_more_nodes(raft::members::SPARE_NODES).with_slowness().with_leases();
+        let leases = run.leases();
+        run.workload(|seed| raft::members::Operators::new(seed).with_leases(leases))
     })
     .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
     SimulatedMachine::new("lock", "Lock service: clients with sessions", |run| {
@@ -52,9 +53,10 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(transaction::Clients::new)
     }),
     SimulatedMachine::new("groups", "Many Raft groups on each node", |run| {
-        run.workload(multi_raft::BurstClients::new)
+        let leases = run.leases();
+        run.workload(|seed| multi_raft::BurstClients::new(seed).with_leases(leases))
     })
-    .prepared(Simulation::with_slowness),
+    .prepared(|run| run.with_slowness().with_leases()),
     SimulatedMachine::new("cluster", "A cluster of one group, whose operator is a fault", |run| {
         run.workload(cluster::Site::<cluster::OneGroup>::new)
     })

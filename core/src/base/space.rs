@@ -43,7 +43,24 @@ pub trait Space: Copy + Debug + 'static {
     type Items<T: Debug, const N: usize>: List<T>;
     /// A queue of at most `N` items, for applications.
     type Queue<T: Debug, const N: usize>: Window<T>;
+    /// State that takes neither memory nor code on a chip.
+    type HeapOnly<T: Debug + Default>: HeapOnly<T>;
 }
+
+/// A value that exists only [on the heap](Space::IS_ON_HEAP).
+pub trait HeapOnly<T>: Default + Debug + AsRef<[T]> + AsMut<[T]> {
+    /// The value, if it exists.
+    fn get(&self) -> Option<&T> {
+        self.as_ref().first()
+    }
+
+    /// The value to change, if it exists.
+    fn get_mut(&mut self) -> Option<&mut T> {
+        self.as_mut().first_mut()
+    }
+}
+
+impl<T: Debug, const N: usize> HeapOnly<T> for [T; N] where Self: Default {}
 
 /// A list with a fixed capacity. Dereferences to a slice.
 pub trait List<T>: Default + Debug + Deref<Target = [T]> + DerefMut {
@@ -205,6 +222,7 @@ impl<
     type Chunk = heapless::Vec<u8, CHUNK_BYTES>;
     type Items<T: Debug, const N: usize> = heapless::Vec<T, N>;
     type Queue<T: Debug, const N: usize> = heapless::Deque<T, N>;
+    type HeapOnly<T: Debug + Default> = [T; 0];
 }
 
 impl<T: Debug, const N: usize> List<T> for heapless::Vec<T, N> {
@@ -351,6 +369,7 @@ mod heap {
         type Chunk = BoundedVec<u8, CHUNK_BYTES>;
         type Items<T: Debug, const N: usize> = BoundedVec<T, N>;
         type Queue<T: Debug, const N: usize> = BoundedDeque<T, N>;
+        type HeapOnly<T: Debug + Default> = [T; 1];
     }
 
     /// A vector of at most `N` items.

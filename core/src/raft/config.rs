@@ -73,6 +73,13 @@ pub struct Config<S: Space> {
     /// misses a voter also writes a record in each election timeout, to notice a disk that hangs. The default is
     /// true on the heap, and false on `Fixed`, where it would wear flash.
     pub saves_idle_commit: bool,
+    /// Lets a leader confirm reads by a lease, without a message (thesis 6.4.1). The clock of this node must not run
+    /// faster or slower than the true time by more than this percentage, and must not miss an interval by more than
+    /// [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) besides. **Otherwise reads can be stale.**
+    ///
+    /// A leader has a lease only if a quorum has this setting. Before a node restarts without it, or with a shorter
+    /// `election_timeout`, it has to be down for the former timeout. The default is `None`. It has no effect on `Fixed`.
+    pub lease_drift_percent: Option<u8>,
 }
 
 impl<S: Space> Config<S> {
@@ -96,6 +103,7 @@ impl<S: Space> Config<S> {
             pre_vote: true,
             check_quorum: true,
             saves_idle_commit: S::IS_ON_HEAP,
+            lease_drift_percent: None,
         }
     }
 

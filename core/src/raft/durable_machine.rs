@@ -155,9 +155,10 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
             encode_numbers(&[11, term, matched.term.get(), matched.index.get(), leader_commit.get()], sink)?;
             encode_numbers(&[round.0, sent_at.into(), round_trip_micros.into()], sink)
         }
-        Message::HeartbeatReply { round, sent_at, sync_micros, .. } => {
-            encode_numbers(&[12, term, round.0, sent_at.into(), sync_micros.into()], sink)
-        }
+        Message::HeartbeatReply { round, sent_at, sync_micros, promise_micros, .. } => encode_numbers(
+            &[12, term, round.0, sent_at.into(), sync_micros.into(), promise_micros.into()],
+            sink,
+        ),
         Message::RequestSnapshot { applied, round, .. } => {
             encode_numbers(&[13, term, applied.term.get(), applied.index.get(), round.0], sink)
         }
@@ -165,14 +166,14 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
 }
 
 /// The number of numeric fields at the front of each message, by tag.
-const NUMERIC_FIELDS: [usize; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 4, 4];
+const NUMERIC_FIELDS: [u8; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 5, 4];
 
 fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
     let tag = decode::<u8>(input)?;
     let mut fields = [0; 7];
     let count = NUMERIC_FIELDS.get(usize::from(tag)).ok_or(Malformed::Content)?;
-    decode_into(fields.get_mut(..*count).unwrap_or_default(), input)?;
+    decode_into(fields.get_mut(..usize::from(*count)).unwrap_or_default(), input)?;
     let [term, a, b, c, d, e, f] = fields;
     let micros = |number| u32::try_from(number).map_err(|_| Malformed::Content);
     let term = Term::new(term);
@@ -220,7 +221,13 @@ fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C
             sent_at: micros(e)?,
             round_trip_micros: micros(f)?,
         },
-        12 => Message::HeartbeatReply { term, round: Round(a), sent_at: micros(b)?, sync_micros: micros(c)? },
+        12 => Message::HeartbeatReply {
+            term,
+            round: Round(a),
+            sent_at: micros(b)?,
+            sync_micros: micros(c)?,
+            promise_micros: micros(d)?,
+        },
         13 => Message::RequestSnapshot { term, applied: position(a, b), round: Round(c) },
         _ => return Err(Malformed::Content),
     };

@@ -167,8 +167,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         // The maximum term has no successor. Only an invalid message leads there.
         let has_next_term = self.term < self.term.next();
         let can_stand = has_next_term && !self.has_diverged && self.has_room_to_lead() && self.may_lead();
+        // Rule raft.lease.stand: A node does not stand during its promise, unless its leader asks it to.
+        let is_free = campaign == Campaign::Transfer || !self.has_promised();
         self.blocks_candidate = false;
-        if can_stand && self.stalls.abstentions == 0 {
+        if can_stand && is_free && self.stalls.abstentions == 0 {
             return self.become_candidate(campaign);
         }
         self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
@@ -256,6 +258,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
+            lease: Default::default(),
         });
         self.status_due = true;
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
@@ -291,6 +294,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node leads, or has heard from a leader within the shortest election timeout of any
     /// node: one without syncs.
     fn has_live_leader(&self) -> bool {
+        // Rule raft.lease.vote: A node does not vote during its promise, whatever has happened to its role or term.
+        if self.has_promised() {
+            return true;
+        }
         if !self.config.check_quorum {
             return false;
         }

@@ -15,6 +15,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The heartbeat interval of a leader has passed.
     pub(super) fn on_heartbeat_due(&mut self) {
         self.estimate_round_trip();
+        self.renew_lease();
         let RoleState::Leader(leader) = &mut self.state else { return };
         let (active, last) = (leader.active_peers(), self.log.last().index);
         for (at, progress) in leader.progress.iter_mut().enumerate() {

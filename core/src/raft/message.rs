@@ -181,6 +181,9 @@ pub enum Message<'a, C> {
         sent_at: u32,
         /// The duration of the follower's latest sync, or the age of its pending write if that is more.
         sync_micros: u32,
+        /// The follower neither votes nor stands for at least this long, except in a leadership transfer. 0 without
+        /// [leases](super::Config::lease_drift_percent).
+        promise_micros: u32,
     },
     /// The follower has lost the state of its application, and needs a snapshot that has it. It repeats this
     /// with each heartbeat.

@@ -273,9 +273,13 @@ impl<C: Command, S: Space> Raft<C, S> {
                 let (leader_commit, sent_at) = (self.commit_index, timing::stamp(self.now));
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
             }
-            MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => {
-                Message::HeartbeatReply { term, round, sent_at, sync_micros }
-            }
+            MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => Message::HeartbeatReply {
+                term,
+                round,
+                sent_at,
+                sync_micros,
+                promise_micros: self.promise_micros(),
+            },
             MessagePlan::RequestSnapshot if S::IS_ON_HEAP => Message::RequestSnapshot {
                 term,
                 applied: self.applied(),

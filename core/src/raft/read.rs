@@ -2,7 +2,7 @@
 //!
 //! The leader records its commit index and starts a round of heartbeats. Once a quorum has answered this
 //! round, the node was still the leader after the read was requested. So its commit index covers all writes
-//! that completed before. A follower requests the read index from its leader.
+//! that completed before. A follower requests the read index from its leader. A leader with a lease needs no round.
 //!
 //! Reads are numbered and confirmed in order. While one batch is in flight, new reads join the next one, so
 //! any number of reads needs constant memory.
@@ -94,7 +94,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.advance_clock(now);
         let is_first = !self.reads.has_unconfirmed();
         self.reads.last_requested += 1;
+        let has_lease = self.has_lease();
         match &mut self.state {
+            RoleState::Leader(leader) if has_lease => {
+                self.reads.confirm(self.reads.last_requested, leader.read_index(self.commit_index));
+            }
             RoleState::Leader(leader) => leader.round_due |= self.reads.in_flight.is_none(),
             RoleState::Follower(Follower { leader: Some(leader), .. }) => self.peers_due.insert(*leader),
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
@@ -107,6 +111,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// A follower requests a read index.
     pub(super) fn on_read_index(&mut self, from: usize, id: u64) {
+        let has_lease = self.has_lease();
         let RoleState::Leader(leader) = &mut self.state else { return };
         let index = leader.read_index(self.commit_index);
         let Some(progress) = leader.progress.get_mut(from) else { return };
@@ -114,8 +119,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         if progress.pending_read.is_some_and(|read| read.id == id && !read.confirmed) {
             return;
         }
-        progress.pending_read = Some(FollowerRead { id, index, round: None, confirmed: false });
-        leader.round_due = true;
+        progress.pending_read = Some(FollowerRead { id, index, round: None, confirmed: has_lease });
+        if has_lease {
+            self.peers_due.insert(from);
+        } else {
+            leader.round_due = true;
+        }
         // Rule raft.notice.read: A follower that reads learns at once that its read index is committed.
         progress.awaited = progress.awaited.max(index);
     }

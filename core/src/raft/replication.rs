@@ -7,6 +7,7 @@ use super::progress::ProgressState;
 use super::role::{Follower, RoleState, Transfer};
 use super::{CommitPropagation, Raft, Reason, log};
 use crate::command::{checked_copy, checked_size_bytes};
+use crate::space::HeapOnly;
 use crate::{Batch, Command, Index, Position, Space};
 
 /// Why a follower appends no further entries of a message.
@@ -59,6 +60,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     fn on_change_appended(&mut self) {
         let fits = self.refresh_members().is_ok();
         assert!(fits, "the leader checked that the members fit");
+        // Rule raft.lease.members: The promises of a former quorum give no lease.
+        self.revoke_lease();
         // Rule raft.read.members: A read that waits for a former voter is confirmed when the others are a quorum.
         self.confirm_reads();
         // Rule raft.notice.members: All followers learn at once that a membership change is committed.
@@ -317,6 +320,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.
         if progress.matched == last && leader.transfer == (Transfer::CatchingUp { to }) {
             leader.transfer = Transfer::Requested { to };
+            // Rule raft.lease.transfer: `TimeoutNow` voids the lease until a later entry is committed.
+            if let Some(lease) = leader.lease.get_mut() {
+                lease.on_timeout_now(last);
+            }
             // The election has a timeout of its own, however long the follower took to catch up.
             self.restart_transfer_timer(to);
             return Some(MessagePlan::TimeoutNow { last });
@@ -387,6 +394,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 return Some(MessagePlan::RequestSnapshot);
             }
             follower.heartbeat_sent_at = None;
+            // Rule raft.lease.promise: A promise starts with its reply, which may name a later round than the heartbeat.
+            self.promise();
             let sync_micros = self.timing.sync_micros(self.now);
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });
         }

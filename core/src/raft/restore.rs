@@ -88,6 +88,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             has_diverged: false,
             withholds_snapshot: false,
             resigned_until: Instant::default(),
+            promised_until: Default::default(),
             heartbeat_at: now,
             reads: Reads::new(0),
             pending_load: None,
@@ -186,6 +187,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.stored_commit.restored = self.known_commit();
         (self.commit_index, self.last_applied) = (self.log.base().index, self.log.base().index);
         self.reset_election_timer();
+        // Rule raft.lease.restart: A node that restarts keeps any promise that it may have made.
+        if self.term > Term::default() {
+            self.promise();
+        }
         self.restore_snapshots(snapshots)?;
         if S::MEMBERSHIP_CHANGES {
             self.refresh_members()?;

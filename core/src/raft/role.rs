@@ -1,5 +1,6 @@
 //! The roles of a node (Raft 5.1), each with the state that exists only in this role.
 
+use super::lease::Lease;
 use super::message::{Campaign, Round};
 use super::progress::Progress;
 use crate::durable::Gated;
@@ -142,6 +143,7 @@ pub(super) struct Leader<S: Space> {
     pub(super) transfer_expires_at: Instant,
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
+    pub(super) lease: S::HeapOnly<Lease>,
 }
 
 /// The progress of a leadership transfer. It ends with the leader's term at the latest.

@@ -12,8 +12,7 @@
 //! leader resumes at once. So nodes that stop together do not return their leaderships to each other. Such a
 //! node still stands for election when there is no leader.
 //!
-//! Leases need one more rule: a leader that sends `TimeoutNow` gives up its lease until it has committed that
-//! entry.
+//! A leader that sends `TimeoutNow` gives up its lease until it has committed that empty entry.
 
 use super::election::PendingReply;
 use super::member::select;

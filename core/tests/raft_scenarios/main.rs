@@ -5,6 +5,7 @@ mod appends;
 mod demotion;
 mod divergence;
 mod etcd_vectors;
+mod leases;
 mod membership;
 mod notices;
 mod peers;

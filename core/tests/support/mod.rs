@@ -125,8 +125,8 @@ impl Cluster {
     /// Starts a new node, which no other node knows yet. Returns its ID.
     pub fn join(&mut self) -> u64 {
         let id = self.hosts.len() as u64 + 1;
-        let commit_propagation = self.settings[0].commit_propagation;
-        let config = Config { commit_propagation, ..Config::joining(node(id)) };
+        let Config { commit_propagation, lease_drift_percent, .. } = self.settings[0];
+        let config = Config { commit_propagation, lease_drift_percent, ..Config::joining(node(id)) };
         self.hosts.push(Host::new(&config));
         self.settings.push(config);
         id

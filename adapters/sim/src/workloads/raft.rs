@@ -6,6 +6,7 @@ mod applied_history;
 mod explored;
 mod liveness;
 mod outcomes;
+mod promises;
 mod rounds;
 mod timers;
 mod workload;

@@ -275,6 +275,9 @@ pub struct Faults {
     pub max_batch_micros: u64,
     /// Maximum drift of a clock in either direction, in parts per million.
     pub max_drift_ppm: u32,
+    /// The bound on that drift with which most nodes of Raft [read by leases](quorate::raft::Config::lease_drift_percent).
+    /// Reads can be stale if the clocks exceed it, or jump.
+    pub lease_drift_percent: Option<u8>,
     /// Maximum delay of a wake-up after the deadline, in microseconds.
     pub max_wake_delay_micros: u64,
     /// Probability that a machine is woken before its deadline.
@@ -302,6 +305,7 @@ impl Faults {
             partial_polls: 0,
             max_batch_micros: 0,
             max_drift_ppm: 0,
+            lease_drift_percent: None,
             max_wake_delay_micros: 0,
             early_wakes: 0,
             minority_stays_down: false,
@@ -332,6 +336,7 @@ impl Faults {
             partial_polls: if is_enabled(rng) { rng.below(500_000) as u32 } else { 0 },
             max_batch_micros: 0,
             max_drift_ppm: if is_enabled(rng) { rng.below(2_000) as u32 } else { 0 },
+            lease_drift_percent: None,
             max_wake_delay_micros: if is_enabled(rng) { rng.below(30_000) } else { 0 },
             early_wakes: if is_enabled(rng) { 200_000 } else { 0 },
             minority_stays_down: is_enabled(rng),

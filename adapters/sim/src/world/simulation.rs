@@ -5,7 +5,7 @@ use crate::world::faults::{Faults, ProcessFault};
 use crate::world::rng::SimRng;
 use crate::world::workload::Workload;
 use crate::world::{MAX_STEPS, Report, Violation, World};
-use quorate::DurableMachine;
+use quorate::{DurableMachine, Rng};
 use std::time::Duration;
 
 /// The parameters of one run: seed, number of nodes, faults and forks.
@@ -80,6 +80,17 @@ impl Simulation {
         self
     }
 
+    /// The same run. In a quarter of the seeds, nodes read by leases, and no clock jumps.
+    #[must_use]
+    pub fn with_leases(mut self) -> Self {
+        let faults = &mut self.faults;
+        if self.seed % 8 >= 6 && faults.processes.iter().any(|fault| *fault != ProcessFault::ClockJump) {
+            faults.processes.retain(|fault| *fault != ProcessFault::ClockJump);
+            faults.lease_drift_percent = u8::try_from(faults.max_drift_ppm.div_ceil(10_000)).ok();
+        }
+        self
+    }
+
     /// The same run with a further node and time for several changes of the members. All nodes return in the end.
     #[must_use]
     pub fn for_operator(mut self) -> Self {
@@ -99,13 +110,18 @@ impl Simulation {
             faults.max_batch_micros = rng.choose(&[0, 100, 3_000]);
             faults.duration = faults.duration * 3 / 2;
         }
-        self
+        self.with_leases()
     }
 
     /// Its seed.
     #[must_use]
     pub const fn seed(&self) -> u64 {
         self.seed
+    }
+
+    /// The settings for leases that its workload gives to the nodes.
+    pub(crate) const fn leases(&self) -> Leases {
+        Leases { seed: self.seed, drift_percent: self.faults.lease_drift_percent }
     }
 
     /// Runs a world with the workload that `new` makes from the seed.
@@ -126,6 +142,20 @@ impl Simulation {
         let events =
             world.environment.trace.recorder.take().map(|recorder| recorder.events).unwrap_or_default();
         Outcome { report: world.report(), violation, known_violation: None, history, events }
+    }
+}
+
+/// The nodes of a run that read by leases.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Leases {
+    seed: u64,
+    pub(crate) drift_percent: Option<u8>,
+}
+
+impl Leases {
+    /// The setting of a node. One in eight lacks it.
+    pub(crate) fn of(self, node: u64) -> Option<u8> {
+        self.drift_percent.filter(|_| Rng::new(self.seed ^ node << 32).below(8) > 0)
     }
 }
 

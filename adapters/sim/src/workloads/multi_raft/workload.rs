@@ -9,6 +9,7 @@ use crate::checks::timeouts::{Timeouts, check_deadline};
 use crate::checks::views;
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
+use crate::world::simulation::Leases;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use crate::{Health, NodeView};
 use quorate::codec::ByteCounter;
@@ -109,6 +110,7 @@ struct GroupState {
 #[derive(Debug)]
 pub struct BurstClients {
     seed: u64,
+    leases: Leases,
     nodes: Vec<NodeId>,
     groups: Vec<GroupState>,
     histories: GroupHistories,
@@ -135,6 +137,7 @@ impl BurstClients {
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
+            leases: Leases::default(),
             nodes: Vec::new(),
             groups: Vec::new(),
             histories: GroupHistories::default(),
@@ -147,6 +150,10 @@ impl BurstClients {
             liveness: None,
             coverage: Coverage::of(Path::NAMES),
         }
+    }
+
+    pub(crate) fn with_leases(self, leases: Leases) -> Self {
+        Self { leases, ..self }
     }
 
     fn hit(&mut self, path: Path) {
@@ -341,6 +348,7 @@ impl Workload<Machine> for BurstClients {
         for (group, nodes, preferred_leader) in self.layout(nodes) {
             preferred_leaders.extend(preferred_leader.map(|node| (group, node)));
             let mut config = Config::new(node, &nodes);
+            config.lease_drift_percent = self.leases.of(node.get());
             // One node has the shortest election timeout, so that it is usually elected.
             if rng.below(2) == 0 && node != nodes[group.get() as usize % nodes.len()] {
                 config.election_timeout *= 2;

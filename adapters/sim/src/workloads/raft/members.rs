@@ -11,6 +11,7 @@ use crate::workloads::multi_raft::checker::CounterChecker;
 use crate::workloads::multi_raft::{CounterApplication, CounterCommand};
 use crate::world::coverage::Coverage;
 use crate::world::rng::SimRng;
+use crate::world::simulation::Leases;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use crate::{Health, NodeView};
 use quorate::multi_raft::GroupMachine as _;
@@ -86,6 +87,7 @@ enum Pending {
 pub struct Operators {
     /// `None` in a search.
     seed: Option<u64>,
+    leases: Leases,
     /// A search uses pre-vote and check-quorum.
     has_pre_vote: bool,
     nodes: Vec<NodeId>,
@@ -112,6 +114,7 @@ impl Operators {
     pub fn new(seed: u64) -> Self {
         Self {
             seed: Some(seed),
+            leases: Leases::default(),
             has_pre_vote: false,
             nodes: Vec::new(),
             first_voters: Vec::new(),
@@ -127,6 +130,10 @@ impl Operators {
             is_healed: false,
             coverage: Coverage::of(Path::NAMES),
         }
+    }
+
+    pub(crate) fn with_leases(self, leases: Leases) -> Self {
+        Self { leases, ..self }
     }
 
     fn hit(&mut self, path: Path) {
@@ -240,6 +247,7 @@ impl Workload<Machine> for Operators {
         if rng.below(4) == 0 {
             config.commit_propagation = CommitPropagation::Piggybacked;
         }
+        config.lease_drift_percent = self.leases.of(node.get());
         random_settings(config, &mut rng)
     }
 

@@ -80,6 +80,9 @@ impl Proposals {
             })?;
         }
         // A search merges states that differ in the rounds only, and it visits the stale read itself.
-        if self.is_explored { Ok(()) } else { self.rounds.on_readable(at, through) }
+        if !self.is_explored && self.rounds.on_readable(at, through, self.leases.drift_percent.is_some())? {
+            self.hit(Path::LeaseRead);
+        }
+        Ok(())
     }
 }

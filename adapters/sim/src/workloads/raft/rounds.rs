@@ -1,9 +1,10 @@
 //! Checks that a quorum confirms the leader after each read was requested (thesis 6.4).
 //!
 //! A read without this confirmation is stale only in rare schedules. The heartbeat rounds show it in all.
+//! A lease may replace the confirmation, but only while no later term has a leader.
 
 use super::workload::node_index;
-use crate::world::workload::{At, Check, ensure};
+use crate::world::workload::{At, BrokenInvariant, ensure};
 use quorate::raft::{Message, ReadTicket, Round};
 use quorate::{NodeId, Term};
 use std::collections::VecDeque;
@@ -16,13 +17,18 @@ type TermRound = (Term, Round);
 pub(super) struct ReadRounds {
     /// The latest round that each node has started or answered.
     latest: Vec<TermRound>,
+    terms: Vec<Term>,
     /// The pending reads of each node, with the latest round of any node at their request.
     pending: Vec<VecDeque<(ReadTicket, TermRound)>>,
 }
 
 impl ReadRounds {
     pub(super) fn of(nodes: usize) -> Self {
-        Self { latest: vec![TermRound::default(); nodes], pending: vec![VecDeque::new(); nodes] }
+        Self {
+            latest: vec![TermRound::default(); nodes],
+            terms: vec![Term::default(); nodes],
+            pending: vec![VecDeque::new(); nodes],
+        }
     }
 
     pub(super) fn on_sent(&mut self, at: At, message: &Message<'_, u64>) {
@@ -39,20 +45,37 @@ impl ReadRounds {
         }
     }
 
+    pub(super) fn on_term(&mut self, node: NodeId, term: Term) {
+        self.terms[node_index(node)] = term;
+    }
+
+    pub(super) fn term(&self, node: NodeId) -> Term {
+        self.terms[node_index(node)]
+    }
+
     pub(super) fn on_read(&mut self, at: At, ticket: ReadTicket) {
         let latest = self.latest.iter().copied().max().unwrap_or_default();
         self.pending[node_index(at.node)].push_back((ticket, latest));
     }
 
-    pub(super) fn on_readable(&mut self, at: At, through: ReadTicket) -> Check {
+    /// Returns true if only a lease can have confirmed these reads.
+    pub(super) fn on_readable(
+        &mut self,
+        at: At,
+        through: ReadTicket,
+        has_leases: bool,
+    ) -> Result<bool, BrokenInvariant> {
         let pending = &mut self.pending[node_index(at.node)];
         let count = pending.partition_point(|(ticket, _)| *ticket <= through);
-        let Some((_, before)) = pending.drain(..count).next_back() else { return Ok(()) };
+        let Some((_, before)) = pending.drain(..count).next_back() else { return Ok(false) };
         let confirmations = self.latest.iter().filter(|round| **round > before).count();
         let is_confirmed = self.latest.len() == 1 || confirmations * 2 > self.latest.len();
-        ensure(is_confirmed, "a quorum confirms the leader after a read is requested", || {
+        let detail = || {
             format!("{} serves a read that followed {before:?}, the nodes are in {:?}", at.node, self.latest)
-        })
+        };
+        ensure(is_confirmed || has_leases, "a quorum confirms the leader after a read is requested", detail)?;
+        ensure(self.term(at.node) >= before.0, "a lease ends before another node leads", detail)?;
+        Ok(!is_confirmed)
     }
 
     pub(super) fn on_crash(&mut self, node: NodeId) {

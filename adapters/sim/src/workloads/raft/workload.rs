@@ -4,11 +4,13 @@ use super::History;
 use super::applied_history::AppliedHistory;
 use super::explored::explored_config;
 use super::liveness::LivenessPhase;
+use super::promises::Promises;
 use super::rounds::ReadRounds;
 use super::timers::Timers;
 use crate::checks::raft::{Observation, TimingChecker};
 use crate::checks::replicated::random_elections;
 use crate::world::coverage::Coverage;
+use crate::world::simulation::Leases;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use crate::{Health, NodeView};
 use quorate::raft::{
@@ -45,6 +47,8 @@ crate::paths! {
         NotLeader = "raft: proposal refused by a follower",
         /// A follower served a read.
         FollowerRead = "raft: read served by a follower",
+        /// A lease confirmed a read.
+        LeaseRead = "raft: read confirmed by a lease",
         /// A log was compacted.
         Compacted = "raft: log compacted",
         /// A follower installed the snapshot of a leader.
@@ -89,6 +93,8 @@ pub struct Proposals {
     pub(super) history: History,
     pub(super) applied: AppliedHistory,
     pub(super) rounds: ReadRounds,
+    pub(super) leases: Leases,
+    promises: Promises,
     timers: Timers,
     pub(super) timing: TimingChecker,
     /// Number of proposals that their nodes have applied.
@@ -115,6 +121,8 @@ impl Proposals {
             history: History::default(),
             applied: AppliedHistory::default(),
             rounds: ReadRounds::default(),
+            leases: Leases::default(),
+            promises: Promises::default(),
             timers: Timers::default(),
             timing: TimingChecker::default(),
             completed: 0,
@@ -154,6 +162,10 @@ impl Proposals {
     /// The commands that any node applied, in order.
     pub fn applied_commands(&self) -> impl Iterator<Item = u64> {
         self.applied.commands()
+    }
+
+    pub(crate) fn with_leases(self, leases: Leases) -> Self {
+        Self { leases, ..self }
     }
 
     pub(super) fn hit(&mut self, path: Path) {
@@ -202,6 +214,7 @@ impl Workload<Machine> for Proposals {
             config.commit_propagation = CommitPropagation::Piggybacked;
         }
         config.trailing_entries = [0, 0, 3, 16][rng.below(4) as usize];
+        config.lease_drift_percent = self.leases.of(node.get());
         random_elections(config, &mut rng)
     }
 
@@ -297,6 +310,7 @@ impl Workload<Machine> for Proposals {
             _ => {}
         }
         self.rounds.on_sent(at, message);
+        self.promises.on_sent(at, message)?;
         self.timers.on_sent(at, message)?;
         self.history.on_sent(at, to, message)?;
         if self.history.leader_count() > leaders.max(1) {
@@ -307,6 +321,7 @@ impl Workload<Machine> for Proposals {
 
     fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_, u64>) -> Check {
         self.timers.on_delivered(at, from, message);
+        self.promises.on_delivered(at, message, self.rounds.term(at.node));
         Ok(())
     }
 
@@ -331,6 +346,7 @@ impl Workload<Machine> for Proposals {
             Event::Committed { .. } => self.on_committed(at, &event, context),
             Event::Readable { through, read_index } => self.on_readable(at, *through, *read_index),
             Event::Status(status) => {
+                self.rounds.on_term(at.node, status.term);
                 let before = self.pending[node_index(at.node)].role.replace(status.role);
                 if before == Some(Role::Leader) && status.role != Role::Leader && status.leader.is_none() {
                     self.hit(Path::SteppedDown);
@@ -371,6 +387,7 @@ impl Workload<Machine> for Proposals {
         })?;
         self.pending[node_index(at.node)].is_full = entries > 48 || bytes > limit / 4 * 3;
         let (status, known) = (machine.status(), self.history.committed());
+        self.rounds.on_term(at.node, status.term);
         History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
         if status.role == Role::Leader && self.history.commits_earlier_term(known, status.term) {

@@ -1,0 +1,141 @@
+//! Leases: a leader confirms reads without a message, while no other node can be elected (thesis 6.4.1).
+//!
+//! A follower that answers a heartbeat *promises* not to vote or stand for its shortest election timeout. The
+//! leader counts from the start of that heartbeat round. It has a lease while the promises of a quorum last. Reads
+//! without a lease wait for a round of heartbeats, as usual.
+//!
+//! **Assumes** that the clock of each node keeps its [bound](super::Config::lease_drift_percent), also while the
+//! node is paused or suspended, and that the driver reads the clock after it has taken an input. Otherwise a read
+//! can be stale. The log never depends on a lease.
+//!
+//! ```text
+//!  leader    round starts |------------------ lease ------------------|
+//!                          \      /                                    : drift and errors of both clocks
+//!  follower                 reply |------------------ promise ------------------|
+//! ```
+//!
+//! A reply names the length of its promise, so nodes may differ in their settings, and in their current timeouts.
+
+use super::Raft;
+use super::message::Round;
+use super::role::RoleState;
+use crate::quorum::NodeSet;
+use crate::space::HeapOnly;
+use crate::{Command, Index, Instant, Space, time};
+use core::time::Duration;
+
+/// The time by which a clock may miss an interval besides its drift, such as a short suspension of its machine.
+pub const MAX_CLOCK_ERROR: Duration = Duration::from_millis(20);
+
+/// The lease of a leader.
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    expires_at: Instant,
+    /// The lease is void until this entry is committed.
+    awaited: Index,
+    renewal: Option<Renewal>,
+}
+
+/// A heartbeat round that a quorum has not answered with promises yet.
+#[derive(Debug)]
+struct Renewal {
+    round: Round,
+    started_at: Instant,
+    promised: NodeSet,
+    shortest_micros: u32,
+}
+
+impl Lease {
+    /// The leader sends `TimeoutNow`, whose election ignores all promises. The message may arrive at any time, but
+    /// its candidate cannot win once the entry after `last` is committed.
+    pub(super) const fn on_timeout_now(&mut self, last: Index) {
+        self.awaited = last.next();
+    }
+}
+
+impl<C: Command, S: Space> Raft<C, S> {
+    /// Returns true if this node leads, and no other node can have been elected.
+    pub(super) fn has_lease(&self) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        leader.lease.get().is_some_and(|lease| {
+            // Rule raft.lease.expiry: A lease ends before the promises for it do.
+            let is_current = self.now < lease.expires_at;
+            is_current && self.commit_index >= lease.awaited
+        })
+    }
+
+    /// Starts a round with the next heartbeats, unless the last one still lacks promises.
+    pub(super) fn renew_lease(&mut self) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let (Some(lease), Some(_)) = (leader.lease.get_mut(), self.config.lease_drift_percent) else {
+            return;
+        };
+        if lease.renewal.is_none() {
+            // Rule raft.lease.round: Only a reply to a message that was sent after the start of a renewal counts.
+            leader.round = Round(leader.round.0 + 1);
+            let mut promised = NodeSet::EMPTY;
+            promised.insert(self.me);
+            lease.renewal = Some(Renewal {
+                round: leader.round,
+                started_at: self.now,
+                promised,
+                shortest_micros: u32::MAX,
+            });
+        }
+    }
+
+    /// A follower has answered a heartbeat.
+    pub(super) fn on_promise(&mut self, from: usize, round: Round, promise_micros: u32) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let Some(lease) = leader.lease.get_mut() else { return };
+        let Some(renewal) = &mut lease.renewal else { return };
+        if promise_micros == 0 || !(renewal.round..=leader.round).contains(&round) {
+            return;
+        }
+        renewal.promised.insert(from);
+        // Rule raft.lease.shortest: The shortest promise limits the lease.
+        renewal.shortest_micros = renewal.shortest_micros.min(promise_micros);
+        // Rule raft.lease.quorum: A lease needs the promises of a quorum.
+        if self.quorum.is_met(renewal.promised) {
+            let micros = discount(renewal.shortest_micros.into(), self.config.lease_drift_percent);
+            lease.expires_at = renewal.started_at.after_micros(micros.into());
+            lease.renewal = None;
+        }
+    }
+
+    /// Ends the lease, and forgets the promises so far.
+    pub(super) fn revoke_lease(&mut self) {
+        if let RoleState::Leader(leader) = &mut self.state
+            && let Some(lease) = leader.lease.get_mut()
+        {
+            (lease.expires_at, lease.renewal) = (self.now, None);
+        }
+    }
+
+    /// Starts a promise. The election timer runs as long, so a promise delays no election.
+    pub(super) fn promise(&mut self) {
+        if let (Some(until), Some(_)) = (self.promised_until.get_mut(), self.config.lease_drift_percent) {
+            *until = self.now.after(self.config.election_timeout);
+        }
+    }
+
+    /// The true time for which a promise of this node lasts at least. 0 if it makes none.
+    pub(super) fn promise_micros(&self) -> u32 {
+        let drift_percent = self.config.lease_drift_percent.filter(|_| S::IS_ON_HEAP);
+        discount(time::duration_to_micros(self.config.election_timeout), drift_percent)
+    }
+
+    /// Returns true if a leader may rely on this node not to vote or stand.
+    pub(super) fn has_promised(&self) -> bool {
+        self.promised_until.get().is_some_and(|until| self.now < *until)
+    }
+}
+
+/// Converts an interval from a clock to the true time or back, and errs on the short side.
+fn discount(micros: u64, drift_percent: Option<u8>) -> u32 {
+    let Some(drift_percent) = drift_percent else { return 0 };
+    // Rule raft.lease.drift: Each node allows for the drift of its own clock.
+    let percent = 100_u32.saturating_sub(drift_percent.into());
+    let micros = u32::try_from(micros).unwrap_or(u32::MAX) / 100 * percent;
+    micros.saturating_sub(MAX_CLOCK_ERROR.subsec_micros())
+}
