@@ -202,11 +202,10 @@ impl<N: Drivable, I: Io> Driver<N, I> {
 
     /// Returns true if another turn is due at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
-        let now = self.end.shared.clock.now();
-        self.node.set_time(now, (self.end.shared.clock.wall_time)());
+        let mut now = self.end.shared.clock.set_time_of(&mut self.node);
         self.retry_at.take_if(|at| *at <= now);
-        let has_requests = self.take_inputs(context);
-        let mut has_more = self.accept(context, now) | self.receive(context);
+        let has_requests = self.take_inputs(context, &mut now);
+        let mut has_more = self.accept(context, now) | self.receive(context, &mut now);
         has_more |= self.node.step(|| self.end.shared.clock.now());
         // Peers have the longest way to go, so they come before jobs.
         self.send(context);
@@ -217,10 +216,15 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     }
 
     /// Returns true if requests are left in the inbox.
-    fn take_inputs(&mut self, context: &Context<'_>) -> bool {
+    fn take_inputs(&mut self, context: &Context<'_>, now: &mut Instant) -> bool {
         let limit = self.node.capacity().min(MAX_REQUESTS);
         let is_left =
             self.end.shared.inbox.take(context.waker(), &mut self.inputs, &mut self.requests, limit);
+        // Rule driver.clock.request: A lease is compared with a time after the read was requested. The process may
+        // have been paused since the turn began.
+        if !self.requests.is_empty() {
+            *now = self.end.shared.clock.set_time_of(&mut self.node);
+        }
         // Taken one by one, so that a panic loses no other one.
         self.inputs.reverse();
         while let Some(input) = self.inputs.pop() {
@@ -262,8 +266,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     }
 
     /// Returns true if more bytes may be waiting.
-    fn receive(&mut self, context: &mut Context<'_>) -> bool {
-        let Self { node, sockets, io, buffer, .. } = self;
+    fn receive(&mut self, context: &mut Context<'_>, now: &mut Instant) -> bool {
+        let Self { node, sockets, io, buffer, end, .. } = self;
         let mut has_more = false;
         for (&id, socket) in sockets {
             has_more |= (0..MAX_READS).all(|_| {
@@ -272,6 +276,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                 match read {
                     Poll::Ready(Ok(0)) => node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into()),
                     Poll::Ready(Ok(bytes)) => {
+                        // The same holds for the read of a follower, and for the start of a promise.
+                        *now = end.shared.clock.set_time_of(node);
                         node.on_received(id, &buffer[..bytes]);
                         return true;
                     }

@@ -125,7 +125,8 @@ impl<S: Service> Node<S> {
         Ok(Self { machine, outputs, settings, limits, resolver, rng, now, phase: Phase::Running, disk: None })
     }
 
-    /// Sets the time of the calls that follow, and the time of day. An earlier `now` has no effect.
+    /// Sets the time of the calls that follow, and the time of day. An earlier `now` has no effect. For lease
+    /// reads, `now` has to be read after their requests and bytes were taken.
     pub fn set_time(&mut self, now: Instant, wall_time: WallTime) {
         self.outputs.service.set_wall_time(wall_time, &self.machine);
         self.now = self.now.max(now);

@@ -7,8 +7,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::{Instant, WallTime};
 
-/// A smaller difference between two clocks of the system comes from reading them one after the other.
-const SHORTEST_SLEEP: Duration = Duration::from_millis(20);
+/// A smaller difference between two clocks of the system comes from reading them one after the other. Leases
+/// allow for it.
+const SHORTEST_SLEEP: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
 /// The clock of a node. Any thread can read it.
 #[derive(Clone)]
@@ -40,6 +41,13 @@ impl Clock {
             let slept = Some(all.saturating_sub(awake.elapsed())).filter(|slept| *slept >= SHORTEST_SLEEP);
             Instant::default().after(elapsed + slept.unwrap_or_default())
         })
+    }
+
+    /// Passes the present time to a node, and returns it.
+    pub(super) fn set_time_of(&self, node: &mut impl crate::Drivable) -> Instant {
+        let now = self.now();
+        node.set_time(now, (self.wall_time)());
+        now
     }
 
     /// The present time.

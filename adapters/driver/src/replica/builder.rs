@@ -63,6 +63,7 @@ pub struct Builder<S, R> {
     pub(super) storage: Option<Box<dyn Storage>>,
     timeout: Duration,
     election_timeout: Duration,
+    lease_drift_percent: Option<u8>,
     snapshot_entries: Option<usize>,
     limits: Limits,
     #[cfg(feature = "tls")]
@@ -90,6 +91,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             storage: None,
             timeout: Duration::from_secs(5),
             election_timeout: Duration::from_millis(300),
+            lease_drift_percent: None,
             snapshot_entries: None,
             limits: Limits {
                 queued_requests: MAX_WAITERS,
@@ -197,6 +199,17 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
+    /// Lets the leader answer reads without a message, for as long as a majority has promised not to elect another
+    /// one. **Reads can be stale unless the clock of this machine runs within `max_drift_percent` of the true
+    /// time**, also while the machine is suspended or migrated. 10 covers the corrections of NTP.
+    ///
+    /// It takes effect once a majority has it. Before a node restarts without it, or with a shorter
+    /// [`election_timeout`](Self::election_timeout), it has to be down for the former timeout.
+    pub const fn lease_reads(mut self, max_drift_percent: u8) -> Self {
+        self.lease_drift_percent = Some(max_drift_percent);
+        self
+    }
+
     /// Replaces the log by a snapshot after this many entries. The default is 131,072, or 32 MiB if that
     /// comes first. A quarter as many stay for nodes that are a little behind.
     pub const fn snapshot_entries(mut self, entries: usize) -> Self {
@@ -260,6 +273,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         let mut machine = log::settings(self.election_timeout, S::IS_DURABLE);
         machine.snapshot_entries = self.snapshot_entries.unwrap_or(machine.snapshot_entries);
         machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
+        machine.raft.lease_drift_percent = self.lease_drift_percent;
         machine.request_timeout = self.timeout;
         let mut setup = Setup::new(cluster::Settings {
             version_of: log::version_of,

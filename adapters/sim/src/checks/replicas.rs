@@ -30,6 +30,7 @@ use super::state::directory::Scratch;
 use super::state::{Checkable, Inspect};
 use crate::trace::Trace;
 use crate::world::panics;
+use crate::world::simulation::Leases;
 use crate::{
     BrokenInvariant, Check, Coverage, Fault, Faults, MicrosRange, Outcome, Report, SimRng, Simulation,
     Violation, ensure,
@@ -90,6 +91,7 @@ struct Settings {
     command_bytes: usize,
     timeout_micros: u64,
     election_micros: u64,
+    leases: Leases,
     snapshot_entries: usize,
     backlog_bytes: usize,
     event_bytes: usize,
@@ -108,13 +110,14 @@ pub(super) fn run<S: Checkable>(
     commands: Rc<[S::Command]>,
     (inspect, earliest_version): (Inspect<S>, u8),
 ) -> Outcome {
-    let (scratch, is_recorded) = (Scratch::new(), simulation.is_recorded);
+    let (scratch, is_recorded, leases) = (Scratch::new(), simulation.is_recorded, simulation.leases());
     let Simulation { mut rng, seed, nodes, faults, forks, max_steps, .. } = simulation;
     let command_bytes = commands.iter().map(encoded_bytes).max().unwrap_or(0);
     let small_bytes = (1 << 10).max(16 * command_bytes);
     let settings = Settings {
         command_bytes,
         first_version: earliest_version + rng.below((S::VERSION - earliest_version + 1).into()) as u8,
+        leases,
         is_initialized: nodes < 3 || rng.below(3) == 0,
         timeout_micros: rng.choose(&[SECOND, 2 * SECOND]),
         election_micros: rng.choose(&[150_000, 300_000]),

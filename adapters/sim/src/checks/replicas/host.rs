@@ -27,6 +27,8 @@ pub(super) struct Host {
     /// The time until which nothing arrives at each other host.
     pub(super) cut_until: Vec<u64>,
     pub(super) paused_until: u64,
+    /// The start of a pause after which its driver has not taken a turn.
+    pub(super) paused_at: Option<u64>,
     /// The time until which no job of a class begins.
     pub(super) hung_until: BTreeMap<Queue, u64>,
     /// The process gets no descriptors and no threads before this time.

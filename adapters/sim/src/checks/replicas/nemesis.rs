@@ -58,6 +58,7 @@ impl<S: Checkable> Cluster<S> {
                 self.hit(Fault::Paused);
                 let mut host = self.host(at);
                 host.paused_until = host.paused_until.max(until);
+                host.paused_at.get_or_insert(self.now());
             }
             Slow => {
                 self.hit(Fault::Slowed);

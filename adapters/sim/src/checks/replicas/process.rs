@@ -13,14 +13,14 @@ use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
 use quorate::cluster::Rejection;
 use quorate_disk::Options;
 use quorate_disk::memory::InjectedFault;
-use quorate_driver::replica::{Error, Replica, StateService};
+use quorate_driver::replica::{Builder, Error, Replica, StateService};
 use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
 /// The task of a driver.
 struct Runner<S: Checkable> {
     driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo<S>>,
+    /// The next reading of its clock, if that was made before a pause.
+    late_reading: Arc<Mutex<Option<u64>>>,
     /// The earliest time of the next turn, and the one for which the task is woken.
     next_turn: (u64, u64),
     /// The turns since a time.
@@ -82,7 +84,12 @@ impl<S: Checkable> Cluster<S> {
             self.cut_power_after(at, self.below(20) as usize);
         }
         let (time, date, skew) = (self.tasks.clock(), self.tasks.clock(), SkewedClock::new(now, 0, drift));
-        let clock = Clock::new(move || skew.read(time())).with_wall_time(move || wall_time(at, date()));
+        let late_reading = Arc::<Mutex<Option<u64>>>::default();
+        let late = Arc::clone(&late_reading);
+        let clock = Clock::new(move || {
+            skew.read(late.lock().expect("no panic holds it").take().unwrap_or_else(&time))
+        })
+        .with_wall_time(move || wall_time(at, date()));
         disk.set_time(Duration::from_micros(now));
         let release = self.host(at).release;
         self.host(at).process.release = release;
@@ -99,7 +106,7 @@ impl<S: Checkable> Cluster<S> {
                     is_client: false,
                     timer: (0, 0),
                 });
-                Ok(Some(Runner { driver, next_turn: (0, 0), turns: (0, now) }))
+                Ok(Some(Runner { driver, late_reading, next_turn: (0, 0), turns: (0, now) }))
             }
             (failed, _) => {
                 let is_excused = is_cut_off || now < self.host(at).full_until || self.replace_old_release(at);
@@ -138,6 +145,7 @@ impl<S: Checkable> Cluster<S> {
                 limits.storage_bytes = settings.storage_bytes;
                 limits.outgoing_bytes = settings.outgoing_bytes;
             });
+        let builder = settings.leases.of(at as u64).into_iter().fold(builder, Builder::lease_reads);
         let is_first = settings.is_initialized && at == 0 && self.now() == 0;
         if is_first { builder.init()? } else { builder }.start().await
     }
@@ -154,6 +162,12 @@ impl<S: Checkable> Cluster<S> {
         let (turns, since) = runner.turns;
         runner.turns = if now < since + SPIN_MICROS { (turns + 1, since) } else { (0, now) };
         ensure(turns < MAX_TURNS, "a node does not spin", || format!("{:?}", runner.driver))?;
+        // A pause may begin just after the driver has read its clock. Only leases depend on that.
+        if let Some(paused_at) =
+            self.host(at).paused_at.take().filter(|_| self.settings.leases.drift_percent.is_some())
+        {
+            *runner.late_reading.lock().expect("no panic holds it") = Some(paused_at);
+        }
         let polled = runner.driver.poll(context);
         self.observe(at)?;
         polled.map(Ok)
