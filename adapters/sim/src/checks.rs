@@ -9,6 +9,8 @@ mod replicas;
 #[cfg(feature = "workloads")]
 pub(crate) mod replicated;
 #[cfg(not(target_family = "wasm"))]
+pub(crate) mod schema;
+#[cfg(not(target_family = "wasm"))]
 pub(crate) mod state;
 #[cfg(feature = "workloads")]
 pub(crate) mod timeouts;

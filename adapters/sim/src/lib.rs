@@ -19,6 +19,8 @@
 //! quorate_sim::check::<Greatest>().seeds(3);
 //! ```
 //!
+//! [`check_schema`] fails when a stored type changes in a way that old data cannot follow.
+//!
 //! **To test a protocol**, write a [`Workload`] for its [`DurableMachine`](quorate::DurableMachine): the
 //! requests of the clients, and the invariants. A [`World`] has its nodes with their network, disks and
 //! clocks. It uses a machine only as drivers do, and passes each message and record through its codec. The
@@ -51,6 +53,8 @@ mod trace;
 mod world;
 
 pub use checks::availability::Availability;
+#[cfg(not(target_family = "wasm"))]
+pub use checks::schema::check_schema;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::state::{Checkable, Checker, Failure, check, fuzz};
 pub use report::simulate;

@@ -1,0 +1,146 @@
+#![allow(dead_code, reason = "only the layouts of the types matter")]
+
+use super::*;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+/// The result of a check of `New` against the file of `Old`, up to the first comma.
+fn change<Old: DeserializeOwned, New: DeserializeOwned>() -> String {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("it.txt");
+    check::<Old>(&file, true).expect("the old type has a layout");
+    let result = check::<New>(&file, true).err().unwrap_or("compatible".into());
+    result.split(',').next().unwrap_or_default().into()
+}
+
+macro_rules! types {
+    ($($item:item)*) => { $(#[derive(Deserialize)] $item)* };
+}
+
+types! {
+    enum Order { Place { item: String, count: u32, price: u32 }, Cancel(u64), Close }
+    enum Appended<T> { Place { item: String, count: u32, price: u32 }, Cancel(u64), Close, Refund(T) }
+    enum Renamed { Buy { article: String, count: u32, cents: u32 }, Cancel { id: Id }, Close }
+    enum Inserted { Place { item: String, count: u32, price: u32 }, Cancel(u64), Open, Close }
+    enum Removed { Place { item: String, count: u32, price: u32 }, Close }
+    enum Swapped { Place { item: String, price: u32, count: u32 }, Cancel(u64), Close }
+    enum Grown { Place { item: String, count: u32, price: u32, note: Option<String> }, Cancel(u64), Close }
+    enum Shrunk { Place { item: String, price: u32 }, Cancel(u64), Close }
+    struct Id(u64);
+    enum Expression<T> { Sum(Box<Self>, Box<Self>, T), Call { arguments: Vec<Self> }, Number(NonZeroU32) }
+    struct Shop<A, B> { first: Result<A, ()>, timeout: Duration, second: BTreeMap<u8, Vec<Result<B, ()>>> }
+    #[serde(try_from = "String")]
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    struct Date;
+    struct Dated<T> { date: Date, by_date: BTreeMap<Date, T> }
+    #[serde(untagged)]
+    enum Untagged { Number(u8) }
+}
+
+impl TryFrom<String> for Date {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        (text == "2000-01-01").then_some(Self).ok_or("no date")
+    }
+}
+
+#[test]
+fn appended_variants_and_renames_are_compatible() {
+    assert_eq!(change::<Order, Appended<u8>>(), "compatible");
+    assert_eq!(change::<Order, Renamed>(), "compatible");
+    assert_eq!(change::<Shop<Order, Order>, Shop<Order, Appended<u8>>>(), "compatible");
+    assert_eq!(change::<Expression<Order>, Expression<Renamed>>(), "compatible");
+}
+
+#[test]
+fn incompatible_change_is_named() {
+    assert_eq!(change::<Order, Inserted>(), "`it.Close` has moved from position 2 to 3");
+    assert_eq!(change::<Order, Removed>(), "`it.Cancel` was removed");
+    assert_eq!(change::<Order, Swapped>(), "`it.Place.count` has moved from position 1 to 2");
+    assert_eq!(change::<Order, Grown>(), "`it.Place.note` was added");
+    assert_eq!(change::<Order, Shrunk>(), "`it.Place.count` was removed");
+    assert_eq!(change::<(u8, u32), (u8, i32)>(), "`it.1` has changed from u32 to i32");
+    assert_eq!(change::<[u8; 2], [u8; 3]>(), "`it.2` was added");
+}
+
+#[test]
+fn change_is_found_in_generic_and_recursive_types() {
+    let deep = change::<Shop<Order, Order>, Shop<Order, Grown>>();
+    assert_eq!(deep, "`it.second.value.item.Ok.0.Place.note` was added");
+    assert_eq!(change::<Expression<Order>, Expression<Removed>>(), "`it.Sum.2.Cancel` was removed");
+}
+
+#[test]
+fn change_is_found_behind_a_type_that_checks_its_values() {
+    assert_eq!(change::<Dated<u8>, Dated<i8>>(), "`it.by_date.value` has changed from u8 to i8");
+    assert_eq!(change::<(NonZeroU32, u8), (NonZeroU32, i8)>(), "`it.1` has changed from u8 to i8");
+}
+
+/// Takes its fields only in their order.
+struct Pair<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Pair<T> {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_struct("Pair", &["first", "second"], Pair(PhantomData))
+    }
+}
+
+impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Pair<PhantomData<T>> {
+    type Value = Pair<T>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a pair")
+    }
+
+    fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut fields: A) -> Result<Pair<T>, A::Error> {
+        fields.next_element::<u8>()?;
+        Ok(Pair(fields.next_element()?.expect("a second field")))
+    }
+}
+
+#[test]
+fn change_is_found_behind_a_visitor_that_is_written_by_hand() {
+    assert_eq!(change::<Pair<u8>, Pair<i8>>(), "`it.second` has changed from u8 to i8");
+}
+
+#[test]
+fn type_without_a_known_layout_fails() {
+    assert!(change::<u8, (Date, u8)>().contains("`it.1`: an earlier element"));
+    assert!(change::<u8, Dated<Untagged>>().contains("`it.by_date.value`: postcard cannot decode"));
+}
+
+#[test]
+fn file_has_to_record_each_compatible_change() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("schemas/order.txt");
+    assert!(check::<Order>(&file, false).is_err_and(|problem| problem.contains("missing")) && !file.exists());
+    assert_eq!((check::<Order>(&file, true), check::<Order>(&file, false)), (Ok(()), Ok(())));
+    assert!(check::<Appended<u8>>(&file, false).is_err_and(|problem| problem.contains(UPDATE)));
+    assert_eq!(check::<Appended<u8>>(&file, true), Ok(()));
+    assert!(check::<Appended<i8>>(&file, true).is_err_and(|problem| problem.contains("order.Refund.0")));
+    assert_eq!(check::<Appended<u8>>(&file, false), Ok(()));
+    fs::write(&file, "").expect("a file");
+    assert!(check::<Order>(&file, true).is_err());
+}
+
+#[test]
+fn schema_has_its_golden_text() {
+    let lines = [
+        "it: enum",
+        "it.Sum: struct",
+        "it.Sum.0: like it",
+        "it.Sum.1: like it",
+        "it.Sum.2: option",
+        "it.Sum.2.some: bool",
+        "it.Call: struct",
+        "it.Call.arguments: list",
+        "it.Call.arguments.item: like it",
+        "it.Number: struct",
+        "it.Number.0: u32\n",
+    ];
+    assert_eq!(probe::describe::<Expression<Option<bool>>>("it"), Ok(lines.join("\n")));
+}
