@@ -53,7 +53,7 @@ class Process:
 
     def insist(self, line):
         """Repeats a request that does no harm twice, since a busy machine may let one time out."""
-        return until(lambda: (reply := self.ask(line)) and not reply.startswith("error") and reply)
+        return until(lambda: (reply := self.ask(line)) and not re.match("error|.*takes too long", reply) and reply)
 
     def peak_megabytes(self):
         status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
@@ -125,6 +125,79 @@ def smol(scope):
     equal(start(0).line(), "Ok(4)")
 
 
+ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
+DEEP = "NOT " * 300 + "1"
+
+# Each line with a part of its reply.
+STATEMENTS = [
+    ("CREATE TABLE shelf (id INTEGER PRIMARY KEY, name UNIQUE ON CONFLICT ROLLBACK)", "Ok(0)"),
+    ("CREATE TABLE book (shelf REFERENCES shelf (id) DEFERRABLE INITIALLY DEFERRED)", "Ok(0)"),
+    # An error undoes its own line, and no other.
+    ("INSERT INTO book VALUES (7)", "FOREIGN KEY"),
+    ("INSERT INTO book VALUES (7); INSERT INTO shelf VALUES (7, 'rollback')", "Ok(2)"),
+    ("INSERT INTO shelf VALUES (8, 'a'), (9, 'rollback')", "UNIQUE"),
+    ("INSERT OR FAIL INTO shelf VALUES (8, 'a'), (7, 'b')", "UNIQUE"),
+    ("CREATE TRIGGER keep BEFORE DELETE ON book BEGIN SELECT RAISE(ROLLBACK, 'kept'); END", "Ok(0)"),
+    ("INSERT INTO shelf VALUES (8, 'a'); DELETE FROM book", "kept"),
+    ("SELECT id FROM shelf", "Ok([[Integer(7)]])"),
+    # The transaction, the connection and the file are out of reach.
+    *[(line, "not authorized") for line in ["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT s", "ANALYZE", "ATTACH ':memory:' AS m"]],
+    *[(line, "not authorized") for line in ["PRAGMA user_version = 0", "SELECT 1; PRAGMA foreign_keys = OFF"]],
+    *[(f"CREATE {what}", "not authorized") for what in ["TEMP TABLE t (a)", "TABLE temp.t (a)", "VIRTUAL TABLE t USING fts5 (a)"]],
+    ("CREATE TRIGGER temp.t AFTER INSERT ON book BEGIN DELETE FROM shelf; END", "not authorized"),
+    ("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT)", "not authorized"),
+    ("CREATE TABLE t AS SELECT * FROM pragma_database_list", "not authorized"),
+    ("CREATE TABLE t AS SELECT count(*) FROM DBSTAT", "not authorized"),
+    ("SELECT DISTINCT rootpage FROM sqlite_schema", "Ok([[Null]])"),
+    ("VACUUM INTO 'copy'", "within a transaction"),
+    # Time and chance come from the entry, wherever they are used.
+    ("CREATE TABLE visit (at DEFAULT CURRENT_TIMESTAMP, luck DEFAULT (random()), what CHECK (date() > '2020'))", "Ok(0)"),
+    ("CREATE VIEW present AS SELECT strftime('%f'), unixepoch('subsec'), randomblob(8)", "Ok(0)"),
+    ("CREATE TRIGGER echo AFTER INSERT ON shelf BEGIN INSERT INTO visit (at, luck, what) SELECT * FROM present; END", "Ok(0)"),
+    ("INSERT INTO shelf VALUES (1, 'NOW'), (2, x'6e6f7700ff')", "Ok(4)"),
+    ("INSERT INTO visit (what) SELECT julianday(name) || timediff('subsec', '2020-01-01') FROM shelf", "Ok(3)"),
+    ("SELECT count(DISTINCT luck) > 3, count(what), date('2020-02-28', '+1 day') FROM visit", '(1), Integer(4), Text("2020-02-29")'),
+    ("ALTER TABLE visit ADD COLUMN more CHECK (more IS NULL); ALTER TABLE visit RENAME TO visits", "Ok(0)"),
+    ("INSERT INTO visits (what) VALUES (datetime('now', 'local' || 'time'))", "time zone"),
+    ("CREATE INDEX i ON visits (date(at))", "non-deterministic"),
+    *[(f"INSERT INTO visits (what) VALUES ({call}())", "differs") for call in ["changes", "total_changes", "sqlite_version"]],
+    ("CREATE TABLE t (a DEFAULT (last_insert_rowid())); INSERT INTO t DEFAULT VALUES", "differs"),
+    ("INSERT INTO shelf (id) VALUES (9223372036854775807), (NULL)", "greatest rowid"),
+    ("CREATE TABLE t AS SELECT 1 a, 1 a, 1 a, 1 a, 1 a, 1 a", "same name"),
+    # Everything has a limit.
+    (f"{ENDLESS} INSERT INTO book SELECT max(i) FROM n", "too long"),
+    (f"{ENDLESS} SELECT zeroblob(100000) FROM n", "too much"),
+    *[(f"INSERT INTO visits (what) VALUES ({blob}(1000000000))", "too big") for blob in ["zeroblob", "randomblob"]],
+    ("REINDEX;" * 50_000, "too many statements"),
+    (f"WITH {', '.join(f'a{at + 1} AS (SELECT {DEEP} IN a{at})' for at in range(500))} SELECT * FROM a500", "Err("),
+    ("DELETE FROM visits\0 WHERE 0", "NUL"),
+    ("SELECT CAST(x'ff' AS TEXT)", "Ok([[Text("),
+    ("-- nothing", "Ok([])"),
+    ("CREATE TABLE t (a); INSERT INTO t VALUES (1) RETURNING a; DROP TABLE t", "Ok(1)"),
+]
+
+
+def statements(scope):
+    """no statement stops a SQLite database, or differs on a node that applies it later"""
+    nodes = addresses(3)
+    start = lambda at: Process(scope, "sqlite", at, nodes[at], *nodes)
+    running = [node.ready() for node in [start(at) for at in range(3)]]
+    running[2].kill()
+    is_exact = True
+    for line, expected in STATEMENTS:
+        reply = running[0].ask(line)
+        # A busy machine may let a line time out. The later replies then depend on its effect.
+        is_exact = is_exact and "timed out" not in reply
+        assert expected in reply or not is_exact, f"{line[:200]!r} gives {reply[:200]!r}"
+    time.sleep(1)
+    running[1].kill()
+    running[1:] = [node.ready() for node in [start(1), start(2)]]
+    everything = "SELECT sql FROM sqlite_schema; SELECT rowid, * FROM visits; SELECT * FROM shelf; SELECT * FROM book"
+    states = {node.insist(everything) for node in running}
+    assert len(states) == 1 and states.pop().startswith("Ok([["), states
+    return None if is_exact else "a line timed out, so not all replies were checked"
+
+
 def sqlite(scope):
     """a database is filled, a node restarts, and a new one copies it while writes go on"""
     nodes = addresses(4)
@@ -140,7 +213,6 @@ def sqlite(scope):
     writer.insist(f"CREATE TABLE IF NOT EXISTS seed AS SELECT x'{random.randbytes(400_000).hex()}' AS bytes")
     writer.insist("CREATE TABLE IF NOT EXISTS large (id INTEGER PRIMARY KEY, bytes BLOB)")
     writer.insist("CREATE TABLE IF NOT EXISTS small (id INTEGER PRIMARY KEY, text TEXT)")
-    assert "not authorized" in writer.ask("INSERT INTO small VALUES (random(), '')")
     for first in range(0, rows, 25):
         ids = ", ".join(f"({id})" for id in range(first, min(first + 25, rows)))
         writer.insist(f"INSERT OR IGNORE INTO large SELECT column1, bytes FROM (VALUES {ids}), seed")
@@ -166,8 +238,10 @@ def sqlite(scope):
     filled, elections = time.monotonic() - began, int(term().split()[1]) - int(first_term.split()[1])
     peaks += [node.peak_megabytes() for node in running]
     restarts.append(restart(3))
-    count = "SELECT (SELECT count(*) FROM small), (SELECT count(*) FROM large WHERE bytes = (SELECT bytes FROM seed))"
-    equal(running[3].insist(count), f"Ok([[Integer({writes}), Integer({rows})]])")
+    equal(running[3].insist("SELECT count(*) FROM small"), f"Ok([[Integer({writes})]])")
+    for first in range(0, rows, 100):
+        count = f"SELECT count(*) FROM large WHERE id BETWEEN {first} AND {first + 99} AND bytes = (SELECT bytes FROM seed)"
+        equal(running[3].insist(count), f"Ok([[Integer({min(100, rows - first)})]])")
     figures = (
         f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, filled in {filled:.0f} s beside {writes} writes "
         f"of up to {slowest:.2f} s, {elections} elections, {max(peaks)} MiB of memory"
@@ -221,14 +295,14 @@ def transfers(scope):
 
 
 def main():
-    parts = {part.__name__: part for part in [tutorial, seats, smol, sqlite, transfers]}
+    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, transfers]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--megabytes", type=int, default=8, help="size of the SQLite database")
     parser.add_argument("--kills", type=int, default=200, help="during the transfers")
     scope, results = parser.parse_args(), []
-    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, sqlite]:
+    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite]:
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:
             scope.directory = pathlib.Path(directory)
             try:

@@ -1,4 +1,4 @@
-//! A replicated SQLite database, which may be larger than memory. Each line of the input is one statement.
+//! A replicated SQLite database, which may be larger than memory. Each line of the input is one transaction.
 //!
 //! ```sh
 //! cargo run -p quorate-tokio --example sqlite -- data-1 127.0.0.1:7501 127.0.0.1:7501 127.0.0.1:7502 127.0.0.1:7503
@@ -6,39 +6,36 @@
 //!
 //! The arguments are the directory and the address of this node, and the addresses of the cluster. `.status`
 //! shows the members.
+//!
+//! This file stores the database. [`sandbox`] makes any SQL do the same on all nodes.
+
+#[path = "sqlite/sandbox.rs"]
+mod sandbox;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+use std::thread;
+use std::time::{Duration, SystemTime};
 
 use quorate::{EntryMeta, Index};
 use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode};
+use sandbox::{Effect, Limit, Sandbox};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// The results of these differ between nodes.
-const LOCAL_FUNCTIONS: [&str; 15] = [
-    "random",
-    "randomblob",
-    "date",
-    "time",
-    "datetime",
-    "julianday",
-    "unixepoch",
-    "strftime",
-    "timediff",
-    "current_date",
-    "current_time",
-    "current_timestamp",
-    "changes",
-    "total_changes",
-    "last_insert_rowid",
-];
+/// A line that takes longer on the node that receives it does not get into the log.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// SQLite recurses without a limit through a chain of views or common tables. A stack takes memory only as it is used.
+const STACK_BYTES: usize = 1 << 30;
+/// The header of the file has two numbers for applications, which no statement can reach. Each gets this many bits of
+/// the applied index.
+const HALF: u64 = 1 << 31;
 
 struct Database {
-    connection: Connection,
+    connection: Mutex<Connection>,
+    sandbox: Sandbox,
     file: PathBuf,
     applied: Index,
 }
@@ -46,54 +43,43 @@ struct Database {
 impl StateMachine for Database {
     const IS_DURABLE: bool = true;
 
-    /// A statement.
+    /// The statements of a transaction.
     type Command = String;
-    /// The number of rows that it has changed, or why it is not valid.
-    type Reply = Result<usize, String>;
+    /// The number of rows that they have changed, or why they have had no effect.
+    type Reply = Result<u64, String>;
 
     fn open(directory: &Path) -> Result<Self, StateError> {
         let file = directory.join("sqlite.db");
         let connection = Connection::open(&file)?;
         // Commits need no sync of their own: the log of the cluster has their commands.
         connection.execute_batch(
-            "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
-             CREATE TABLE IF NOT EXISTS quorate_applied AS SELECT 0 AS last;",
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA journal_size_limit = 64000000;",
         )?;
-        let applied = connection.query_row("SELECT last FROM quorate_applied", [], |row| row.get(0))?;
-        Ok(Self { connection, file, applied: Index::new(applied) })
+        let applied = Index::new(read_applied(&connection)?);
+        Ok(Self { sandbox: Sandbox::new(&connection)?, connection: Mutex::new(connection), file, applied })
     }
 
     fn applied(&self) -> Index {
         self.applied
     }
 
-    fn apply(&mut self, _: EntryMeta, sql: &String) -> Result<Self::Reply, StateError> {
-        // All statements up to the next commit share a transaction, which none may end.
-        if sql.to_lowercase().contains("rollback") {
-            return Ok(Err("ROLLBACK is not supported".into()));
-        }
-        self.begin()?;
-        self.connection.authorizer(Some(authorize));
-        let executed = self.connection.execute(sql, []);
-        self.connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
-        use ErrorCode::{
-            AuthorizationForStatementDenied, ConstraintViolation, TooBig, TypeMismatch, Unknown,
-        };
-        match executed.as_ref().map_err(rusqlite::Error::sqlite_error_code) {
-            Ok(_)
-            | Err(
-                None
-                | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig | AuthorizationForStatementDenied),
-            ) => Ok(executed.map_err(|error| error.to_string())),
-            // A full or damaged disk concerns this node alone.
-            Err(Some(_)) => Ok(Ok(executed?)),
-        }
+    /// Each command commits by itself. So a deferred constraint or a rollback concerns no other one, and it does not
+    /// matter where a node ends its batches. The price: a crash before `commit` loses this node's copy of a reply
+    /// that a client may ask for again.
+    fn apply(&mut self, entry: EntryMeta, sql: &String) -> Result<Self::Reply, StateError> {
+        let (seed, now) = (entry.index.get(), entry.wall_time.as_unix());
+        self.transaction(|connection| {
+            let effect = self.sandbox.run(connection, sql, seed, now, Limit::Steps)?;
+            commit_at(connection, entry.index)?;
+            Ok(effect.changes)
+        })
     }
 
     fn commit(&mut self, applied: Index) -> Result<(), StateError> {
-        self.begin()?;
-        self.connection.execute("UPDATE quorate_applied SET last = ?", [applied.get()])?;
-        Ok(self.connection.execute_batch("COMMIT")?)
+        if read_applied(&self.connection())? != applied.get() {
+            self.transaction(|connection| commit_at(connection, applied))??;
+        }
+        Ok(())
     }
 
     fn sync(&mut self) -> Result<(), StateError> {
@@ -103,12 +89,12 @@ impl StateMachine for Database {
 
     /// After a checkpoint, the main file has everything. An open reader keeps later changes out of it.
     fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
-        if self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
+        if self.connection().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
             return Err("an earlier snapshot is still being read".into());
         }
         let (reader, mut file) = (Connection::open(&self.file)?, File::open(&self.file)?);
         reader.execute_batch("BEGIN")?;
-        reader.query_row("SELECT last FROM quorate_applied", [], |_| Ok(()))?;
+        read_applied(&reader)?;
         Ok(Box::new(move |to| {
             io::copy(&mut file, to)?;
             Ok(reader.execute_batch("COMMIT")?)
@@ -126,37 +112,68 @@ impl StateMachine for Database {
 }
 
 impl Database {
-    fn begin(&self) -> rusqlite::Result<()> {
-        if self.connection.is_autocommit() { self.connection.execute_batch("BEGIN") } else { Ok(()) }
+    /// Runs statements on this node alone, and undoes them. That answers a query. It also keeps a command out of the
+    /// log if it would take all the time, memory or disk of each node.
+    fn rehearse(&self, sql: &str) -> Result<Result<Effect, String>, StateError> {
+        let now = SystemTime::UNIX_EPOCH.elapsed()?;
+        self.transaction(|connection| {
+            self.sandbox.run(connection, sql, now.as_nanos() as u64, now, Limit::Time(PATIENCE))
+        })
     }
 
-    fn query(&self, sql: &str) -> rusqlite::Result<Vec<Vec<Value>>> {
-        let mut statement = self.connection.prepare(sql)?;
-        let columns = statement.column_count();
-        statement.query_map([], |row| (0..columns).map(|at| row.get(at)).collect())?.collect()
+    /// Undoes `work` unless it commits. The inner error is the same on all nodes. The outer one, such as a full or
+    /// damaged disk, concerns this node alone, and must not become a reply.
+    fn transaction<T: Send>(
+        &self,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send,
+    ) -> Result<Result<T, String>, StateError> {
+        use ErrorCode::{
+            AuthorizationForStatementDenied, ConstraintViolation, TooBig, TypeMismatch, Unknown,
+        };
+        self.connection().execute_batch("BEGIN")?;
+        let result = thread::scope(|scope| {
+            let deep = thread::Builder::new().stack_size(STACK_BYTES);
+            deep.spawn_scoped(scope, || work(&self.connection())).map(|it| it.join().expect("no work panics"))
+        });
+        if !self.connection().is_autocommit() {
+            self.connection().execute_batch("ROLLBACK")?;
+        }
+        let result = result?;
+        match result.as_ref().err().and_then(rusqlite::Error::sqlite_error_code) {
+            None
+            | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig | AuthorizationForStatementDenied) => {
+                Ok(result.map_err(|error| error.to_string()))
+            }
+            Some(_) => Ok(Ok(result?)),
+        }
+    }
+
+    fn connection(&self) -> MutexGuard<'_, Connection> {
+        self.connection.lock().expect("no work panics")
     }
 }
 
-/// Refuses what would differ between nodes, or disturb the transaction.
-fn authorize(context: AuthContext<'_>) -> Authorization {
-    use AuthAction::{
-        AlterTable, Attach, Delete, DropTable, Function, Insert, Pragma, Savepoint, Transaction, Update,
-    };
-    match context.action {
-        Transaction { .. } | Savepoint { .. } | Attach { .. } | Pragma { .. } => Authorization::Deny,
-        Insert { table_name }
-        | Delete { table_name }
-        | DropTable { table_name }
-        | Update { table_name, .. }
-        | AlterTable { table_name, .. }
-            if table_name == "quorate_applied" =>
-        {
-            Authorization::Deny
-        }
-        Function { function_name } if LOCAL_FUNCTIONS.contains(&function_name) => Authorization::Deny,
-        _ if context.database_name == Some("temp") => Authorization::Deny,
-        _ => Authorization::Allow,
+fn commit_at(connection: &Connection, applied: Index) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "application_id", applied.get() / HALF)?;
+    connection.pragma_update(None, "user_version", applied.get() % HALF)?;
+    connection.execute_batch("COMMIT")
+}
+
+fn read_applied(connection: &Connection) -> rusqlite::Result<u64> {
+    let read = |name| connection.pragma_query_value(None, name, |row| row.get::<_, u64>(0));
+    Ok(read("application_id")? * HALF + read("user_version")?)
+}
+
+async fn answer(database: &Replica<Database>, line: String) -> Result<String, StateError> {
+    if line == ".status" {
+        let term = database.node().inspect(|log| log.status().term).await?;
+        return Ok(format!("{}term {}", database.status(), term.get()));
     }
+    let sql = line.clone();
+    Ok(match database.read(move |database| database.rehearse(&sql)).await?? {
+        Ok(effect) if effect.is_write => format!("{:?}", database.command(line).await?),
+        query => format!("{:?}", query.map(|effect| effect.rows)),
+    })
 }
 
 #[tokio::main]
@@ -168,16 +185,9 @@ async fn main() -> Result<(), StateError> {
     let database = Replica::<Database>::at(address, data).cluster(nodes).start().await?;
     database.ready().await?;
     println!("ready");
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    while let Some(sql) = lines.next_line().await? {
-        let reply = if sql == ".status" {
-            let term = database.node().inspect(|log| log.status().term).await?;
-            Ok(format!("{}term {}", database.status(), term.get()))
-        } else if sql.trim_start().to_lowercase().starts_with("select") {
-            database.read(move |database| database.query(&sql)).await.map(|rows| format!("{rows:?}"))
-        } else {
-            database.command(sql).await.map(|changed| format!("{changed:?}"))
-        };
+    let mut lines = BufReader::new(tokio::io::stdin()).split(b'\n');
+    while let Some(line) = lines.next_segment().await? {
+        let reply = answer(&database, String::from_utf8_lossy(&line).trim().into()).await;
         println!("{}", reply.unwrap_or_else(|error| format!("error: {error}")));
     }
     Ok(database.shutdown().await?)
