@@ -46,7 +46,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(agreed) = agreed.filter(|&agreed| self.log.term_at(agreed) == Some(self.term)) else {
             return;
         };
+        let is_first = self.commit_index < leader.first_index;
         self.commit_index = self.committed_by(agreed);
+        if is_first {
+            self.confirm_reads();
+        }
         match self.config.commit_propagation {
             CommitPropagation::Immediate => self.announce_commit_to_all(),
             CommitPropagation::OnDemand => self.schedule_commit_notices(),

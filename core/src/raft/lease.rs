@@ -60,7 +60,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         leader.lease.get().is_some_and(|lease| {
             // Rule raft.lease.expiry: A lease ends before the promises for it do.
             let is_current = self.now < lease.expires_at;
-            is_current && self.commit_index >= lease.awaited
+            is_current && self.commit_index >= lease.awaited.max(leader.first_index)
         })
     }
 

@@ -187,6 +187,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !has_follower_reads && self.reads.in_flight.is_none() {
             return;
         }
+        // Rule raft.read.committed: A read index is committed. The log of the next leader may never reach another one.
+        if self.commit_index < leader.first_index {
+            return;
+        }
         // Rule raft.read.quorum: A read waits until a quorum confirms the leader (Raft 8).
         let confirmed = self.quorum.highest_agreed(|peer_index| {
             if peer_index == self.me {

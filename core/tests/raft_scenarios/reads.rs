@@ -296,3 +296,18 @@ fn follower_with_a_full_log_is_retried_on_heartbeats() {
     cluster.advance(Duration::from_secs(1));
     assert_eq!(cluster.values(3), (1..=95).collect::<Vec<_>>());
 }
+
+/// The log of the next leader may stay shorter than that index for any time.
+#[test]
+fn read_index_is_no_entry_that_may_be_lost() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_election(1);
+    let is_append = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntries { .. });
+    cluster.run_dropping(is_append);
+    let now = cluster.now;
+    cluster.host(2).raft.request_read_index(now);
+    cluster.advance_dropping(Duration::from_millis(100), is_append);
+    assert!(cluster.host(2).readable.is_empty(), "only the leader has its first entry");
+    cluster.advance(Duration::from_millis(100));
+    assert_eq!(cluster.host(2).readable.len(), 1);
+}
