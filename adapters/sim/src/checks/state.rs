@@ -4,6 +4,7 @@ mod commands;
 mod copies;
 pub(super) mod directory;
 mod failure;
+mod releases;
 mod shrink;
 
 pub use failure::Failure;
@@ -129,6 +130,15 @@ impl<A: Checkable> Checker<A> {
             copies.describe = Box::new(move |state| format!("{:?}", part(state)));
         }
         self
+    }
+
+    /// Also checks the upgrade from an earlier release. Copies change between `Old` and this one at different
+    /// entries, and go back, until the upgrade is finished. They must read each other's commands, replies and
+    /// states, and agree. This implies [`earliest_version`](Self::earliest_version).
+    pub fn upgraded_from<Old: Checkable>(mut self) -> Self {
+        let release = (failure::Origin::of::<Old>().application, releases::examine::<Old, A> as _);
+        self.copies.iter_mut().for_each(|copies| copies.release = Some(release));
+        self.earliest_version(Old::VERSION)
     }
 
     /// Lets the replicas begin at any version from this one on. They are upgraded, go back, and finish upgrades

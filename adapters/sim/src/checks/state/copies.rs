@@ -8,6 +8,7 @@ use crate::trace::{Trace, Value};
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
 use quorate::{EntryMeta, Index, Timestamp, WallTime, codec};
+use quorate_driver::replica::StateMachine;
 use serde::Serialize;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +25,9 @@ pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
 pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
 
 type Invariant<A> = (&'static str, Box<dyn Fn(&A) -> bool + Send + Sync>);
+
+type Examine<A> =
+    fn(&Copies<A>, &[Step<<A as StateMachine>::Command>]) -> Option<Flaw<<A as StateMachine>::Command>>;
 
 /// How a copy lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,8 @@ pub(super) struct Copies<A: Checkable> {
     pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
     pub(super) shrink: Shrink<A::Command>,
     pub(super) earliest_version: u8,
+    /// The name of an earlier release, and its check.
+    pub(super) release: Option<(&'static str, Examine<A>)>,
     /// Rises with each command, while the application returns from them.
     calls: AtomicU64,
     /// The encoded commands that are being applied, and the number of calls before them.
@@ -75,6 +81,7 @@ impl<A: Checkable> Copies<A> {
             describe,
             shrink,
             earliest_version: A::VERSION,
+            release: None,
             calls: AtomicU64::new(0),
             current: Mutex::default(),
         }
@@ -96,7 +103,8 @@ impl<A: Checkable> Copies<A> {
             let flaw = modes
                 .into_iter()
                 .filter(|(mode, _)| A::IS_DURABLE || *mode != Mode::Crashing)
-                .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))?;
+                .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))
+                .or_else(|| self.release?.1(self, steps))?;
             // Chance would explain that difference too.
             again(24).or(Some(flaw))
         })
@@ -243,22 +251,29 @@ impl<A: Checkable> Copies<A> {
 }
 
 /// One copy of the application.
-struct Instance<A> {
-    state: A,
-    committed: Index,
+pub(super) struct Instance<A> {
+    pub(super) state: A,
+    pub(super) committed: Index,
     /// Only a state on disk has one.
-    directory: Option<Scratch>,
+    pub(super) directory: Option<Scratch>,
 }
 
 impl<A: Checkable> Instance<A> {
-    fn open() -> Result<Self, BrokenInvariant> {
+    pub(super) fn open() -> Result<Self, BrokenInvariant> {
         Self::made_by(|directory| A::open(directory).map_err(failed("open")))
     }
 
-    fn made_by(make: impl FnOnce(&Path) -> Result<A, BrokenInvariant>) -> Result<Self, BrokenInvariant> {
+    pub(super) fn made_by(
+        make: impl FnOnce(&Path) -> Result<A, BrokenInvariant>,
+    ) -> Result<Self, BrokenInvariant> {
         let directory = A::IS_DURABLE.then(Scratch::new);
         let state = make(directory.as_ref().map_or(Path::new(""), Scratch::path))?;
         Ok(Self { state, committed: Index::default(), directory })
+    }
+
+    pub(super) fn migrate(&mut self, previous_version: u8, entry: EntryMeta) -> crate::Check {
+        let migrate = |before: u8| self.state.migrate(EntryMeta { version: before + 1, ..entry });
+        (previous_version..entry.version).try_for_each(migrate).map_err(failed("migrate"))
     }
 
     /// Returns the reply.
@@ -275,16 +290,14 @@ impl<A: Checkable> Instance<A> {
             || BrokenInvariant::new("a command can be decoded again", "see `quorate::codec::round_trip`");
         let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
         // A new cluster goes through all versions in its first entry.
-        for version in (2..=entry.version).filter(|_| entry.index.get() == 1) {
-            self.state.migrate(EntryMeta { version, ..entry }).map_err(failed("migrate"))?;
-        }
+        self.migrate(if entry.index.get() == 1 { 1 } else { entry.version }, entry)?;
         self.state.tick(entry).map_err(failed("tick"))?;
         let reply = self.state.apply(entry, decoded.as_ref().unwrap_or(command)).map_err(failed("apply"))?;
         let events = self.state.take_events();
         Ok(if events.is_empty() { format!("{reply:?}") } else { format!("{:?}", (reply, events)) })
     }
 
-    fn commit(&mut self, applied: Index) -> crate::Check {
+    pub(super) fn commit(&mut self, applied: Index) -> crate::Check {
         if std::mem::replace(&mut self.committed, applied) < applied {
             self.state.commit(applied).map_err(failed("commit"))?;
         }
@@ -334,7 +347,7 @@ pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
 }
 
 /// Names the first part in which two `Debug` texts differ, if they do.
-fn difference(what: &str, one: &str, other: &str) -> Option<String> {
+pub(super) fn difference(what: &str, one: &str, other: &str) -> Option<String> {
     let [one, other] = (one != other).then(|| [one, other].map(|text| Value::parse(text).sorted()))?;
     let (path, one, other) = one.difference(&other)?;
     Some(format!(

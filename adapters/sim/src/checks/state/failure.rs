@@ -4,6 +4,7 @@ use super::commands::{self, Step};
 use super::copies::{
     Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
 };
+use super::releases::{SAME_RELEASES, SHARED_TYPES};
 use super::shrink::shrink;
 use super::{Checkable, NO_FAILURE};
 use crate::report::{self, Page, Run};
@@ -34,7 +35,7 @@ pub struct Failure {
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub(super) test: String,
-    application: &'static str,
+    pub(super) application: &'static str,
 }
 
 impl Origin {
@@ -94,7 +95,8 @@ impl Failure {
                 format!(".invariant({name:?}, |_state| todo!(\"copy the condition here\"))")
             });
         let test = report::as_test(&format!(
-            "quorate_sim::check::<{application}>(){}.replay(b\"{bytes}\");",
+            "quorate_sim::check::<{application}>(){}{}.replay(b\"{bytes}\");",
+            copies.release.map(|(old, _)| format!(".upgraded_from::<{old}>()")).unwrap_or_default(),
             invariant_call.unwrap_or_default()
         ));
         let mut run = Run::of(events(flaw, &detail));
@@ -141,6 +143,14 @@ fn advice(invariant: &str) -> &'static str {
         WHOLE_COMMIT => {
             "\n  n2 has crashed before a commit, and has applied the commands again. Look for a change outside the\n  \
              transaction, for an index that is stored apart from it, and for data that only memory has."
+        }
+        SAME_RELEASES => {
+            "\n  n1 has always run the new release, and n2 at times the old one. Raise `VERSION`, let `apply` change only\n  \
+             from that `entry.version` on, and fill new fields in `migrate`."
+        }
+        SHARED_TYPES => {
+            "\n  Add variants at the end, and name new commands in `version_of`. If the fields of the state have changed,\n  \
+             `encode` and `decode` have to know both layouts."
         }
         NO_FAILURE => "\n  An error stops the node. If a command is invalid, say so in its reply.",
         _ => "",

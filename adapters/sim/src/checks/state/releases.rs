@@ -1,0 +1,165 @@
+//! Two releases of an application that share a log: copies change from one to the other and back, until the
+//! upgrade is finished.
+
+use super::commands::Step;
+use super::copies::{Copies, Flaw, Instance, Observation, difference, entry_of};
+use super::directory::Scratch;
+use super::{Checkable, failed};
+use crate::world::panics;
+use crate::{BrokenInvariant, ensure};
+use quorate::{EntryMeta, Event, Timestamp, codec};
+use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
+
+pub(super) const SAME_RELEASES: &str = "nodes agree whenever they were upgraded";
+pub(super) const SHARED_TYPES: &str = "both releases read each other's data";
+
+/// One node.
+enum Release<Old, New> {
+    Old(Instance<Old>),
+    New(Instance<New>),
+}
+
+/// When a node changes its release, before the upgrade is finished.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Schedule {
+    /// It has applied the whole log with the new release.
+    First,
+    /// It is upgraded at the last moment.
+    Last,
+    /// It goes forth and back after each command.
+    Alternating,
+}
+
+/// Finishes the upgrade in the middle of the commands, or before the last one.
+pub(super) fn examine<Old: Checkable, New: Checkable>(
+    copies: &Copies<New>,
+    steps: &[Step<New::Command>],
+) -> Option<Flaw<New::Command>> {
+    let steps = &steps[..steps.len().min(40)];
+    [steps.len() / 2, steps.len().checked_sub(1)?].into_iter().find_map(|old_steps| {
+        let observe = |schedule| {
+            let mut seen = vec![Observation::default()];
+            let result =
+                panics::catch(|| follow::<Old, New>(copies, steps, (old_steps, schedule), &mut seen));
+            seen.resize(steps.len() + 1, Observation::default());
+            (seen, result.err())
+        };
+        let (first, broken) = observe(Schedule::First);
+        [Schedule::Last, Schedule::Alternating].into_iter().find_map(|schedule| {
+            let (second, also_broken) = observe(schedule);
+            let differs = |(one, other): (&Observation, &Observation)| {
+                let states = || difference("state", one.state.as_ref()?, other.state.as_ref()?);
+                difference("reply", &one.reply, &other.reply).or_else(states)
+            };
+            let when = |detail| format!("{detail}; the upgrade is finished after {old_steps} commands");
+            let difference = || {
+                Some(BrokenInvariant::new(SAME_RELEASES, when(first.iter().zip(&second).find_map(differs)?)))
+            };
+            let broken = broken.clone().or(also_broken).or_else(difference)?;
+            Some(Flaw { broken, steps: steps.to_vec(), copies: vec![first.clone(), second] })
+        })
+    })
+}
+
+fn follow<Old: Checkable, New: Checkable>(
+    copies: &Copies<New>,
+    steps: &[Step<New::Command>],
+    (old_steps, schedule): (usize, Schedule),
+    seen: &mut Vec<Observation>,
+) -> crate::Check {
+    copies.begin(steps);
+    let mut node = match schedule {
+        Schedule::First => Release::<Old, New>::New(Instance::open()?),
+        Schedule::Last | Schedule::Alternating => Release::Old(Instance::open()?),
+    };
+    let (mut last, mut time) = (EntryMeta::default(), Timestamp::default());
+    for (at, step) in steps.iter().enumerate() {
+        let is_old = matches!(node, Release::Old(_));
+        if is_old && at == old_steps || schedule == Schedule::Alternating && (1..old_steps).contains(&at) {
+            // A state on disk passes to another release in its files, or in a snapshot for another node.
+            node = node.into_other(last, at % 4 < 2)?;
+        }
+        time = time.after(Duration::from_millis(step.gap_millis()));
+        let entry = entry_of(at + 1, time, if at < old_steps { Old::VERSION } else { New::VERSION });
+        // The cluster refuses a command of a later version.
+        let command = Some(&step.command).filter(|command| New::version_of(command) <= entry.version);
+        seen.push(match &mut node {
+            Release::Old(old) => {
+                let command =
+                    command.map(|it| convert(it, "the old release cannot decode a command")).transpose()?;
+                let (reply, events) = apply(old, (last, entry), command.as_ref())?;
+                let reply: Option<New::Reply> = convert(&reply, "the new release cannot decode a reply")?;
+                Observation { reply: format!("{:?}", (reply, events)), state: None }
+            }
+            Release::New(new) => {
+                let reply = format!("{:?}", apply(new, (last, entry), command)?);
+                let digest = new.state.digest(entry.version).map_err(failed("digest"))?;
+                let text = (at >= old_steps).then(|| copies.inspect(&new.state)).transpose()?;
+                let state = text.map(|(_, text)| text).filter(|text| !text.is_empty());
+                Observation { reply, state: state.or(digest.map(|digest| format!("Digest({digest})"))) }
+            }
+        });
+        last = entry;
+    }
+    Ok(())
+}
+
+/// Applies and commits the entry that follows another one.
+fn apply<A: Checkable>(
+    copy: &mut Instance<A>,
+    (last, entry): (EntryMeta, EntryMeta),
+    command: Option<&A::Command>,
+) -> Result<(Option<A::Reply>, Vec<Event>), BrokenInvariant> {
+    copy.migrate(last.version, entry)?;
+    copy.state.tick(entry).map_err(failed("tick"))?;
+    let reply =
+        command.map(|command| copy.state.apply(entry, command)).transpose().map_err(failed("apply"))?;
+    let events = copy.state.take_events();
+    copy.commit(entry.index).map(|()| (reply, events))
+}
+
+impl<Old: Checkable, New: Checkable> Release<Old, New> {
+    fn into_other(self, last: EntryMeta, keeps_files: bool) -> Result<Self, BrokenInvariant> {
+        Ok(match self {
+            Self::Old(old) => Self::New(pass_on(old, last, keeps_files)?),
+            Self::New(new) => Self::Old(pass_on(new, last, keeps_files)?),
+        })
+    }
+}
+
+fn pass_on<A: Checkable, B: Checkable>(
+    mut from: Instance<A>,
+    last: EntryMeta,
+    keeps_files: bool,
+) -> Result<Instance<B>, BrokenInvariant> {
+    let unreadable = |error| {
+        let (from, to) = (A::VERSION, B::VERSION);
+        BrokenInvariant::new(
+            SHARED_TYPES,
+            format!("release {to} cannot read the state of release {from}: {error}"),
+        )
+    };
+    if keeps_files && A::IS_DURABLE && B::IS_DURABLE {
+        let Instance { state, committed, directory } = from;
+        drop(state);
+        let state =
+            B::open(directory.as_ref().map(Scratch::path).expect("it is on disk")).map_err(unreadable)?;
+        ensure(state.applied() == committed, SHARED_TYPES, || {
+            format!("`applied` is {}, not {committed}", state.applied())
+        })?;
+        return Ok(Instance { state, committed, directory });
+    }
+    let mut bytes = Vec::new();
+    from.state.snapshot(last.version).and_then(|write| write(&mut bytes)).map_err(unreadable)?;
+    let mut to =
+        Instance::made_by(|directory| B::restore(directory, last.version, &mut &*bytes).map_err(unreadable))?;
+    to.commit(last.index).map(|()| to)
+}
+
+/// The value that the other release decodes.
+fn convert<T: DeserializeOwned>(value: &impl Serialize, failure: &str) -> Result<T, BrokenInvariant> {
+    let mut bytes = Vec::new();
+    let decoded = codec::encode(value, &mut bytes).ok().and_then(|()| codec::decode_exact(&bytes).ok());
+    decoded.ok_or_else(|| BrokenInvariant::new(SHARED_TYPES, failure))
+}

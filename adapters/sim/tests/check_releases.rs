@@ -1,0 +1,86 @@
+//! `check` with two releases of an application, of which the second makes one mistake or none.
+
+use quorate::codec::{self, BufferFull, Malformed, Sink};
+use quorate::{EntryMeta, State};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Old(u64);
+
+impl State for Old {
+    type Command = Result<u8, ()>;
+    type Reply = u64;
+
+    fn apply(&mut self, _: EntryMeta, command: &Self::Command) -> u64 {
+        self.0 = command.map_or(0, |amount| self.0 + u64::from(amount));
+        self.0
+    }
+}
+
+const NONE: u8 = 0;
+const FEE_TOO_EARLY: u8 = 1;
+const COUNTS_TOO_EARLY: u8 = 2;
+const NO_WAY_BACK: u8 = 3;
+const MIGRATES_BY_CHANCE: u8 = 4;
+
+/// Counts the deposits, and takes a fee from each.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct New<const MISTAKE: u8> {
+    balance: u64,
+    deposits: u64,
+    #[serde(skip)]
+    was_loaded: bool,
+}
+
+impl<const MISTAKE: u8> State for New<MISTAKE> {
+    const VERSION: u8 = 2;
+    type Command = Result<u8, ()>;
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> u64 {
+        let fee = u8::from(entry.version >= 2 || MISTAKE == FEE_TOO_EARLY);
+        self.deposits += u64::from(entry.version >= 2 || MISTAKE == COUNTS_TOO_EARLY);
+        self.balance = command.map_or(0, |amount| self.balance + u64::from(amount.saturating_sub(fee)));
+        self.balance
+    }
+
+    fn migrate(&mut self, _: EntryMeta) {
+        self.balance += 100 + u64::from(MISTAKE == MIGRATES_BY_CHANCE && self.was_loaded);
+    }
+
+    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        if version == 1 && MISTAKE != NO_WAY_BACK {
+            codec::encode(&self.balance, sink)
+        } else {
+            codec::encode(self, sink)
+        }
+    }
+
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        let first = |balance| Self { balance, deposits: 0, was_loaded: true };
+        if version == 1 { codec::decode_exact(bytes).map(first) } else { codec::decode_exact(bytes) }
+    }
+}
+
+fn violated<const MISTAKE: u8>() -> Option<&'static str> {
+    let check = quorate_sim::check::<New<MISTAKE>>().compare(|state| (state.balance, state.deposits));
+    let failure = check.upgraded_from::<Old>().seeds(3).find()?;
+    assert!(
+        failure.commands.len() <= 4 && failure.to_string().contains(".upgraded_from::<Old>()"),
+        "{failure}"
+    );
+    Some(failure.invariant)
+}
+
+#[test]
+fn correct_release_passes() {
+    assert_eq!(violated::<NONE>(), None);
+}
+
+#[test]
+fn each_mistake_of_a_release_is_found_and_shrunk() {
+    let differing =
+        [violated::<FEE_TOO_EARLY>(), violated::<COUNTS_TOO_EARLY>(), violated::<MIGRATES_BY_CHANCE>()];
+    assert_eq!(differing, [Some("nodes agree whenever they were upgraded"); 3]);
+    assert_eq!(violated::<NO_WAY_BACK>(), Some("both releases read each other's data"));
+}
