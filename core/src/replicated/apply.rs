@@ -38,6 +38,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             LogOperation::OpenSession { client_id } => {
                 let session = self.sessions.open(*client_id, entry.index);
                 self.on_session_opened(*client_id, session);
+                self.forget_evicted_session();
             }
             LogOperation::CloseSession { session } => {
                 let closed = self.sessions.close(*session).is_some();
@@ -143,6 +144,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.complete_commands(if is_own { 1 } else { usize::MAX }, &outcome, &is_match);
     }
 
+    /// An idle node whose session has made room for newer ones opens another with its next command.
+    fn forget_evicted_session(&mut self) {
+        // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
+        if let OwnSession::Open(own) = self.own_session
+            && S::IS_ON_HEAP
+            && self.own_in_flight() == 0
+            && !self.sessions.contains(own)
+        {
+            self.own_session = OwnSession::Absent;
+        }
+    }
+
     /// The node's own session was removed in favour of newer ones. The outcome of its commands in flight is
     /// unknown.
     fn on_own_session_expired(&mut self, session: SessionId) {
@@ -167,6 +180,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         {
             self.on_session_opened(client, session);
         }
+        self.forget_evicted_session();
         let mut place = 0;
         while place < self.pending_commands.len() {
             let before = self.pending_commands.len();

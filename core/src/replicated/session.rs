@@ -109,6 +109,10 @@ where
         self.list.remove(at).map(|_| ())
     }
 
+    pub(super) fn contains(&self, id: SessionId) -> bool {
+        self.list.iter().any(|session| session.id == id)
+    }
+
     /// The session that a client has opened.
     pub(super) fn find_by_client(&self, client_id: u64) -> Option<SessionId> {
         self.list.iter().find(|session| session.client_id == client_id).map(|session| session.id)

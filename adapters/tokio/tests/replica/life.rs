@@ -244,3 +244,17 @@ async fn metrics_count_commands() {
         assert!(documented.contains(name), "docs/metrics.md lacks {name}");
     }
 }
+
+#[tokio::test]
+async fn restarts_of_another_node_leave_no_command_of_an_idle_one_in_doubt() {
+    let machines = Machines::new();
+    let mut nodes = machines.three::<List>().await;
+    nodes[0].command(0).await.expect("a majority runs");
+    for number in 1..=70 {
+        nodes.remove(2).shutdown().await.expect("it ran");
+        nodes.push(machines.builder(2).start().await.expect("it starts"));
+        nodes[2].command(number).await.expect("a majority runs");
+    }
+    assert_eq!(numbers(&nodes[0]).await.len(), 71);
+    nodes[0].command(71).await.expect("it has a new session");
+}
