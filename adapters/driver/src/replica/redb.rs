@@ -35,7 +35,7 @@
 //! assert!(seats.apply(entry, &(7, "Ann".into()))?);
 //! seats.commit(entry.index)?;
 //! assert_eq!(seats.view().first(GUESTS)?, Some((7, "Ann".into())));
-//! # Result::Ok(())
+//! # Ok::<(), quorate_driver::replica::StateError>(())
 //! ```
 
 mod key;
