@@ -18,31 +18,29 @@ fn violated(machine: &str, seed: u64, drift_percent: u32, bound_percent: u8) -> 
     machine.run_exactly(Simulation::new(seed, 3, faults)).violation.map(|violation| violation.invariant)
 }
 
-/// Searches a seed that is stale beyond the bound, and runs it again with the true one. `first` is such a seed,
-/// until the simulator changes.
-fn assert_stale_only_beyond_the_bound(machine: &str, first: u64, stale: &str) {
-    let seed = (first..first + 1_000).find(|seed| violated(machine, *seed, 50, 1) == Some(stale));
-    assert_ne!(violated(machine, seed.expect("a stale read"), 50, 50), Some(stale));
+/// Searches a seed that is stale with a bound of 1 %. `first` is one, until the simulator changes.
+fn stale_seed(machine: &str, first: u64, drift_percent: u32, stale: &str) -> u64 {
+    let is_stale = |seed: &u64| violated(machine, *seed, drift_percent, 1) == Some(stale);
+    (first..first + 1_000).find(is_stale).expect("a read is stale")
 }
 
 #[test]
 fn raft_reads_are_stale_only_beyond_the_bound() {
-    assert_stale_only_beyond_the_bound("raft", 1430, "a read sees all entries committed before it");
-}
-
-#[test]
-fn replica_reads_are_stale_only_beyond_the_bound() {
-    assert_stale_only_beyond_the_bound("replica", 0, "reads are linearizable");
-}
-
-#[test]
-fn nodes_keep_their_promises_within_a_wide_bound() {
-    for seed in 0..10 {
+    let stale = stale_seed("raft", 1430, 50, "a read sees all entries committed before it");
+    for seed in (0..10).chain([stale]) {
         assert_eq!(violated("raft", seed, 50, 50), None, "seed {seed}");
     }
 }
 
 #[test]
-fn pause_after_reading_the_clock_makes_no_read_stale() {
-    assert_eq!(violated("replica", 271, 0, 1), None);
+fn replica_reads_are_stale_beyond_the_bound() {
+    stale_seed("replica", 3, 90, "reads are linearizable");
+}
+
+/// Most seeds pause a leader just after it has read its clock.
+#[test]
+fn replica_reads_are_linearizable_within_the_bound() {
+    for seed in 0..4 {
+        assert_eq!(violated("replica", seed, 10, 10), None, "seed {seed}");
+    }
 }

@@ -67,6 +67,18 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
+    /// Reads on a leader as soon as another node has committed a command.
+    pub(super) async fn read_after_successor(self: Rc<Self>, at: usize) -> Check {
+        let other = (at + 1) % self.hosts.len();
+        let (Some(leader), Some(node)) = (self.node(at), self.node(other)) else { return Ok(()) };
+        self.history.borrow_mut().open_requests += 1;
+        if self.command(other, &node).await?.is_ok() {
+            drop(self.read(at, &leader).await?);
+        }
+        self.history.borrow_mut().open_requests -= 1;
+        Ok(())
+    }
+
     pub(super) async fn command(&self, at: usize, node: &Node<S>) -> Answer {
         let (command, seen) = (self.new_command(), self.history.borrow().acknowledged);
         let result =

@@ -41,6 +41,12 @@ impl<S: Checkable> Cluster<S> {
     async fn cause(self: Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
         use ProcessFault::*;
         let (all, delay) = (0..self.hosts.len(), |most| Delay { micros: self.below(most), until });
+        let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
+        if has_lease && matches!(kind, Pause | MinorityPartition) {
+            // Only its clock can tell this leader that it has a successor.
+            self.cut(&|from, to| (from == at) != (to == at), self.calm_at.min(until + 50_000));
+            self.spawn(Rc::clone(&self).read_after_successor(at));
+        }
         match kind {
             Crash => self.crash_soon(at, until),
             RestartStorm => {
