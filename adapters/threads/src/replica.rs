@@ -31,6 +31,14 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read(read))
     }
 
+    /// As [`read`](Self::read), for a function that [takes microseconds](replica::Handle::read_inline).
+    pub fn read_inline<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        block_on(self.handle.read_inline(read))
+    }
+
     /// Runs a [`Query`] as [`read`](Self::read) does.
     pub fn query<Q: Query<S>>(&self, query: Q) -> Result<Q::Reply, Error> {
         block_on(self.handle.query(query))

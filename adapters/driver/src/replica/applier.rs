@@ -20,7 +20,29 @@ use crate::{Body, Reply, StorageError, StoredBody, Work};
 
 /// What a read has returned. Its handle knows the type.
 pub(super) type Value = Box<dyn Any + Send>;
-pub(super) type Reader<S> = Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>;
+
+pub(super) struct Reader<S> {
+    call: Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>,
+    /// It is so short that the node may call it without a job.
+    pub(super) is_inline: bool,
+}
+
+impl<S> Reader<S> {
+    pub(super) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static) -> Self {
+        Self { call: Box::new(|seen| Box::new(read(seen))), is_inline: false }
+    }
+
+    pub(super) fn inline(self) -> Self {
+        Self { is_inline: true, ..self }
+    }
+
+    /// A read changes nothing, so the state is intact after its panic.
+    pub(super) fn call(self, seen: Seen<'_, S>) -> Result<Value, Error> {
+        catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
+            Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
+        })
+    }
+}
 
 /// What a read sees.
 pub(super) struct Seen<'s, S> {
@@ -160,6 +182,11 @@ impl<S: StateMachine> Applier<S> {
         self.open.as_ref().map(|open| open.applied).unwrap_or_default()
     }
 
+    /// What a read sees, if there is a state and it is committed.
+    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_, S>> {
+        self.open.as_ref()?.show(time)
+    }
+
     pub(super) fn is_committed(&self) -> bool {
         self.open.as_ref().is_none_or(OpenState::is_committed)
     }
@@ -265,19 +292,13 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
-        let seen = self.open.as_mut().map(|open| open.show(time)).transpose()?;
+        self.open.as_mut().map(OpenState::commit).transpose()?;
+        let seen = self.show(time);
         let missing =
             || Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready");
-        let run = |read| call_read(read, Seen { ..*seen.as_ref().ok_or_else(missing)? });
+        let run = |read: Reader<S>| read.call(Seen { ..*seen.as_ref().ok_or_else(missing)? });
         Ok(Outcome::Read(reads.into_iter().map(run).collect()))
     }
-}
-
-/// A read changes nothing, so the state is intact after its panic.
-fn call_read<S>(read: Reader<S>, seen: Seen<'_, S>) -> Result<Value, Error> {
-    catch_unwind(AssertUnwindSafe(|| read(seen))).map_err(|panic| {
-        Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
-    })
 }
 
 fn lacks_descriptors(error: &StateError) -> bool {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate::{Index, Instant, Timestamp};
 
-use super::applier::{Applied, Applier, Done, Effects, Job, Outcome, Reader, Seen, Task, Value};
+use super::applier::{Applied, Applier, Done, Effects, Job, Outcome, Reader, Task, Value};
 use super::log::{Comparison, Entry};
 use super::{Error, StateMachine};
 use crate::Reply;
@@ -38,7 +38,7 @@ pub(super) struct Backlog<S: StateMachine> {
     /// The number of steps that jobs have taken.
     taken: u64,
     /// In the order of their entries.
-    commands: VecDeque<(Index, Waiter<(S::Reply, Index)>)>,
+    commands: VecDeque<(Index, CommandWaiter<S>)>,
     /// Each follows this number of steps.
     reads: VecDeque<(u64, Reader<S>, Waiter<Value>)>,
     /// The commands that the application applies in a `period`, as far as that is known.
@@ -53,6 +53,9 @@ pub(super) struct Waiter<T> {
     pub(super) arrived_at: Instant,
     pub(super) reply: Reply<Result<T, Error>>,
 }
+
+/// Waits for a reply, and the index of its entry.
+pub(super) type CommandWaiter<S> = Waiter<(<S as StateMachine>::Reply, Index)>;
 
 enum Step<S> {
     Entry(Entry),
@@ -112,11 +115,18 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     /// A caller waits for the reply to the command with this index.
-    pub(super) fn add_command(&mut self, index: Index, waiter: Waiter<(S::Reply, Index)>) {
+    pub(super) fn add_command(&mut self, index: Index, waiter: CommandWaiter<S>) {
         self.commands.push_back((index, waiter));
     }
 
     pub(super) fn add_read(&mut self, read: Reader<S>, waiter: Waiter<Value>) {
+        // Rule replica.read.inline: A read passes no entry that waits for the application.
+        if let (Place::Here(applier), true) = (&self.applier, read.is_inline && self.steps.is_empty())
+            && let Some(seen) = applier.show(Timestamp::default())
+        {
+            waiter.reply.answer(read.call(seen));
+            return;
+        }
         // Rule replica.read.order: A read follows all entries that the machine has applied.
         self.reads.push_back((self.taken + self.steps.len() as u64, read, waiter));
     }
@@ -241,7 +251,7 @@ impl<S: StateMachine> Backlog<S> {
             }
             Err(failure) => {
                 // They learn the reason when the node stops.
-                let unread = || Box::new(|_: Seen<'_, S>| Box::new(()) as Value) as Reader<S>;
+                let unread = || Reader::new(|_| ());
                 self.reads
                     .extend(lent.readers.drain(..).flatten().map(|waiter| (self.taken, unread(), waiter)));
                 Err(failure)

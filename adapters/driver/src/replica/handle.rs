@@ -61,6 +61,19 @@ impl<S: StateMachine> Handle<S> {
         self.look(RequestKind::Read, |seen| read(seen.state)).await
     }
 
+    /// As [`read`](Self::read), but saves the way to the thread of the application while that has nothing to do.
+    /// The function then runs on the task of the node. **It has to take microseconds**, as the look-up of a key
+    /// does: the node sends no heartbeat meanwhile.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_inline<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.look(|read, reply| RequestKind::Read(read.inline(), reply), |seen| read(seen.state)).await
+    }
+
     /// Runs a [`Query`] as [`read`](Self::read) does, for example one of the saga table. It need not be served to
     /// clients.
     ///
@@ -254,7 +267,7 @@ impl<S: StateMachine> Handle<S> {
         request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
         read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let value = self.port.ask(|reply| request(Box::new(|seen| Box::new(read(seen))), reply)).await?;
+        let value = self.port.ask(|reply| request(Reader::new(read), reply)).await?;
         Ok(*value.downcast().expect("the node returns the value of this read"))
     }
 

@@ -43,8 +43,6 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-/// The release of redb that is used. A failure of the database is one of its errors, or an `io::Error`.
-pub use ::redb;
 pub use key::Key;
 pub use tables::{MAX_ROW_BYTES, Rows, Table, Transaction, View};
 
@@ -331,7 +329,7 @@ impl<T: RedbState> Handle<Redb<T>> {
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
     pub async fn view(&self) -> Result<View, Error> {
-        self.read(Redb::view).await
+        self.read_inline(Redb::view).await
     }
 
     /// Returns a view once this node has the entry `index`, without asking any other node. With the index of

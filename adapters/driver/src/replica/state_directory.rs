@@ -174,10 +174,13 @@ impl<S: StateMachine> OpenState<S> {
         self.state.take_events()
     }
 
-    /// Commits, and returns what a read sees.
-    pub(super) fn show(&mut self, time: Timestamp) -> Result<Seen<'_, S>, StateError> {
-        self.commit()?;
-        Ok(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
+    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_, S>> {
+        self.is_committed().then_some(Seen {
+            state: &self.state,
+            journal: &self.journal,
+            index: self.applied,
+            time,
+        })
     }
 
     pub(super) fn is_committed(&self) -> bool {

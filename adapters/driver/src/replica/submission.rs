@@ -3,7 +3,7 @@
 use quorate::{Index, Instant};
 
 use super::applier::{Frozen, Reader, Value};
-use super::backlog::Waiter;
+use super::backlog::{CommandWaiter, Waiter};
 use super::call::{Answer, Call, LockCall};
 use super::log::Encoded;
 use super::{Error, StateMachine};
@@ -25,7 +25,7 @@ pub(super) enum RequestKind<S: StateMachine> {
 
 /// A request that needs a majority.
 pub(super) enum Submission<S: StateMachine> {
-    Command(Encoded, Waiter<(S::Reply, Index)>),
+    Command(Encoded, CommandWaiter<S>),
     Lock(Box<LockCall>, Waiter<Answer>),
     Read(Reader<S>, Waiter<Value>),
 }

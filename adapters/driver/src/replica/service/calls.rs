@@ -12,7 +12,7 @@ use quorate::{Index, codec};
 use super::StateService;
 use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
-use crate::replica::backlog::Waiter;
+use crate::replica::backlog::{CommandWaiter, Waiter};
 use crate::replica::call::{Answer, Call, LockCall, encode};
 use crate::replica::log::{Encoded, MAX_COMMAND_BYTES, Verdict};
 use crate::replica::submission::Submission;
@@ -67,7 +67,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// The log has judged the command in the entry `index`.
-    pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: Waiter<(S::Reply, Index)>) {
+    pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: CommandWaiter<S>) {
         match *verdict {
             Verdict::Accepted => self.backlog.add_command(index, waiter),
             Verdict::Repeated(first) => {
@@ -122,7 +122,7 @@ fn reading<S, T: Send + 'static>(
     read: impl FnOnce(Seen<'_, S>) -> Result<T, Error> + Send + 'static,
 ) -> (Reader<S>, Waiter<Value>) {
     let result = |value: Value| *value.downcast().expect("the node returns the value of this read");
-    (Box::new(|seen| Box::new(read(seen))), waiter.and_then(result))
+    (Reader::new(read), waiter.and_then(result))
 }
 
 fn too_long(limit: usize) -> Error {

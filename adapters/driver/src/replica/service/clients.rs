@@ -29,11 +29,13 @@ const MAX_TOTAL_UNSENT_BYTES: usize = 128 << 20;
 /// clients to the others in this way.
 const WELCOME: u64 = 0;
 
+type Outbox = Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>;
+
 #[derive(Default)]
 pub(super) struct Clients {
     connected: BTreeMap<ConnectionId, Client>,
     /// The calls that have ended since the last step.
-    outbox: Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>,
+    outbox: Outbox,
     request_bytes: usize,
     heartbeat_at: Instant,
     was_ready: bool,
@@ -58,7 +60,7 @@ struct Ticket {
 struct RemoteCaller {
     ticket: Ticket,
     life: Weak<()>,
-    outbox: Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>,
+    outbox: Outbox,
 }
 
 impl Caller<Result<Answer, Error>> for RemoteCaller {
