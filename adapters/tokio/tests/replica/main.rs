@@ -6,6 +6,7 @@ mod bad_input;
 mod certificates;
 mod clients;
 mod durable;
+mod hostile;
 mod life;
 mod locks;
 mod nodes;

@@ -1,0 +1,152 @@
+//! Clients that do not follow the protocol. They write the bytes that `docs/wire.md` describes.
+
+use std::io::ErrorKind;
+
+use quorate::codec::{self, FrameHeader};
+use quorate::{ClusterId, NodeId, Position, Rng, SnapshotId};
+use quorate_tokio::Replica;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::clients::{Numbers, client};
+use crate::nodes::{List, Machines, numbers, ready, within};
+
+struct Raw(TcpStream);
+
+impl Raw {
+    /// Returns once the node has said that it is ready.
+    async fn connect(machines: &Machines) -> Self {
+        let mut hello =
+            [&b"quorate\x01"[..], &SnapshotId::of(Position::ORIGIN, b"List").digest.to_le_bytes()].concat();
+        hello.resize(289, 0);
+        hello[32] = 2;
+        let mut stream = TcpStream::connect(&machines.addresses[0]).await.expect("it listens");
+        stream.write_all(&hello).await.expect("it reads");
+        let mut reply = [0; 33];
+        stream.read_exact(&mut reply).await.expect("it answers");
+        let mut raw = Self(stream);
+        assert_eq!((reply[32], raw.next().await.expect("it is open")[0]), (0, 0));
+        raw
+    }
+
+    async fn send(&mut self, messages: impl Iterator<Item = Vec<u8>>) -> std::io::Result<()> {
+        let header = FrameHeader { cluster: ClusterId::new(0), from: NodeId::new(0), to: NodeId::new(0) };
+        let mut bytes = Vec::new();
+        for message in messages {
+            bytes.extend(((message.len() + codec::FRAME_OVERHEAD) as u32).to_le_bytes());
+            codec::encode_frame(&mut bytes, header, |to| codec::Sink::put(to, &message))
+                .expect("it is a vector");
+        }
+        self.0.write_all(&bytes).await
+    }
+
+    /// The next message, or `None` at the end.
+    async fn next(&mut self) -> Option<Vec<u8>> {
+        let mut frame = vec![0; within(self.0.read_u32_le()).await.ok()? as usize];
+        within(self.0.read_exact(&mut frame)).await.ok()?;
+        Some(frame[25..frame.len() - 4].into())
+    }
+
+    /// The next reply. Other messages are heartbeats.
+    async fn reply(&mut self) -> Option<Vec<u8>> {
+        within(async {
+            loop {
+                let message = self.next().await?;
+                if message[0] == 2 {
+                    return Some(message);
+                }
+            }
+        })
+        .await
+    }
+}
+
+fn request(call: impl serde::Serialize) -> Vec<u8> {
+    let mut bytes = vec![1, 0];
+    codec::encode(&call, &mut bytes).map(|()| bytes).expect("it is a vector")
+}
+
+async fn start(machines: &Machines) -> Replica<List> {
+    ready(machines.unlisted::<List>(0).alone().serve_query::<Numbers>()).await
+}
+
+#[tokio::test]
+async fn calls_and_answers_have_their_golden_bytes() {
+    let machines = Machines::new();
+    let (_node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    let mut call = async |call: &[u8]| {
+        raw.send([[&[1, 0], call].concat()].into_iter()).await.expect("it reads");
+        raw.reply().await.expect("it answers")
+    };
+    let reply = call(&[0, 1, 1, 7, 0, 0]).await;
+    let index = reply[4];
+    assert_eq!(reply, [2, 1, 0, 0, index, 1, index]);
+    assert_eq!(call(b"\x02\x07Numbers\x01\x01").await[5..], [2, 1, 7]);
+    assert_eq!(call(&[3]).await[5..], [0]);
+    // The holder 9 closes the session 5, with the name "a".
+    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0]).await, [2, 1, 0, 1, 2]);
+    assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..4], [2, 1, 0, 2]);
+}
+
+#[tokio::test]
+async fn no_message_of_a_client_stops_its_node() {
+    let (machines, mut rng, mut answered) = (Machines::new(), Rng::new(1), 0);
+    let (node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    let valid: [&[u8]; 4] = [
+        &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 9, 1, b'a', 5],
+        &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
+        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0],
+        b"\x01\x00\x02\x07Numbers\x01\x01",
+    ];
+    for turn in 0..600 {
+        let mut message = valid[turn % valid.len()].to_vec();
+        let at = rng.below(message.len() as u64) as usize;
+        let huge = [0xFF; 9].into_iter().chain([1]);
+        match rng.below(4) {
+            0 if turn % 4 < 3 => drop(message.splice(at..=at, huge)),
+            _ => message[at] = rng.below(5) as u8,
+        }
+        raw.send([message].into_iter()).await.expect("it reads");
+        match raw.reply().await {
+            Some(_) => answered += 1,
+            None => raw = Raw::connect(&machines).await,
+        }
+    }
+    assert!(answered > 150, "{answered}");
+    node.command(1).await.expect("it runs");
+}
+
+#[tokio::test]
+async fn client_that_floods_is_disconnected() {
+    let machines = Machines::new();
+    let (_node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    // Each of these watches waits for a minute.
+    let watches = std::iter::repeat_n(request((4_u8, "a", 0_u8, 60_u8, 0_u8)), 20_000);
+    let _ = raw.send(watches).await;
+    assert_eq!(raw.reply().await, None);
+    client::<List>(&machines.addresses[..1]).await.command(1).await.expect("it serves the others");
+}
+
+#[tokio::test]
+async fn client_that_never_reads_is_disconnected() {
+    let machines = Machines::new();
+    // The system would end the connection by itself.
+    let patient = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = std::time::Duration::ZERO);
+    let node = ready(patient.alone().serve_query::<Numbers>()).await;
+    let mut raw = Raw::connect(&machines).await;
+    // The answers are refusals of some hundred bytes.
+    let unknown = request((2_u8, "x".repeat(64), 0_u8));
+    let error = within(async {
+        for _ in 0..1000 {
+            raw.send(std::iter::repeat_n(unknown.clone(), 1000)).await?;
+            node.read(|_| ()).await.expect("it serves meanwhile");
+        }
+        Ok::<_, std::io::Error>(())
+    });
+    let kind = error.await.expect_err("the node does not keep 200 MB").kind();
+    assert!(
+        matches!(kind, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::ConnectionAborted),
+        "{kind}"
+    );
+    assert!(numbers(&node).await.is_empty());
+}
