@@ -38,11 +38,11 @@ use crate::{
 use executor::Executor;
 use host::Host;
 use path::Path;
-use probe::History;
+use probe::{History, Numbered};
 use process::Node;
 use programs::Handle;
-use quorate::Instant;
 use quorate::codec::encoded_bytes;
+use quorate::{Index, Instant};
 use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Deref;
 use std::rc::Rc;
@@ -76,6 +76,8 @@ struct Cluster<S: Checkable> {
     nodes: Vec<RefCell<Option<Node<S>>>>,
     /// The clients of the programs outside the cluster, while they are connected.
     clients: Vec<RefCell<Option<Handle<S>>>>,
+    /// The commands with a key, each with the latest entry that was known before it.
+    keyed: RefCell<Vec<(Numbered<S>, Index)>>,
     commands: Rc<[S::Command]>,
     inspect: Inspect<S>,
     history: RefCell<History>,
@@ -146,8 +148,16 @@ pub(super) fn run<S: Checkable>(
     let nodes = (0..nodes).map(|_| RefCell::default()).collect();
     let (history, clients) =
         (RefCell::default(), (0..settings.programs).map(|_| RefCell::default()).collect());
-    let cluster =
-        Rc::new(Cluster { site: Rc::clone(&site), settings, nodes, clients, commands, inspect, history });
+    let cluster = Rc::new(Cluster {
+        site: Rc::clone(&site),
+        settings,
+        nodes,
+        clients,
+        keyed: RefCell::default(),
+        commands,
+        inspect,
+        history,
+    });
 
     cluster.begin();
     let result = panics::catch(|| site.run(&forks, max_steps.min(MAX_STEPS)));

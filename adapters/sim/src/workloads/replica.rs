@@ -46,7 +46,10 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
 /// Even seeds keep the state in memory, and odd ones on disk.
 pub(super) fn run(simulation: Simulation) -> Outcome {
     if simulation.seed().is_multiple_of(2) {
-        check::<Digest>().earliest_version(1).simulate(simulation)
+        check::<Digest>()
+            .earliest_version(1)
+            .compare(|state| (state.hash, state.alarm, state.migrated))
+            .simulate(simulation)
     } else {
         check::<DigestOnDisk>().earliest_version(1).compare(|state| state.committed.1).simulate(simulation)
     }
@@ -59,6 +62,8 @@ struct Digest {
     alarm: Option<Timestamp>,
     /// Since version 2: the sum of the indexes at which migrations have run.
     migrated: u64,
+    /// Since version 2: the commands since the last migration. Before, it depends on the last restore.
+    commands: u64,
 }
 
 impl State for Digest {
@@ -69,6 +74,7 @@ impl State for Digest {
 
     fn apply(&mut self, entry: EntryMeta, (number, _): &Self::Command) -> u64 {
         self.hash = Rng::new(self.hash ^ self.migrated ^ u64::from(*number)).next();
+        self.commands += 1;
         if self.hash.is_multiple_of(4) {
             self.alarm = Some(entry.time.after(Duration::from_millis(self.hash % 700)));
         }
@@ -90,7 +96,7 @@ impl State for Digest {
     }
 
     fn migrate(&mut self, entry: EntryMeta) {
-        self.migrated += entry.index.get();
+        (self.migrated, self.commands) = (self.migrated + entry.index.get(), 0);
     }
 
     fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
@@ -98,7 +104,7 @@ impl State for Digest {
     }
 
     fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        let first = |(hash, alarm)| Self { hash, alarm, migrated: 0 };
+        let first = |(hash, alarm)| Self { hash, alarm, migrated: 0, commands: 0 };
         if version < 2 { codec::decode_exact(bytes).map(first) } else { codec::decode_exact(bytes) }
     }
 }

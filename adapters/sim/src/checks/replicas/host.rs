@@ -106,7 +106,8 @@ pub(super) struct Process {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Skew {
-    Replies,
+    /// Only the reply to the command with this number.
+    Reply(u64),
     State,
 }
 

@@ -43,7 +43,7 @@ impl<S: Checkable> Cluster<S> {
         };
         self.on_granted(name, max_holders, &guard)?;
         self.tasks.sleep(self.below(self.choose(&[10_000, 300_000, 2 * SECOND]))).await;
-        if name == "fence" {
+        for _ in 0..if name == "fence" { 1 + self.below(4) } else { 0 } {
             let (command, seen) = (self.new_command(), self.history.borrow().acknowledged);
             self.history.borrow_mut().fences.insert(command.0, guard.token());
             let result = handle.command_under(&guard, command.clone()).await;

@@ -58,6 +58,9 @@ pub(super) struct Entry {
     pub(super) deadline: Option<Timestamp>,
 }
 
+/// A command with a number that no other has.
+pub(super) type Numbered<S> = (u64, <S as StateMachine>::Command);
+
 pub(super) struct Probe<S> {
     state: S,
     /// The last entry that it has. Unknown between a restore and its commit.
@@ -221,7 +224,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 format!("{entry:?} was sent at {sent_at} us")
             })?;
             this.events.extend(keys_of(*number).map(|key| Event::new(key, number)));
-            Ok((entry.index, reply, cluster.host(at).process.skew == Some(Skew::Replies)))
+            Ok((entry.index, reply, cluster.host(at).process.skew == Some(Skew::Reply(*number))))
         })
     }
 

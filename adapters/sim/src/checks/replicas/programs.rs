@@ -121,18 +121,80 @@ impl<S: Checkable> Cluster<S> {
     /// Sends a command under one key from several places, whatever becomes of each attempt.
     async fn send_with_key(&self, mut handle: Handle<S>) -> Check {
         let (command, seen) = (self.new_command(), self.history.borrow().acknowledged);
+        self.keyed.borrow_mut().push((command.clone(), seen));
         for _ in 0..3 {
-            let was_applied = self.history.borrow().acknowledged
-                >= *self.history.borrow().indexes.get(&command.0).unwrap_or(&Index::new(u64::MAX));
-            let result = handle.command_with_key(command.0.to_string(), command.clone()).await;
-            if result.is_ok() {
-                was_applied.then(|| self.reach(Path::Repeated));
-                drop(self.check_answer(&command, seen, result)?);
-            }
+            self.repeat(&handle, &command, seen).await?;
             self.tasks.sleep(self.below(SECOND)).await;
             handle = self.any_handle().unwrap_or(handle);
         }
         Ok(())
+    }
+
+    /// No simulated fault loses a journal, so each node has the reply to a command that was answered.
+    async fn repeat(&self, handle: &Handle<S>, command: &(u64, S::Command), seen: Index) -> Check {
+        let was_answered = {
+            let history = self.history.borrow();
+            history.indexes.get(&command.0).is_some_and(|index| *index <= history.acknowledged)
+        };
+        match handle.command_with_key(command.0.to_string(), command.clone()).await {
+            Err(error) => {
+                ensure(!was_answered || error.kind() != ErrorKind::ReplyLost, "a key keeps its reply", || {
+                    format!("command {}", command.0)
+                })
+            }
+            reply => {
+                was_answered.then(|| self.reach(Path::Repeated));
+                self.check_answer(command, seen, reply).map(drop)
+            }
+        }
+    }
+
+    /// Each node still has the replies from the time of the faults.
+    pub(super) async fn try_keys(&self) -> Check {
+        for (command, seen) in self.keyed.take().iter().rev().take(60) {
+            self.repeat(&Handle::clone(&*self.running(self.any_host())?), command, *seen).await?;
+        }
+        Ok(())
+    }
+
+    /// A client leaves a node that only its peers cannot reach.
+    pub(super) async fn try_isolation(&self) -> Check {
+        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        for at in 0..self.hosts.len() {
+            let node = self.running(at)?;
+            let cut = |is_cut| node.status().members.iter().for_each(|it| node.node().set_cut(it.id, is_cut));
+            cut(true);
+            self.tasks.sleep(self.below(2 * SECOND)).await;
+            let answer = self.tasks.within(10 * SECOND, self.send_command(&client)).await.transpose()?;
+            ensure(matches!(answer, Some(Ok(()))), "a client finds a majority", || {
+                format!("without n{}: {answer:?}", at + 1)
+            })?;
+            cut(false);
+            self.heal().await?;
+        }
+        Ok(())
+    }
+
+    /// A client gets old events if any node has them.
+    async fn try_old_watch(&self, client: &Handle<S>) -> Check {
+        let mut earliest = None;
+        for at in 0..self.hosts.len() {
+            let (node, last) = (self.running(at)?, self.history.borrow().last().get());
+            for after in (last.saturating_sub(200)..last.saturating_sub(20)).step_by(10).map(Index::new) {
+                if let Some(Ok(_)) = self.tasks.within(SECOND, node.watch::<u64>("", after).next()).await {
+                    earliest = Some(after.min(earliest.unwrap_or(after)));
+                    break;
+                }
+            }
+        }
+        match earliest {
+            Some(after) => self.follow(client, Some(after)).await,
+            None => Ok(()),
+        }
+    }
+
+    fn patient_client(&self) -> Option<Handle<S>> {
+        self.clients.first()?.borrow().clone().filter(|_| self.settings.client_timeout_micros > SECOND)
     }
 
     pub(super) async fn send_query(&self, handle: &Handle<S>) -> Answer {
@@ -162,7 +224,14 @@ impl<S: Checkable> Cluster<S> {
         let mut watch = handle.watch::<u64>(key, start);
         // Bounded by the caller.
         loop {
-            let next = match watch.next().await {
+            let before = watch.index();
+            let Some(next) = self.tasks.within(self.choose(&[10_000, 3 * SECOND]), watch.next()).await else {
+                ensure(watch.index() >= before, "a watch never goes back", || {
+                    format!("{watch:?} was at {before}")
+                })?;
+                continue;
+            };
+            let next = match next {
                 Ok(event) => Some((event.index, event.key, event.value)),
                 Err(error)
                     if after.is_none() && (error.kind() == ErrorKind::TooOld || is_passing(&error)) =>
@@ -210,16 +279,11 @@ impl<S: Checkable> Cluster<S> {
 
     /// Nodes restart one after the other, or all at once. No request of a client fails, and a key keeps its reply.
     pub(super) async fn try_restarts(self: &Rc<Self>) -> Check {
-        let is_patient = self.settings.client_timeout_micros > SECOND;
-        let Some(client) = self.clients.first().and_then(|it| it.borrow().clone()).filter(|_| is_patient)
-        else {
-            return Ok(());
-        };
+        let Some(client) = self.patient_client() else { return Ok(()) };
         let (keyed, seen) = (self.new_command(), self.history.borrow().acknowledged);
         let first = client.command_with_key("trial", keyed.clone()).await;
         let mut answers = vec![self.check_answer(&keyed, seen, first)?];
         for at in 0..self.hosts.len() {
-            let before = self.history.borrow().last();
             let commands = futures_util::future::join_all(
                 (0..self.settings.snapshot_entries).map(|_| self.send_command(&client)),
             );
@@ -234,11 +298,9 @@ impl<S: Checkable> Cluster<S> {
             let (sent, restarted) = futures_util::future::join(commands, restart).await;
             answers.extend(restarted.and(sent.into_iter().collect::<Result<Vec<_>, _>>())?);
             self.heal().await?;
-            // Another node than the restarted one has the events, unless it has loaded a snapshot meanwhile.
-            let is_kept = |other| other != at && self.host(other).process.restores == 0 && other > at;
-            if self.settings.event_bytes > 1 << 20 && (0..self.hosts.len()).any(is_kept) {
-                self.follow(&client, Some(before)).await?;
-            }
+        }
+        if self.settings.event_bytes > 1 << 20 {
+            self.try_old_watch(&client).await?;
         }
         let again = client.command_with_key("trial", keyed.clone()).await;
         answers.push(self.check_answer(&keyed, seen, again)?);

@@ -35,8 +35,12 @@ impl<S: Checkable> Cluster<S> {
         }
         self.upgrade_all();
         self.heal().await?;
+        // Replicas of a new release compare their states while an old version is in force.
+        if self.below(2) == 0 {
+            self.tasks.sleep(self.settings.timeout_micros).await;
+        }
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(14) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(16) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -48,10 +52,12 @@ impl<S: Checkable> Cluster<S> {
             8 => self.try_difference().await?,
             9 | 10 => self.try_restarts().await?,
             11 => self.try_singleton().await?,
+            13 | 14 => self.try_isolation().await?,
             12 => self.try_locks().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
+        self.try_keys().await?;
         self.check_fences()?;
         let history = self.history.borrow();
         let missing = history.unanswered.iter().find(|number| !history.indexes.contains_key(number));

@@ -71,15 +71,21 @@ impl<S: Checkable> Cluster<S> {
         if self.hosts.len() < 3 {
             return Ok(());
         }
-        let (at, skew) = (self.any_host(), self.choose(&[Skew::Replies, Skew::State]));
+        let (at, is_of_state) = (self.any_host(), self.below(2) == 0);
         let (member, limit) = (self.host(at).member, self.now() + 90 * SECOND);
         self.host(at).loss = Some(Loss::Identity(member));
-        self.host(at).process.skew = Some(skew);
         while self.host(at).member == member && self.now() < limit {
             let other = (at + 1) % self.hosts.len();
-            drop(self.command(other, &self.running(other)?).await?);
+            let next = self.history.borrow().sent_at.len() as u64 + 1;
+            self.host(at).process.skew = Some(if is_of_state { Skew::State } else { Skew::Reply(next) });
+            let node = self.running(other)?;
+            // The last reply before a comparison is right.
+            let (first, second) =
+                futures_util::future::join(self.command(other, &node), self.command(other, &node)).await;
+            drop(first.and(second)?);
             self.tasks.sleep(SECOND).await;
         }
+        let skew = self.host(at).process.skew.take();
         self.reach(Path::Differed);
         ensure(self.host(at).member != member, "a replica that differs is noticed", || {
             format!("{skew:?} of n{}", at + 1)
