@@ -60,6 +60,19 @@ fn session_learns_the_members_and_asks_each_before_it_gives_up() {
 }
 
 #[test]
+fn request_for_another_node_lets_the_others_finish() {
+    let mut script = Script::new();
+    let [bad, good] =
+        [1, 2].map(|call| script.0.request(script.1, call, 1, Kind::Command).expect("there is room"));
+    let _sent = (script.next(), script.next());
+    script.0.handle(script.1, refusal(bad, Remedy::AnyOther));
+    assert_eq!(script.0.poll(script.1), None);
+    script.0.handle(script.1, Input::Response(Response::Reply { number: good, result: Ok(Index::new(7)) }));
+    assert_eq!(script.next(), Action::Complete(good, Ok(Index::new(7))));
+    assert!(matches!(script.next(), Action::Send(Request { call: 1, .. })) && script.2.len() == 2);
+}
+
+#[test]
 fn refusal_of_the_log_ends_the_doubt_and_no_other_does() {
     for (remedy, is_in_doubt) in [(Remedy::Final, false), (Remedy::None, true), (Remedy::NewId, true)] {
         let mut script = Script::new();
@@ -80,6 +93,8 @@ fn session_limits_its_requests_and_the_bytes_in_flight() {
     assert_eq!(taken.count(), MAX_REQUESTS);
     script.next();
     assert_eq!(std::iter::from_fn(|| script.0.poll(now)).count(), 511);
+    script.0.request(now, 9999, 1, Kind::Urgent).expect("it has a reserve");
+    assert!(matches!(script.0.poll(now), Some(Action::Send(Request { call: 9999, .. }))));
 }
 
 #[test]

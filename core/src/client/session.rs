@@ -12,6 +12,10 @@ pub const MAX_REQUESTS: usize = 4096;
 /// A session sends no further request while a node has this many of its bytes.
 pub const WINDOW_BYTES: usize = 4 << 20;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// Further requests that it takes if they are urgent.
+const RESERVED_REQUESTS: usize = MAX_REQUESTS / 4;
+/// The nodes that are asked for what the first one lacks.
+const MAX_OTHERS: usize = 5;
 /// Addresses that a node can add.
 const MAX_NODES: usize = 64;
 /// The time for which a node may be silent or not ready. It doubles up to twice while no node answers.
@@ -56,7 +60,10 @@ pub struct Session<C, A, E> {
     setbacks: u32,
     silences: u32,
     requests: BTreeMap<u64, Pending<C, E>>,
-    unsent: BTreeSet<u64>,
+    /// The numbers of those that wait to be sent. With false for the urgent ones, which come first.
+    unsent: BTreeSet<(bool, u64)>,
+    /// The number of those that wait for another node, and the time until which the others may use this one.
+    held: (usize, Instant),
     /// The sequence numbers of the commands among the requests.
     sequences: BTreeSet<u64>,
     last_number: u64,
@@ -87,6 +94,8 @@ enum Link {
 #[derive(Debug)]
 struct Pending<C, E> {
     call: C,
+    stage: Stage,
+    is_urgent: bool,
     size_bytes: usize,
     ends_at: Instant,
     name: Option<CommandName>,
@@ -97,11 +106,21 @@ struct Pending<C, E> {
     failure: Failure<E>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Unsent,
+    Sent,
+    /// It waits for another node.
+    Held,
+}
+
 /// How a request is told from its repetitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// It may be executed several times, as a query may.
     Idempotent,
+    /// The same, for a small request that must not wait for others, such as the renewal of a lease.
+    Urgent,
     /// The session gives it a number.
     Command,
     /// It has a key, which outlasts the session.
@@ -159,6 +178,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             silences: 0,
             requests: BTreeMap::new(),
             unsent: BTreeSet::new(),
+            held: (0, now),
             sequences: BTreeSet::new(),
             last_number: 0,
             last_sequence: 0,
@@ -173,12 +193,13 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// # Errors
     /// The session has [`MAX_REQUESTS`], or 64 MiB.
     pub fn request(&mut self, now: Instant, call: C, size_bytes: usize, kind: Kind) -> Result<u64, C> {
-        if self.requests.len() + self.completed.len() >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES
-        {
+        let (count, is_urgent) = (self.requests.len() + self.completed.len(), kind == Kind::Urgent);
+        let is_full = count >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES;
+        if is_full && !is_urgent || count >= MAX_REQUESTS + RESERVED_REQUESTS {
             return Err(call);
         }
         let name = match kind {
-            Kind::Idempotent => None,
+            Kind::Idempotent | Kind::Urgent => None,
             Kind::Keyed(key) => Some(CommandName::Key(key)),
             Kind::Command => {
                 self.last_sequence += 1;
@@ -195,9 +216,19 @@ impl<C: Clone, A, E> Session<C, A, E> {
         (self.last_number, self.queued_bytes) = (self.last_number + 1, self.queued_bytes + size_bytes);
         self.requests.insert(
             self.last_number,
-            Pending { call, size_bytes, ends_at, name, since: None, refusals: 0, failure },
+            Pending {
+                call,
+                stage: Stage::Unsent,
+                is_urgent,
+                size_bytes,
+                ends_at,
+                name,
+                since: None,
+                refusals: 0,
+                failure,
+            },
         );
-        self.unsent.insert(self.last_number);
+        self.unsent.insert((!is_urgent, self.last_number));
         Ok(self.last_number)
     }
 
@@ -241,6 +272,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 Some(self.become_paused(now))
             }
             Link::Closing => Some(self.become_paused(now)),
+            // Rule client.held: A request that only this node refuses does not take the connection from the others.
+            Link::Open { .. }
+                if self.held.0 > 0 && (self.held.0 == self.requests.len() || self.held.1 <= now) =>
+            {
+                Some(self.become_paused(now))
+            }
             Link::Open { until, index, send_at } if send_at.is_none_or(|at| at <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
                 self.poll_request(index?).map(Action::Send)
@@ -256,6 +293,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
             Link::Closing => Instant::default(),
         };
+        let link = if self.held.0 > 0 { link.min(self.held.1) } else { link };
         self.requests.first_key_value().map_or(link, |(_, first)| first.ends_at.min(link))
     }
 
@@ -280,7 +318,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     fn on_reply(&mut self, now: Instant, number: u64, result: Result<A, Refusal<E>>) {
-        let Some(request) = self.requests.get_mut(&number).filter(|_| !self.unsent.contains(&number)) else {
+        let Some(request) = self.requests.get_mut(&number).filter(|request| request.stage == Stage::Sent)
+        else {
             return;
         };
         let Refusal { error, is_in_doubt, remedy } = match result {
@@ -299,7 +338,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Remedy::Final | Remedy::None => true,
             Remedy::Later | Remedy::Elsewhere => false,
             // One node is asked twice: it may have skipped the first attempt in a snapshot.
-            Remedy::AnyOther => request.refusals > self.nodes.len(),
+            Remedy::AnyOther => request.refusals > self.nodes.len().min(MAX_OTHERS),
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
             Remedy::NewId => request.failure.is_in_doubt,
         };
@@ -309,9 +348,15 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
         request.since.take_if(|_| remedy == Remedy::NewId);
         self.sent_bytes -= request.size_bytes;
-        self.unsent.insert(number);
+        if remedy == Remedy::AnyOther {
+            request.stage = Stage::Held;
+            self.held = (self.held.0 + 1, if self.held.0 == 0 { now.after(PATIENCE) } else { self.held.1 });
+            return;
+        }
+        request.stage = Stage::Unsent;
+        self.unsent.insert((!request.is_urgent, number));
         match (remedy, self.link) {
-            (Remedy::Elsewhere | Remedy::AnyOther, _) => self.link = Link::Closing,
+            (Remedy::Elsewhere, _) => self.link = Link::Closing,
             (_, Link::Open { until, index, send_at: None }) => {
                 self.link = Link::Open { until, index, send_at: Some(self.end_of_pause(now)) };
             }
@@ -322,10 +367,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn become_paused(&mut self, now: Instant) -> Action<C, A, E> {
         for (number, request) in &mut self.requests {
             // Rule client.unanswered: An attempt without a reply may have taken effect.
-            request.failure.is_in_doubt |= self.unsent.insert(*number);
+            request.failure.is_in_doubt |= request.stage == Stage::Sent;
+            request.stage = Stage::Unsent;
+            self.unsent.insert((!request.is_urgent, *number));
         }
         self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
-        (self.link, self.sent_bytes) = (Link::Paused { until: self.end_of_pause(now) }, 0);
+        (self.link, self.sent_bytes, self.held.0) = (Link::Paused { until: self.end_of_pause(now) }, 0, 0);
         Action::Disconnect
     }
 
@@ -337,7 +384,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     fn poll_request(&mut self, index: Index) -> Option<Request<C>> {
-        let number = *self.unsent.first().filter(|_| self.sent_bytes < WINDOW_BYTES)?;
+        let (may_wait, number) =
+            *self.unsent.first().filter(|(may_wait, _)| !may_wait || self.sent_bytes < WINDOW_BYTES)?;
         let request = self.requests.get_mut(&number)?;
         if let Some(CommandName::Numbered { sequence, acknowledged, .. }) = &mut request.name {
             // Rule client.acknowledge: A session acknowledges only the commands that have ended.
@@ -346,7 +394,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 return None;
             }
         }
-        self.unsent.remove(&number);
+        self.unsent.remove(&(may_wait, number));
+        request.stage = Stage::Sent;
         self.sent_bytes += request.size_bytes;
         let since = *request.since.get_or_insert(index);
         let id = request.name.clone().map(|name| CommandId { since, name });
@@ -354,7 +403,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     fn fail(&mut self, number: u64) {
-        let is_sent = !self.unsent.contains(&number);
+        let is_sent = self.requests.get(&number).is_some_and(|request| request.stage == Stage::Sent);
         if let Some(mut failure) = self.remove(number) {
             failure.is_in_doubt |= is_sent && failure.is_late;
             self.completed.push_back((number, Err(failure)));
@@ -364,8 +413,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn remove(&mut self, number: u64) -> Option<Failure<E>> {
         let request = self.requests.remove(&number)?;
         self.queued_bytes -= request.size_bytes;
-        if !self.unsent.remove(&number) {
-            self.sent_bytes -= request.size_bytes;
+        match request.stage {
+            Stage::Unsent => _ = self.unsent.remove(&(!request.is_urgent, number)),
+            Stage::Sent => self.sent_bytes -= request.size_bytes,
+            Stage::Held => self.held.0 -= 1,
         }
         if let Some(CommandName::Numbered { sequence, .. }) = request.name {
             self.sequences.remove(&sequence);

@@ -212,7 +212,8 @@ impl Drivable for Remote {
                 Some(CommandName::Key(key)) => Kind::Keyed(key),
                 Some(CommandName::Numbered { .. }) | None => Kind::Command,
             },
-            Call::Lock(_) | Call::Query(..) | Call::Index | Call::Events { .. } => Kind::Idempotent,
+            Call::Lock(_) => Kind::Urgent,
+            Call::Query(..) | Call::Index | Call::Events { .. } => Kind::Idempotent,
         };
         match self.session.request(self.now, call, size_bytes, kind) {
             Ok(number) => _ = self.callers.insert(number, (reply, changes)),

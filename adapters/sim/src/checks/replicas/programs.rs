@@ -101,7 +101,7 @@ impl<S: Checkable> Cluster<S> {
             10..13 => drop(self.send_query(&handle).await?),
             13 => self
                 .tasks
-                .within(self.below(4 * SECOND), self.follow(&handle, None))
+                .within(self.below(6 * SECOND), self.follow(&handle, None))
                 .await
                 .unwrap_or(Ok(()))?,
             _ => self.use_lock(&handle).await?,
