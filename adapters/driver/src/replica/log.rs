@@ -249,29 +249,26 @@ impl Application for Feed {
         Some(Proposal::new(Operation::Tick))
     }
 
-    fn tick(&mut self, EntryMeta { index, time, .. }: EntryMeta) {
-        // An entry without a proposal, such as the opening of a session, has no time of day.
-        let wall_time = self.last.wall_time.after(time.since(self.last.time));
-        self.last = EntryMeta { index, time, wall_time, ..self.last };
-        Application::tick(&mut self.locks, self.last);
-        let (meta, previous_version) = (self.last, self.last.version);
-        self.next = Some(Delivery::Entry(Entry {
-            meta,
+    /// An entry without a proposal, such as the opening of a session, has neither a version nor a time of day. So
+    /// the application does not get it.
+    fn tick(&mut self, entry: EntryMeta) {
+        Application::tick(&mut self.locks, entry);
+    }
+
+    fn apply(&mut self, entry: EntryMeta, proposal: &Proposal) -> Verdict {
+        let previous_version = self.last.version;
+        // Rule replica.version.rises: The version in force never falls, although a leader may lag.
+        let version = previous_version.max(proposal.version);
+        self.last = EntryMeta { version, wall_time: proposal.wall_time, ..entry };
+        let comparison = matches!(proposal.operation, Operation::Compare).then_some(Comparison::All);
+        let mut entry = Entry {
+            meta: self.last,
             previous_version,
             command: None,
             keeps_reply: false,
             forgotten: Vec::new(),
-            comparison: None,
-        }));
-    }
-
-    fn apply(&mut self, _: EntryMeta, proposal: &Proposal) -> Verdict {
-        let Some(Delivery::Entry(mut entry)) = self.next.take() else { unreachable!("time has passed") };
-        // Rule replica.version.rises: The version in force never falls, although a leader may lag.
-        self.last.version = self.last.version.max(proposal.version);
-        self.last.wall_time = proposal.wall_time;
-        entry.meta = self.last;
-        entry.comparison = matches!(proposal.operation, Operation::Compare).then_some(Comparison::All);
+            comparison,
+        };
         let verdict = match &proposal.operation {
             Operation::Tick | Operation::Compare => Verdict::Accepted,
             Operation::Command(command) => self.admit(command, &mut entry),

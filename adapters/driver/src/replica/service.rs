@@ -221,6 +221,12 @@ impl<S: StateMachine> StateService<S> {
                     propose(machine, self.now, Operation::Command(command.clone()))
                 }
                 Submission::Lock(call, _) => propose(machine, self.now, Operation::Lock(call.clone())),
+                // A new cluster runs its migrations in its first entry.
+                Submission::Read(..)
+                    if self.delivered.index == Index::default() && self.local.version > 1 =>
+                {
+                    Err(None)
+                }
                 Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
             };
             let submitted = match submitted {
@@ -453,7 +459,8 @@ impl<S: StateMachine> Service for StateService<S> {
         let cluster::Event::Machine(event) = event else { return };
         match event {
             replicated::Event::Notification(Delivery::Entry(entry)) => {
-                self.delivered = entry.meta;
+                self.is_queue_due |=
+                    std::mem::replace(&mut self.delivered, entry.meta).index == Index::default();
                 if entry.command.is_some() {
                     self.comparisons.on_command(self.now);
                 } else if entry.comparison.is_some() {
