@@ -3,6 +3,7 @@
 use crate::codec::{self, Malformed};
 use alloc::string::String;
 use alloc::vec::Vec;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// A value under a key, which an entry has caused. A `Replica` passes it to the watchers of that key.
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     key: String,
-    value: Vec<u8>,
+    value: Bytes,
 }
 
 impl Event {
@@ -23,7 +24,7 @@ impl Event {
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
         let mut bytes = Vec::new();
         let encoded = codec::encode(value, &mut bytes);
-        Self { key: key.into(), value: encoded.map(|()| bytes).unwrap_or_default() }
+        Self { key: key.into(), value: encoded.map(|()| bytes.into()).unwrap_or_default() }
     }
 
     /// The key.

@@ -18,6 +18,9 @@ use super::{Error, ErrorKind, StateError, StateMachine};
 use crate::node::reason::panic_message;
 use crate::{Body, Reply, StorageError, StoredBody, Work};
 
+/// More entries without a proposal than a log has in a row, and less than the indexes of a restore skip.
+const MAX_SKIPPED: u64 = 1 << 16;
+
 /// What a read has returned. Its handle knows the type.
 pub(super) type Value = Box<dyn Any + Send>;
 
@@ -95,8 +98,8 @@ pub(super) struct Effects<S: StateMachine> {
     pub(super) applied: Vec<Applied<S>>,
     pub(super) events: Vec<(Index, Event)>,
     pub(super) digests: Vec<Digest>,
-    /// The state was opened or restored, so the events up to its last entry are unknown.
-    pub(super) has_gap: bool,
+    /// The events up to this entry are unknown, because the state was opened or restored.
+    pub(super) gap: Option<Index>,
 }
 
 pub(super) struct Applied<S: StateMachine> {
@@ -143,8 +146,7 @@ impl<S: StateMachine> Work for Job<S> {
 
     fn run(self) -> Done<S> {
         let Self { mut applier, task, is_cancelled } = self;
-        let mut effects =
-            Effects { applied: Vec::new(), events: Vec::new(), digests: Vec::new(), has_gap: false };
+        let mut effects = Effects { applied: Vec::new(), events: Vec::new(), digests: Vec::new(), gap: None };
         let run = || {
             let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
             applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
@@ -216,7 +218,7 @@ impl<S: StateMachine> Applier<S> {
                 return reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
             }
         };
-        effects.has_gap = true;
+        effects.gap = Some(self.applied());
         opened.or_else(
             |error| if lacks_descriptors(&error) { Ok(Outcome::Postponed(task)) } else { Err(error) },
         )
@@ -269,6 +271,10 @@ impl<S: StateMachine> Applier<S> {
     fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
         let (index, is_new) = (entry.meta.index, entry.meta.index > open.applied);
+        // The log of a cluster that has begun with old data skips the entries that others may have seen since.
+        if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
+            (effects.gap, effects.events) = (Some(Index::new(index.get() - 1)), Vec::new());
+        }
         self.applying = Some((index, entry.previous_version < entry.meta.version));
         if let Some((command, reply)) = open.apply(entry)? {
             self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, &reply)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, Name, Token};
-use quorate::{Event, Index, codec};
+use quorate::{ClusterId, Event, Index, codec};
 use serde::{Deserialize, Serialize};
 
 use super::log::Encoded;
@@ -38,8 +38,8 @@ pub(super) enum Answer {
     /// A reply, and the entry that it is from.
     Value(Index, Bytes),
     Lock(lock_service::Reply),
-    /// All events up to an entry.
-    Events(Index, Vec<(Index, Event)>),
+    /// All events up to an entry of a cluster.
+    Events(ClusterId, Index, Vec<(Index, Event)>),
 }
 
 /// A call of a lease holder.

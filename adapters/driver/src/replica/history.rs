@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate::{Event, Index, Instant};
+use quorate::{ClusterId, Event, Index, Instant};
 
 use super::call::Answer;
 use super::{Error, ErrorKind};
@@ -13,6 +13,9 @@ const EVENT_BYTES: usize = 96;
 /// An answer ends with the entry in which it has reached this size, or has passed this many events.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
 const MAX_SCANNED: usize = 4096;
+/// The events that a node looks at in one step, for all watchers. It refuses further ones as overload.
+const MAX_SCANNED_IN_STEP: usize = 1 << 17;
+const MAX_WATCHERS: usize = 1 << 16;
 
 pub(super) struct History {
     /// Those of all entries after `floor`, up to `applied`.
@@ -23,7 +26,11 @@ pub(super) struct History {
     max_bytes: usize,
     /// By key. No event up to `applied` is for them.
     watchers: BTreeMap<String, Vec<Watcher>>,
-    pub(super) watcher_count: usize,
+    watcher_count: usize,
+    /// The events that this step has looked at.
+    pub(super) scanned: usize,
+    /// Indexes mean nothing in another cluster.
+    pub(super) cluster: ClusterId,
 }
 
 struct Watcher {
@@ -36,7 +43,17 @@ struct Watcher {
 impl History {
     pub(super) fn new(max_bytes: usize) -> Self {
         let (events, watchers, (floor, applied)) = (VecDeque::new(), BTreeMap::new(), Default::default());
-        Self { events, floor, applied, size_bytes: 0, max_bytes, watchers, watcher_count: 0 }
+        Self {
+            events,
+            floor,
+            applied,
+            size_bytes: 0,
+            max_bytes,
+            watchers,
+            watcher_count: 0,
+            scanned: 0,
+            cluster: ClusterId::new(0),
+        }
     }
 
     /// Answers with the events under a key after an entry, as soon as there are any.
@@ -55,21 +72,24 @@ impl History {
             );
             reply.answer(Err(Error::new(ErrorKind::TooOld, message)));
             return;
+        } else if self.scanned >= MAX_SCANNED_IN_STEP || self.watcher_count >= MAX_WATCHERS {
+            reply.answer(Err(Error::overloaded()));
+            return;
         }
         let (through, events) = self.collect(&key, after);
         if events.is_empty() && through >= self.applied {
             self.watchers.entry(key).or_default().push(Watcher { after, until, reply });
             self.watcher_count += 1;
         } else {
-            reply.answer(Ok(Answer::Events(through, events)));
+            reply.answer(Ok(Answer::Events(self.cluster, through, events)));
         }
     }
 
-    /// The state has the entries up to `applied` now. Without a gap, they have caused these events.
-    pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, has_gap: bool) {
+    /// The state has the entries up to `applied` now. These are their events, or only those after a `gap`.
+    pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, gap: Option<Index>) {
         let (before, mut woken) = (std::mem::replace(&mut self.applied, applied), Vec::new());
-        if has_gap {
-            (self.events, self.size_bytes, self.floor) = (VecDeque::new(), 0, applied);
+        if let Some(floor) = gap {
+            (self.events, self.size_bytes, self.floor) = (VecDeque::new(), 0, floor);
             woken.extend(std::mem::take(&mut self.watchers));
         }
         for (index, event) in events {
@@ -94,7 +114,11 @@ impl History {
     pub(super) fn expire(&mut self, now: Instant) {
         self.watchers.retain(|_, watchers| {
             for watcher in watchers.extract_if(.., |it| it.until <= now || !it.reply.is_waiting()) {
-                watcher.reply.answer(Ok(Answer::Events(watcher.after.max(self.applied), Vec::new())));
+                watcher.reply.answer(Ok(Answer::Events(
+                    self.cluster,
+                    watcher.after.max(self.applied),
+                    Vec::new(),
+                )));
                 self.watcher_count -= 1;
             }
             !watchers.is_empty()
@@ -102,14 +126,14 @@ impl History {
     }
 
     /// Returns the next events under a key, and the entry up to which they are complete.
-    fn collect(&self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
+    fn collect(&mut self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
         let (mut found, mut size_bytes, mut through) = (Vec::new(), 0, after);
         let start = self.events.partition_point(|(index, _)| *index <= after);
         for (scanned, (index, event)) in self.events.range(start..).enumerate() {
             if *index > through && (size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED) {
                 return (through, found);
             }
-            through = *index;
+            (through, self.scanned) = (*index, self.scanned + 1);
             if levels(event.key()).any(|level| level == key) {
                 size_bytes += EVENT_BYTES + event.size_bytes();
                 found.push((*index, event.clone()));

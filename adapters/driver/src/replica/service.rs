@@ -166,7 +166,7 @@ impl<S: StateMachine> StateService<S> {
         // The status of a machine that has stopped may still name its identity.
         if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
         {
-            self.member = Some(member);
+            (self.member, self.history.cluster) = (Some(member), member.0);
             self.comparisons.on_opened(self.now);
             self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
         }
@@ -174,7 +174,7 @@ impl<S: StateMachine> StateService<S> {
 
     fn waiters(&self) -> usize {
         let queued = self.queued.iter().map(VecDeque::len).sum::<usize>();
-        queued + self.pending.len() + self.backlog.waiters() + self.history.watcher_count
+        queued + self.pending.len() + self.backlog.waiters()
     }
 
     /// Clients leave some room for the callers in this process.
@@ -491,6 +491,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
+        self.history.scanned = 0;
         let raft = machine.machine().map(Log::status);
         let leader = raft.and_then(|raft| raft.leader);
         self.observer.on_progress(raft, self.delivered.index);
@@ -524,7 +525,7 @@ impl<S: StateMachine> Service for StateService<S> {
         let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
             observer.on_applied(&effects.applied, applier.applied());
-            history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.has_gap);
+            history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
             local.deadline = applier.deadline;
             if !effects.digests.is_empty() {
                 comparisons.on_cost(took);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use quorate::{Event, Index};
+use quorate::{ClusterId, Event, Index};
 use serde::de::DeserializeOwned;
 
 use super::call::{Answer, Call};
@@ -19,6 +19,7 @@ pub struct Watch<T> {
     key: String,
     /// `received` has the rest of the events up to this entry.
     after: Index,
+    cluster: Option<ClusterId>,
     received: VecDeque<(Index, Event)>,
     value: PhantomData<fn() -> T>,
 }
@@ -43,6 +44,7 @@ impl<S> ClientHandle<S> {
             access: Arc::clone(&self.access),
             key: key.into(),
             after,
+            cluster: None,
             received: VecDeque::new(),
             value: PhantomData,
         }
@@ -70,7 +72,15 @@ impl<T: DeserializeOwned> Watch<T> {
             let call =
                 Call::Events { key: self.key.clone(), after: self.after, patience: self.access.timeout / 2 };
             match self.access.port.call(call).await {
-                Ok(Answer::Events(through, events)) => (self.after, self.received) = (through, events.into()),
+                Ok(Answer::Events(cluster, ..)) if *self.cluster.get_or_insert(cluster) != cluster => {
+                    return Err(Error::new(
+                        ErrorKind::TooOld,
+                        "the cluster was begun anew: read the state, and watch from its index",
+                    ));
+                }
+                Ok(Answer::Events(_, through, events)) => {
+                    (self.after, self.received) = (through, events.into())
+                }
                 Ok(Answer::Value(..) | Answer::Lock(_)) => return Err(undecodable()),
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
                     self.access.tasks.sleep(RETRY_DELAY).await

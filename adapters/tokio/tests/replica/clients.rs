@@ -213,3 +213,17 @@ async fn watch_from_an_index_that_is_gone_says_so() {
         assert_eq!(recent.map(|event| event.index), Ok(last));
     }
 }
+
+#[tokio::test]
+async fn watch_notices_that_its_cluster_was_restored() {
+    let (machines, alarm) = (Machines::new(), ("key".to_owned(), 3_600_000));
+    let (old, file) =
+        (ready(machines.unlisted::<Alarms>(0).alone()).await, machines.root.path().join("backup"));
+    old.command(alarm.clone()).await.expect("it runs");
+    old.backup(&file, None).await.expect("there is space");
+    let (_, lost) = old.command_with_index(alarm.clone()).await.expect("it runs");
+    let new = ready(machines.unlisted::<Alarms>(1).restore(&file, None).expect("it is whole")).await;
+    new.command(alarm).await.expect("it runs");
+    let error = within(new.watch::<String>("", lost).next()).await.expect_err("its last event is undone");
+    assert_eq!(error.kind(), ErrorKind::TooOld, "{error}");
+}

@@ -165,10 +165,24 @@ impl<S: StateMachine> StateService<S> {
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
+        let is_watch = matches!(result, Ok(Answer::Events(..)));
         if !connections.send(id, &Response::Reply { number, result: result.map_err(refusal) }) {
-            let error =
-                Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once");
-            connections.send(id, &Response::Reply { number, result: Err(refusal(error.in_doubt())) });
+            let error = match is_watch {
+                true => Error::new(
+                    ErrorKind::TooOld,
+                    "the events of one entry have more than 8 MiB: read the state, and watch from its index",
+                ),
+                false => {
+                    Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once")
+                }
+            };
+            connections.send(
+                id,
+                &Response::Reply {
+                    number,
+                    result: Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None }),
+                },
+            );
         }
     }
 
