@@ -72,6 +72,7 @@ pub(crate) struct Network {
     /// The number of clients that the node takes, and of those that it has.
     pub(crate) max_clients: usize,
     clients: usize,
+    intake: clients::Intake,
     /// The clients that have come, with true, or have gone since the last step.
     client_changes: Vec<(ConnectionId, bool)>,
     /// The address IDs whose names are being looked up.
@@ -128,6 +129,7 @@ impl Network {
             handshakes: Handshakes::default(),
             max_clients: 0,
             clients: 0,
+            intake: clients::Intake::default(),
             client_changes: Vec::new(),
             look_ups: BTreeSet::new(),
             cuts: BTreeSet::new(),
@@ -154,7 +156,8 @@ impl Network {
         match connection.role {
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) | Role::Client => {}
+            Role::Client => self.intake.on_received(id, bytes.len()),
+            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) => {}
         }
         let read =
             connection.stream.begin_reading(bytes).map_err(ConnectionError::from).and_then(|received| {

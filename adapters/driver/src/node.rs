@@ -316,7 +316,7 @@ impl<S: Service> Node<S> {
             has_more |= service.deadline().is_some_and(|deadline| deadline <= self.now);
         }
         self.stop_if_drained();
-        has_more
+        has_more | self.outputs.network.end_step()
     }
 
     /// Carries out the outputs of the machine. Returns true if it has more entries to apply.
@@ -400,10 +400,12 @@ impl<S: Service> Node<S> {
         self.phase.has_machine() && self.outputs.network.accepts_at().is_none()
     }
 
-    /// Returns false while the bytes of a connection have to wait, because the storage is behind.
+    /// Returns false while the bytes of a connection have to wait, because the storage is behind, or other clients
+    /// have their turn.
     #[must_use]
     pub fn can_receive(&self, connection: ConnectionId) -> bool {
-        !self.is_congested() || !self.outputs.network.is_receiving(connection)
+        let network = &self.outputs.network;
+        (!self.is_congested() || !network.is_receiving(connection)) && network.admits_bytes(connection)
     }
 
     /// What the node shows of itself now.

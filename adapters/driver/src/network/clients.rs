@@ -17,10 +17,49 @@ pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const HEADER: FrameHeader =
     FrameHeader { cluster: ClusterId::new(0), from: NodeId::new(0), to: NodeId::new(0) };
 
+/// The bytes of all clients that a node reads between two steps, so that its heartbeats go out in time.
+const MAX_STEP_BYTES: usize = 1 << 20;
+
+/// Lets clients take turns when they send more than a node reads in a step.
+#[derive(Default)]
+pub(super) struct Intake {
+    bytes: usize,
+    /// The last client that was read in this step, and the one after which this step has begun.
+    last: Option<ConnectionId>,
+    after: Option<ConnectionId>,
+}
+
+impl Intake {
+    pub(super) fn on_received(&mut self, id: ConnectionId, bytes: usize) {
+        (self.bytes, self.last) = (self.bytes + bytes, Some(id));
+    }
+
+    pub(super) fn admits(&self, id: ConnectionId) -> bool {
+        self.bytes < MAX_STEP_BYTES && Some(id) > self.after
+    }
+
+    /// Returns true if some client was not read.
+    pub(super) fn end_step(&mut self) -> bool {
+        let Self { bytes, last, after } = std::mem::take(self);
+        self.after = last.filter(|_| bytes >= MAX_STEP_BYTES);
+        self.after.or(after).is_some()
+    }
+}
+
 /// The connections of a node to its clients.
 pub struct ClientConnections<'n>(pub(crate) &'n mut Network);
 
 impl Network {
+    /// Returns false while a client has to wait for its turn.
+    pub(crate) fn admits_bytes(&self, id: ConnectionId) -> bool {
+        self.intake.admits(id) || !self.connections.get(&id).is_some_and(|it| matches!(it.role, Role::Client))
+    }
+
+    /// Returns true if a client has had to.
+    pub(crate) fn end_step(&mut self) -> bool {
+        self.intake.end_step()
+    }
+
     /// A client is never a peer, whatever it sends.
     pub(super) fn admit_client(
         &mut self,
@@ -125,4 +164,23 @@ pub(super) fn read_frames(
         deliver(codec::decode_frame(frame, HEADER.cluster, HEADER.to)?.1)?;
     }
     Ok(bytes.len() - rest.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_that_flood_take_turns() {
+        let (mut intake, ids) = (Intake::default(), [1, 2, 3].map(ConnectionId));
+        let mut step = || {
+            let read =
+                ids.map(|id| intake.admits(id).then(|| intake.on_received(id, MAX_STEP_BYTES / 2)).is_some());
+            (read, intake.end_step())
+        };
+        assert_eq!(
+            [step(), step(), step()],
+            [[true, true, false], [false, false, true], [true, true, false]].map(|read| (read, true))
+        );
+    }
 }

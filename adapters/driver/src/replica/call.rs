@@ -52,6 +52,8 @@ pub(super) struct LockCall {
     pub(super) max_holders: NonZeroU32,
     /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
     pub(super) patience: Option<Duration>,
+    /// The node that receives the call sets this.
+    pub(super) is_of_client: bool,
 }
 
 /// A grant that has to last until a command is applied.

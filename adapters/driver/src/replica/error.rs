@@ -37,7 +37,7 @@ pub enum ErrorKind {
     Refused,
     /// The command needs a version that some node does not run yet.
     Outdated,
-    /// The command took effect, but this node has skipped it by loading a snapshot, and does not know its
+    /// The command took effect, but this node has skipped it by loading a snapshot, or has forgotten its
     /// reply.
     ReplyLost,
     /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its index.
@@ -88,7 +88,7 @@ impl Error {
 
     pub(super) fn reply_lost() -> Self {
         let message =
-            "the command took effect, but this node was too far behind to learn its reply: read the state";
+            "the command took effect, but this node has skipped or forgotten its reply: read the state";
         Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
     }
 

@@ -162,8 +162,14 @@ impl Access {
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
         let (id, patience) = (lock(&self.rng).next(), waits.then_some(self.timeout / 2));
-        let first =
-            LockCall { holder: id, action: Action::Open(id, ttl), name: name.clone(), max_holders, patience };
+        let first = LockCall {
+            holder: id,
+            action: Action::Open(id, ttl),
+            name: name.clone(),
+            max_holders,
+            patience,
+            is_of_client: false,
+        };
         let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
         let (status, (release, released)) =
             (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
@@ -249,8 +255,9 @@ impl LockRequest {
             None => Error::lock_lost(self.access.port.closed().await),
             Some(Reason::Unavailable) => self.access.port.unavailable(),
             Some(Reason::Full(_)) => {
-                let message =
-                    format!("{MAX_LOCK_SESSIONS} locks are held or waited for: retry when some are free");
+                let message = format!(
+                    "of {MAX_LOCK_SESSIONS} places for locks, none is left: retry when some are free"
+                );
                 Error::new(ErrorKind::Unavailable, message)
             }
             Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),

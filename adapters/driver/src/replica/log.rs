@@ -212,7 +212,12 @@ impl Feed {
 
     fn lock(&mut self, call: &LockCall) -> lock_service::Reply {
         let is_own = |session| self.locks.client(session) == Some(call.holder);
+        // Clients leave a quarter of the sessions to the nodes.
+        let is_full = call.is_of_client && self.locks.totals().sessions as usize >= MAX_LOCK_SESSIONS / 4 * 3;
         let command = match call.action {
+            Action::Open(..) if is_full && self.locks.session(call.holder).is_none() => {
+                return lock_service::Reply::Full(lock_service::Limit::Sessions);
+            }
             Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
             Action::Acquire(session) if is_own(session) => Command::AcquireWith {
                 options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
 use super::backlog::{Backlog, Waiter};
+use super::call::Call;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
@@ -178,12 +179,13 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// Clients leave some room for the callers in this process.
-    fn has_room_for_clients(&self) -> bool {
-        self.waiters() < MAX_WAITERS - MAX_WAITERS / 4
+    fn has_room_for_clients(&self, is_urgent: bool) -> bool {
+        self.waiters() < MAX_WAITERS - MAX_WAITERS / if is_urgent { 8 } else { 4 }
     }
 
     fn take_request(&mut self, request: Request<S>) {
-        if self.waiters() >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES {
+        let is_for_lock = matches!(request.0, RequestKind::Call(Call::Lock(_), _));
+        if self.waiters() >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES && !is_for_lock {
             return request.fail(Error::overloaded());
         }
         let arrived_at = self.now;

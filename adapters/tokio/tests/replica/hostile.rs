@@ -84,7 +84,7 @@ async fn calls_and_answers_have_their_golden_bytes() {
     assert_eq!(call(b"\x02\x07Numbers\x01\x01").await[5..], [2, 1, 7]);
     assert_eq!(call(&[3]).await[5..], [0]);
     // The holder 9 closes the session 5, with the name "a".
-    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0]).await, [2, 1, 0, 1, 2]);
+    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0]).await, [2, 1, 0, 1, 2]);
     assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..4], [2, 1, 0, 2]);
 }
 
@@ -95,7 +95,7 @@ async fn no_message_of_a_client_stops_its_node() {
     let valid: [&[u8]; 4] = [
         &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
-        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0],
+        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0],
         b"\x01\x00\x02\x07Numbers\x01\x01",
     ];
     for turn in 0..600 {

@@ -2,7 +2,7 @@
 
 use std::panic::catch_unwind;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use quorate::client::{CommandName, MAX_KEY_BYTES};
@@ -18,7 +18,7 @@ use crate::replica::log::{Encoded, MAX_COMMAND_BYTES, Verdict};
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, StateMachine};
 
-/// The replies to queries that one job produces. Further ones are refused as overload.
+/// The replies to queries and to repeated commands that one job produces. Further ones are refused as overload.
 const MAX_QUERY_BYTES: usize = 32 << 20;
 /// The longest key of a watch.
 const MAX_WATCHED_BYTES: usize = 1024;
@@ -57,12 +57,7 @@ impl<S: StateMachine> StateService<S> {
         };
         let produced = Arc::clone(&self.query_bytes);
         let (read, waiter) = reading(waiter, move |seen| {
-            if produced.load(Ordering::Relaxed) >= MAX_QUERY_BYTES {
-                return Err(Error::overloaded());
-            }
-            let (index, reply) = (seen.index, handler(&bytes, seen)?);
-            produced.fetch_add(reply.len(), Ordering::Relaxed);
-            Ok(Answer::Value(index, reply))
+            Ok(Answer::Value(seen.index, within_budget(&produced, || handler(&bytes, seen))?))
         });
         self.queue(Submission::Read(read, waiter));
     }
@@ -72,9 +67,12 @@ impl<S: StateMachine> StateService<S> {
         match *verdict {
             Verdict::Accepted => self.backlog.add_command(index, waiter),
             Verdict::Repeated(first) => {
+                let produced = Arc::clone(&self.query_bytes);
                 let (read, Waiter { arrived_at, reply }) = reading(waiter, move |seen| {
-                    let reply = seen.journal.reply(first).and_then(|bytes| codec::decode_exact(bytes).ok());
-                    Ok((reply.ok_or_else(Error::reply_lost)?, first))
+                    let bytes = within_budget(&produced, || {
+                        seen.journal.reply(first).cloned().ok_or_else(Error::reply_lost)
+                    })?;
+                    Ok((codec::decode_exact(&bytes).map_err(|_| Error::reply_lost())?, first))
                 });
                 // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails now.
                 let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
@@ -124,6 +122,17 @@ fn reading<S, T: Send + 'static>(
 ) -> (Reader<S>, Waiter<Value>) {
     let result = |value: Value| *value.downcast().expect("the node returns the value of this read");
     (Reader::new(read), waiter.and_then(result))
+}
+
+/// Produces a reply, unless the present job has produced too many bytes.
+fn within_budget(
+    produced: &AtomicUsize,
+    produce: impl FnOnce() -> Result<Bytes, Error>,
+) -> Result<Bytes, Error> {
+    if produced.load(Ordering::Relaxed) >= MAX_QUERY_BYTES {
+        return Err(Error::overloaded());
+    }
+    produce().inspect(|reply| _ = produced.fetch_add(reply.len(), Ordering::Relaxed))
 }
 
 fn too_long(limit: usize) -> Error {

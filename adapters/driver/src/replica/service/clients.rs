@@ -3,6 +3,7 @@
 //! A client that follows the protocol stays within the limits here, so one that exceeds them is disconnected.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ pub(super) struct Clients {
     connected: BTreeMap<ConnectionId, Client>,
     /// The calls that have ended since the last step.
     outbox: Outbox,
-    request_bytes: usize,
+    /// Of all requests that the node has, also those of clients that have left.
+    request_bytes: Arc<AtomicUsize>,
     heartbeat_at: Instant,
     was_ready: bool,
 }
@@ -61,6 +63,13 @@ struct RemoteCaller {
     ticket: Ticket,
     life: Weak<()>,
     outbox: Outbox,
+    request_bytes: Arc<AtomicUsize>,
+}
+
+impl Drop for RemoteCaller {
+    fn drop(&mut self) {
+        self.request_bytes.fetch_sub(self.ticket.size_bytes, Ordering::Relaxed);
+    }
 }
 
 impl Caller<Result<Answer, Error>> for RemoteCaller {
@@ -87,8 +96,10 @@ impl<S: StateMachine> StateService<S> {
         {
             return Err(Malformed::Content);
         }
-        if let Call::Command(command) = &mut call {
-            command.id = command_id.map(Box::new);
+        match &mut call {
+            Call::Command(command) => command.id = command_id.map(Box::new),
+            Call::Lock(call) => call.is_of_client = true,
+            Call::Query(..) | Call::Index | Call::Events { .. } => {}
         }
         self.call_for(Ticket { client: id, number, size_bytes: message.len() }, call);
         Ok(())
@@ -99,14 +110,19 @@ impl<S: StateMachine> StateService<S> {
         let Some(client) = connected.get_mut(&ticket.client) else { return };
         (client.requests, client.request_bytes) =
             (client.requests + 1, client.request_bytes + ticket.size_bytes);
-        *request_bytes += ticket.size_bytes;
-        let caller = RemoteCaller { ticket, life: Arc::downgrade(&client.life), outbox: Arc::clone(outbox) };
+        let is_full = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed) >= MAX_REQUEST_BYTES;
+        // Overload ends no lease.
+        let is_exempt = matches!(call, Call::Lock(_)) || ticket.number == WELCOME;
+        let caller = RemoteCaller {
+            ticket,
+            life: Arc::downgrade(&client.life),
+            outbox: Arc::clone(outbox),
+            request_bytes: Arc::clone(request_bytes),
+        };
         let request = Request(RequestKind::Call(call, Box::new(caller)));
         if self.is_shutting_down {
             request.fail(StopReason::Shutdown.into());
-        } else if *request_bytes > MAX_REQUEST_BYTES && ticket.size_bytes > 512
-            || !self.has_room_for_clients()
-        {
+        } else if is_full && !is_exempt || !self.has_room_for_clients(is_exempt) {
             request.fail(Error::overloaded());
         } else {
             self.take_request(request);
@@ -117,8 +133,7 @@ impl<S: StateMachine> StateService<S> {
         let status = self.readiness();
         for (id, has_come) in connections.take_changes() {
             if !has_come {
-                self.clients.request_bytes -=
-                    self.clients.connected.remove(&id).map_or(0, |it| it.request_bytes);
+                self.clients.connected.remove(&id);
                 continue;
             }
             self.clients.connected.insert(id, Client::default());
@@ -155,7 +170,6 @@ impl<S: StateMachine> StateService<S> {
         let Ticket { client: id, number, size_bytes } = ticket;
         let Some(client) = self.clients.connected.get_mut(&id) else { return };
         (client.requests, client.request_bytes) = (client.requests - 1, client.request_bytes - size_bytes);
-        self.clients.request_bytes -= size_bytes;
         if number == WELCOME {
             client.is_welcome = result.is_ok();
             connections.send(id, &result.map_or_else(Response::NotReady, |_| self.ready()));
