@@ -98,6 +98,7 @@ pub(super) struct Effects<S: StateMachine> {
     pub(super) applied: Vec<Applied<S>>,
     pub(super) events: Vec<(Index, Event)>,
     pub(super) digests: Vec<Digest>,
+    pub(super) has_hashed_state: bool,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(super) gap: Option<Index>,
 }
@@ -146,7 +147,13 @@ impl<S: StateMachine> Work for Job<S> {
 
     fn run(self) -> Done<S> {
         let Self { mut applier, task, is_cancelled } = self;
-        let mut effects = Effects { applied: Vec::new(), events: Vec::new(), digests: Vec::new(), gap: None };
+        let mut effects = Effects {
+            applied: Vec::new(),
+            events: Vec::new(),
+            digests: Vec::new(),
+            has_hashed_state: false,
+            gap: None,
+        };
         let run = || {
             let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
             applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
@@ -285,6 +292,7 @@ impl<S: StateMachine> Applier<S> {
         effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
         if entry.comparison.is_some() && is_new {
             let state_hash = if entry.comparison == Some(Comparison::All) { open.digest()? } else { None };
+            effects.has_hashed_state |= state_hash.is_some();
             // Releases may encode equal values differently.
             let schemes = [0, 1].map(|kind| S::VERSION << 1 | kind);
             let hashes = schemes.into_iter().zip([self.replies_hash.replace(0), state_hash]);

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use quorate::Instant;
 
+use super::log::Comparison;
+
 /// The time between two comparisons is at least this many times as long as one takes, up to a limit.
 const PAUSE_FACTOR: u32 = 1000;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
@@ -18,11 +20,22 @@ pub(super) struct Comparisons {
     changed_at: Option<Instant>,
     /// The time at which this node has got its state, until it has proposed a comparison.
     opened_at: Option<Instant>,
+    /// The state is not hashed before this time, however often other nodes start.
+    resting_until: Option<Instant>,
+    /// The times that this node has given up its data for a difference.
+    pub(super) differences: u32,
 }
 
 impl Comparisons {
     pub(super) const fn new(timeout: Duration) -> Self {
-        Self { timeout, interval: timeout.saturating_mul(2), changed_at: None, opened_at: None }
+        Self {
+            timeout,
+            interval: timeout.saturating_mul(2),
+            changed_at: None,
+            opened_at: None,
+            resting_until: None,
+            differences: 0,
+        }
     }
 
     pub(super) const fn on_opened(&mut self, now: Instant) {
@@ -33,12 +46,15 @@ impl Comparisons {
         self.changed_at.get_or_insert(now);
     }
 
-    pub(super) const fn on_compared(&mut self) {
-        self.changed_at = None;
+    /// Returns what this node computes for a comparison in its log.
+    pub(super) fn on_compared(&mut self, now: Instant) -> Comparison {
+        self.changed_at = self.resting_until.filter(|until| now < *until).and(Some(now));
+        if self.changed_at.is_some() { Comparison::Replies } else { Comparison::All }
     }
 
     /// A job that has computed digests has taken this long.
-    pub(super) fn on_cost(&mut self, took: Duration) {
+    pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
+        self.resting_until = Some(now.after(took.saturating_mul(PAUSE_FACTOR / 10).min(self.interval / 2)));
         // One job may have been slow for another reason.
         let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
         self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));

@@ -209,6 +209,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has run
     /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it is safe.
+    /// With [`max_version`](super::Builder::max_version), it goes only that far.
     ///
     /// # Errors
     /// Some member is down or runs an earlier release, or no majority has answered in time.

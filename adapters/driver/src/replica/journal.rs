@@ -15,6 +15,8 @@ use quorate::{Index, Position, SnapshotId, codec};
 use serde::{Deserialize, Serialize};
 
 pub(super) const JOURNAL_FILE: &str = "replies";
+/// The first byte of a journal.
+const FORMAT: u8 = 1;
 /// The size of all replies. The oldest ones make room.
 const MAX_BYTES: usize = 32 << 20;
 /// What a reply counts besides its bytes.
@@ -50,7 +52,9 @@ impl Journal {
     pub(super) fn read(from: impl Read, applied: Index) -> io::Result<Self> {
         let (mut journal, mut bytes) = (Self::default(), Vec::new());
         from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
-        let mut rest = &*bytes;
+        let mut rest = bytes
+            .strip_prefix(&[FORMAT])
+            .ok_or_else(|| io::Error::other("the journal has another format: delete the state"))?;
         while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut rest)
             && checksum == checksum_of(frame)
             && let Ok(record) = codec::decode_exact(frame)
@@ -128,7 +132,7 @@ impl Journal {
         let versions = self.versions.iter().map(|(index, version)| Record::Version(*index, *version));
         let replies = self.replies.iter().map(|(index, reply)| Record::Reply(*index, reply.clone()));
         let records = Vec::from_iter(versions.chain(replies));
-        || encode(records)
+        || [vec![FORMAT], encode(records)].concat()
     }
 
     fn forget(&mut self, index: Index) {
@@ -180,8 +184,9 @@ mod tests {
     #[test]
     fn journal_ends_at_its_damage_and_at_its_state() {
         let bytes = encode(vec![reply(1, 3), reply(2, 3), Record::Version(Index::new(3), 2), reply(3, 3)]);
-        let read =
-            |bytes: &[u8], applied| Journal::read(bytes, Index::new(applied)).expect("it is in memory");
+        let read = |bytes: &[u8], applied| {
+            Journal::read([FORMAT].chain(bytes), Index::new(applied)).expect("it is in memory")
+        };
         assert_eq!(
             [2, 3].map(|at| (indexes(&read(&bytes, at)), read(&bytes, at).version())),
             [(vec![1, 2], 1), (vec![1, 2, 3], 2)]

@@ -146,7 +146,7 @@ pub struct Entry {
 pub(super) enum Comparison {
     /// Its state, and its replies since the last comparison.
     All,
-    /// Only those replies, because a later comparison is waiting.
+    /// Only those replies, because a later comparison is waiting, or the last one has just ended.
     Replies,
 }
 

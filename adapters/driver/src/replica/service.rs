@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, DiskState, Fact, Problem};
+use quorate::cluster::{self, Cluster, DiskState, Fact, Loss, Problem};
 use quorate::codec::Malformed;
 use quorate::groups::Stall;
 use quorate::replicated::{self, Failure, Ticket};
@@ -460,13 +460,13 @@ impl<S: StateMachine> Service for StateService<S> {
         self.is_report_due |= matches!(event, cluster::Event::Status(_));
         let cluster::Event::Machine(event) = event else { return };
         match event {
-            replicated::Event::Notification(Delivery::Entry(entry)) => {
+            replicated::Event::Notification(Delivery::Entry(mut entry)) => {
                 self.is_queue_due |=
                     std::mem::replace(&mut self.delivered, entry.meta).index == Index::default();
                 if entry.command.is_some() {
                     self.comparisons.on_command(self.now);
                 } else if entry.comparison.is_some() {
-                    self.comparisons.on_compared();
+                    entry.comparison = Some(self.comparisons.on_compared(self.now));
                 }
                 self.backlog.add_entry(self.now, entry);
             }
@@ -529,11 +529,16 @@ impl<S: StateMachine> Service for StateService<S> {
             observer.on_applied(&effects.applied, applier.applied());
             history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
             local.deadline = applier.deadline;
-            if !effects.digests.is_empty() {
-                comparisons.on_cost(took);
-                facts.extend(effects.digests.drain(..).map(Fact::Digest));
+            if effects.has_hashed_state {
+                comparisons.on_cost(now, took);
             }
+            facts.extend(effects.digests.drain(..).map(Fact::Digest));
         });
+        if self.comparisons.differences > 1 && !self.has_ended {
+            let cause = "it has differed from a majority again, after a copy of their state: look for a change of the \
+                         application without a new `VERSION`, or for something that is not deterministic";
+            return Err(StopReason::Application(cause.into()));
+        }
         match outcome.map_err(StopReason::Application)? {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
             Outcome::Replaced => {
@@ -576,6 +581,8 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
+        self.comparisons.differences +=
+            u32::from(matches!(reason, StopReason::DataLost(Loss::Differs { .. })));
         let error = Error::from(reason.clone());
         for submission in std::mem::take(&mut self.pending).into_values() {
             let is_read = matches!(submission, Submission::Read(..));
