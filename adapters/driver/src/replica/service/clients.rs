@@ -139,7 +139,7 @@ impl<S: StateMachine> StateService<S> {
             self.clients.connected.insert(id, Client::default());
             match &status {
                 Ok(()) => self.call_for(Ticket { client: id, number: WELCOME, size_bytes: 0 }, Call::Index),
-                Err(error) => _ = connections.send(id, &Response::NotReady(error.clone())),
+                Err(error) => turn_away(id, error.clone(), connections),
             }
             self.is_queue_due = true;
         }
@@ -172,8 +172,10 @@ impl<S: StateMachine> StateService<S> {
         (client.requests, client.request_bytes) = (client.requests - 1, client.request_bytes - size_bytes);
         if number == WELCOME {
             client.is_welcome = result.is_ok();
-            connections.send(id, &result.map_or_else(Response::NotReady, |_| self.ready()));
-            return;
+            return match result {
+                Ok(_) => _ = connections.send(id, &self.ready()),
+                Err(error) => turn_away(id, error, connections),
+            };
         }
         // Each call can be repeated, also one that has had its effect.
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
@@ -239,6 +241,12 @@ impl Clients {
             self.limit_unsent(connections);
         }
     }
+}
+
+/// A client that is not welcome gets no heartbeats, so nothing else would notice that its host is gone.
+fn turn_away(id: ConnectionId, error: Error, connections: &mut ClientConnections<'_>) {
+    connections.send(id, &Response::NotReady(error));
+    connections.close(id);
 }
 
 fn refusal(error: Error) -> Refusal<Error> {

@@ -290,10 +290,10 @@ impl<S: Checkable> Cluster<S> {
             let restart = async {
                 self.tasks.sleep(self.below(5_000)).await;
                 if self.below(2) == 0 {
-                    self.shut_down(at).await.map(drop)
-                } else {
-                    Ok(self.crash(at, false, None))
+                    self.shut_down(at).await?;
                 }
+                self.crash(at, false, None);
+                Ok(())
             };
             let (sent, restarted) = futures_util::future::join(commands, restart).await;
             answers.extend(restarted.and(sent.into_iter().collect::<Result<Vec<_>, _>>())?);
