@@ -8,8 +8,14 @@
 """
 
 import argparse
+import concurrent.futures
 import contextlib
+import functools
 import glob
+import http.client
+import http.server
+import itertools
+import json
 import os
 import pathlib
 import queue
@@ -24,6 +30,8 @@ import tempfile
 import threading
 import time
 import traceback
+import types
+import zlib
 
 TIMEOUT = 300
 
@@ -251,6 +259,118 @@ def sqlite(scope):
     return figures
 
 
+class Hook(http.server.BaseHTTPRequestHandler):
+    """A web hook that passes each post to `accept` of its server."""
+
+    def do_POST(self):
+        payload = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        is_accepted = self.server.accept(int(self.headers["Job-Id"]), int(self.headers["Fencing-Token"]), payload)
+        with contextlib.suppress(OSError):
+            self.send_response(200 if is_accepted else 500)
+            self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+def request(address, path, body=None):
+    """Returns the status and the text of a reply. Repeats the request while the node is down or unavailable."""
+
+    def attempt():
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT)) as connection:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                connection.request("POST" if body else "GET", path, body and json.dumps(body), {"Content-Type": "application/json"})
+                reply = connection.getresponse()
+                return reply.status != 503 and (reply.status, reply.read().decode())
+
+    return until(attempt)
+
+
+def scheduler(scope):
+    """each job reaches the web hook while nodes are killed, one in mid-delivery, and a disk is lost"""
+    free = addresses(6)
+    nodes, apis, hooks = free[:3], free[3:], []
+    jobs, posts, killed, mutex = {}, [], [], threading.Lock()
+
+    def accept(at, id, token, payload):
+        with mutex:
+            is_first = all(post.id != id for post in posts)
+            posts.append(types.SimpleNamespace(at=at, id=id, token=token, payload=payload))
+            if is_first and payload == "kills its sender":
+                running[at].kill()
+                killed.append(at)
+            return not (is_first and payload == "fails once")
+
+    # Each node has its own hook, which identifies the sender of a post.
+    for at in range(3):
+        hook = scope.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Hook))
+        hook.accept = functools.partial(accept, at)
+        threading.Thread(target=hook.serve_forever, daemon=True).start()
+        scope.stack.callback(hook.shutdown)
+        hooks.append(f"127.0.0.1:{hook.server_port}")
+
+    def submit(at, key):
+        """The key is also the payload, and determines the delay. A repeated key must return the same job."""
+        delay_ms = 86_400_000 if key == "tomorrow" else zlib.crc32(key.encode()) % 2000
+        status, id = request(apis[at], "/jobs", {"key": key, "delay_ms": delay_ms, "payload": key})
+        equal((status, id), (200, jobs.setdefault(key, id)))
+        return id
+
+    def wait(at, key):
+        """A long poll also returns after 30 s, which a busy machine may need."""
+        until(lambda: request(apis[at], f"/jobs/{jobs[key]}/wait") == (200, '"Delivered"'))
+
+    start = lambda at: Process(scope, "scheduler", at, apis[at], hooks[at], nodes[at], *nodes)
+    running = [start(at) for at in range(3)]
+    tomorrow = submit(0, "tomorrow")
+    equal(request(apis[1], "/jobs", {"key": "tomorrow", "delay_ms": 0, "payload": "another"})[0], 400)
+    equal(request(apis[2], "/jobs/0/wait")[0], 404)
+    id, began = submit(0, "fails once"), time.monotonic()
+    reply = request(apis[1], f"/jobs/{id}/wait")
+    assert reply == (200, '"Delivered"') or time.monotonic() - began >= 30, f"the long poll returned {reply} early"
+
+    # The sender dies after the hook has the job, and before the job is marked. Another node has to post it again.
+    for number in range(10):
+        submit(number % 3, f"first {number}")
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        submission = pool.submit(submit, 0, "kills its sender")
+        [sender] = until(lambda: killed)
+        running[sender] = start(sender)
+        submission.result()
+    for at in range(3):
+        wait(at, "kills its sender")
+    tokens = {post.token for post in posts if post.payload == "kills its sender"}
+    assert len(tokens) > 1, f"the job was posted only with the tokens {tokens}"
+
+    # Each node is killed in turn, which includes the leader. Then all are killed together.
+    for at in range(3):
+        running[at].kill()
+        for number in range(5):
+            submit((at + 1) % 3, f"without node {at}: {number}")
+        running[at] = start(at)
+    for node in running:
+        node.kill()
+    running[:] = [start(at) for at in range(3)]
+
+    def check_jobs():
+        for key, at in itertools.product(list(jobs), range(3)):
+            submit(at, key)
+            if key != "tomorrow":
+                wait(at, key)
+
+    # The disk is lost last: the cluster tolerates no second failure until the node votes again.
+    check_jobs()
+    running[0].kill()
+    shutil.rmtree(scope.directory / "0")
+    running[0] = start(0)
+    check_jobs()
+    equal(request(apis[0], f"/jobs/{tomorrow}"), (200, '"Scheduled"'))
+    equal({(post.payload, str(post.id)) for post in posts}, jobs.items() - {("tomorrow", tomorrow)})
+    assert sum(post.payload == "fails once" for post in posts) > 1, "a rejected job was not posted again"
+    # No two nodes have posted with the same token.
+    equal(len({(post.token, post.at) for post in posts}), len({post.token for post in posts}))
+    return f"{len(jobs) - 1} jobs in {len(posts)} posts"
+
 def transfers(scope):
     """the total in PostgreSQL and SQLite stays the same while both nodes and PostgreSQL are killed"""
     programs, data = pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]), scope.directory / "postgres"
@@ -295,14 +415,14 @@ def transfers(scope):
 
 
 def main():
-    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, transfers]}
+    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, scheduler, transfers]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--megabytes", type=int, default=8, help="size of the SQLite database")
     parser.add_argument("--kills", type=int, default=200, help="during the transfers")
     scope, results = parser.parse_args(), []
-    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite]:
+    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite, scheduler]:
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:
             scope.directory = pathlib.Path(directory)
             try:
