@@ -19,8 +19,8 @@ use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Update
 use crate::Reply;
 use crate::sync::lock;
 
-/// The time for which an upgrade is repeated after it was refused.
-const UPGRADE_PATIENCE: Duration = Duration::from_secs(3);
+/// Within this time, a node notices that a member has stopped, or has started with another release.
+const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node. It also has all requests of a [client](ClientHandle), such as locks and watches.
@@ -209,20 +209,17 @@ impl<S: StateMachine> Handle<S> {
 
     /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has run
     /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it is safe.
-    /// With [`max_version`](super::Builder::max_version), it goes only that far.
+    /// With [`max_version`](super::Builder::max_version), it goes only that far. It first watches the members
+    /// for 3 s.
     ///
     /// # Errors
     /// Some member is down or runs an earlier release, or no majority has answered in time.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
         let version = self.port.shared.version;
-        // The cluster needs a moment to learn the release of a node that has just started.
-        let (patience, mut until) = (self.port.shared.timeout.min(UPGRADE_PATIENCE), None);
-        while let Err(error) = self.port.operate(Operation::Upgrade(version)).await {
-            let now = self.port.node.now();
-            if now >= *until.get_or_insert(now.after(patience)) || error.kind() == ErrorKind::Stopped {
-                return Err(error);
-            }
-            self.port.pause().await;
+        if self.status().version < version {
+            // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
+            self.port.node.tasks().sleep(UPGRADE_DELAY).await;
+            self.port.operate(Operation::Upgrade(version)).await?;
         }
         let migrated = async {
             while self.look(RequestKind::Read, |seen| seen.journal.version()).await? < version {

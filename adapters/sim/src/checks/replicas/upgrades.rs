@@ -60,10 +60,25 @@ impl<S: Checkable> Cluster<S> {
 
     /// An upgrade takes effect on an idle cluster.
     pub(super) async fn try_upgrade(&self) -> Check {
+        let was_allowed = self.history.borrow().allowed_version == S::VERSION;
         self.allow_version(S::VERSION);
+        if !was_allowed && self.hosts.len() >= 3 && self.below(2) == 0 {
+            self.try_upgrade_without_member().await?;
+        }
         let finished = self.running(self.any_host())?.finish_upgrade().await;
         ensure(finished.is_ok(), "a calm cluster finishes its upgrade", || format!("{finished:?}"))?;
         self.check_in_force(S::VERSION)
+    }
+
+    /// A member that has just stopped may be on its way back to an earlier release.
+    async fn try_upgrade_without_member(&self) -> Check {
+        let (at, back_at) = (self.any_host(), self.now() + 10 * SECOND);
+        self.crash(at, false, Some(back_at));
+        let finished = self.running((at + 1) % self.hosts.len())?.finish_upgrade().await;
+        let is_early = finished.is_ok() && self.now() < back_at;
+        ensure(!is_early, "an upgrade waits for each member", || format!("n{} is down", at + 1))?;
+        self.tasks.sleep(back_at.saturating_sub(self.now())).await;
+        self.heal().await
     }
 
     /// One of three or more replicas differs, and gives up its state.
