@@ -24,8 +24,10 @@ const MAX_SKIPPED: u64 = 1 << 16;
 /// What a read has returned. Its handle knows the type.
 pub(super) type Value = Box<dyn Any + Send>;
 
+type Read<S> = Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>;
+
 pub(super) struct Reader<S> {
-    call: Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>,
+    call: Read<S>,
     /// It is so short that the node may call it without a job.
     pub(super) is_inline: bool,
 }
