@@ -114,6 +114,27 @@ pub trait RedbState: 'static {
 
     /// Brings the tables to `entry.version`, as [`State::migrate`](quorate::State::migrate). Until then, all
     /// methods and readers use the old types of the tables: [`View::version`] says which.
+    ///
+    /// ```
+    /// # use quorate_driver::replica::redb::{Result, Table, Transaction, View};
+    /// const OLD_PRICES: Table<String, u64> = Table::new("prices");
+    /// const PRICES: Table<String, (u64, String)> = Table::new("prices");
+    ///
+    /// fn migrate(write: &Transaction) -> Result<()> {
+    ///     write.range(OLD_PRICES, ..).try_for_each(|row| {
+    ///         let (item, cents) = row?;
+    ///         write.insert(PRICES, &item, &(cents, "EUR".into()))
+    ///     })
+    /// }
+    ///
+    /// // Each write needs the same branch.
+    /// fn price(view: &View, item: &String) -> Result<Option<(u64, String)>> {
+    ///     match view.version() {
+    ///         1 => Ok(view.get(OLD_PRICES, item)?.map(|cents| (cents, "EUR".into()))),
+    ///         _ => view.get(PRICES, item),
+    ///     }
+    /// }
+    /// ```
     fn migrate(_write: &Transaction, _entry: EntryMeta) -> Result<()> {
         Ok(())
     }

@@ -38,7 +38,7 @@ pub struct Watched<T> {
 impl<S> ClientHandle<S> {
     /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all keys
     /// that begin with it. Take the index from the read or the command whose state you have, or from
-    /// [`index`](Self::index).
+    /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
     pub fn watch<T: DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
         Watch {
             access: Arc::clone(&self.access),
