@@ -92,7 +92,11 @@ impl fmt::Display for Loss {
             ),
             Self::Damaged => f.write_str("this node has lost data: its log is damaged or missing"),
             Self::Differs { group, index } => {
-                write!(f, "the state of this node differs from that of a majority, in {group} at {index}")
+                let (group, index) = (group.get(), index.get());
+                write!(
+                    f,
+                    "the state of this node differs from that of a majority, in group {group} at entry {index}"
+                )
             }
         }
     }
@@ -218,8 +222,10 @@ impl fmt::Display for Problem {
             ),
             Self::Differs { group, node } => write!(
                 f,
-                "this node and node {} have different data in {group}: remove the one that you trust less",
-                node.get()
+                "this node and node {} have different data in group {}: a node that differs from a majority replaces \
+                 its data by itself; only if this lasts, remove the one that you trust less",
+                node.get(),
+                group.get()
             ),
         }
     }

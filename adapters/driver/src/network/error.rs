@@ -121,8 +121,10 @@ impl fmt::Display for ConnectionError {
             ),
             Self::Cluster { theirs, ours } => write!(
                 f,
-                "peer belongs to cluster {theirs}, this node to cluster {ours}, or it runs another application: \
-                 check the addresses, and start both with the same settings"
+                "peer belongs to cluster {:016x}, this node to cluster {:016x}, or it runs another application: \
+                 check the addresses, and start both with the same settings",
+                theirs.get(),
+                ours.get()
             ),
             Self::WrongNode { found, expected } => write!(
                 f,

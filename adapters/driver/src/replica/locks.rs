@@ -16,6 +16,7 @@ use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reas
 use quorate::lock_service::{Name, Reply, Ttl};
 use quorate::{EntryMeta, State};
 use serde::{Deserialize, Serialize};
+use tracing::{info, warn};
 
 use super::call::{Answer, Call, Fence, LockCall};
 use super::client::{Access, RETRY_DELAY};
@@ -112,7 +113,8 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when its
-    /// lock may be lost, and begins anew wherever the lock is granted next. Returns once the task has.
+    /// lock may be lost, and begins anew wherever the lock is granted next: 10 s after a crash. Returns once the
+    /// task has.
     ///
     /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
     /// change the state with [`command_under`](Self::command_under), and give others the [token](LockGuard::token).
@@ -128,9 +130,15 @@ impl<S: StateMachine> ClientHandle<S> {
         loop {
             match self.lock(name).await.map(Arc::new) {
                 Ok(guard) => {
+                    info!(name, token = guard.token(), "a singleton runs here");
                     if let Some(output) = guard.while_held(task(Arc::clone(&guard))).await {
                         return Ok(output);
                     }
+                    warn!(
+                        name,
+                        token = guard.token(),
+                        "a singleton was dropped, because its lease has ended"
+                    );
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::LockLost) => {
                     self.access.tasks.sleep(RETRY_DELAY).await;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use quorate::codec::decode_exact;
 use quorate::{ClusterId, EntryMeta, Event, Index, NodeId, Timestamp};
 use quorate_disk::sync_directory;
+use tracing::info;
 
 use super::applier::Seen;
 use super::call::encode;
@@ -136,8 +137,10 @@ impl<S: StateMachine> OpenState<S> {
         let failed = |error| format!("entry {index} cannot be applied: {error}");
         // Rule replica.migrate: The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
-            let failed = |error| format!("its migration to version {version} has failed: {error}");
+            const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
+            let failed = |error| format!("its migration to version {version} has failed: {error}; {ADVICE}");
             self.state.migrate(EntryMeta { version, ..entry }).map_err(failed)?;
+            info!(version, index, "migrated the state");
         }
         self.state.tick(entry).map_err(failed)?;
         let reply =

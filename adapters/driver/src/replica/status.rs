@@ -82,10 +82,13 @@ impl Status {
 /// A table of the members, and the problems with their likely causes.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Member { id, address, role, state, is_live, .. } in &self.members {
+        for Member { id, address, role, state, is_live, version, .. } in &self.members {
             let role =
                 if self.leader.as_ref() == Some(address) { "Leader".into() } else { format!("{role:?}") };
-            let state = if *is_live { format!("{state:?}") } else { format!("{state:?}, silent") };
+            let mut state = if *is_live { format!("{state:?}") } else { format!("{state:?}, silent") };
+            if *version != self.version {
+                state = format!("{state}, release {version} ({} in force)", self.version);
+            }
             writeln!(
                 f,
                 "{:>3}  {address:<24}  {:<8}  {}",
