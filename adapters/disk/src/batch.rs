@@ -18,12 +18,14 @@ pub(crate) enum FrameTarget {
     NewSegment { preallocated: PreallocatedSegment },
 }
 
-/// The first record that its group needs.
+/// A record that [`Retention`](crate::retention::Retention) has to locate: the first that its group needs, or
+/// one with entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionStart {
     pub(crate) header: RecordHeader,
     /// Position of the record in its frame, counted from 0.
     pub(crate) ordinal: u32,
+    pub(crate) bytes: u64,
 }
 
 /// An encoded batch: space for its header, then its records.
@@ -99,10 +101,10 @@ impl Batch {
         frame.records += 1;
     }
 
-    /// Marks the last record as the first that its group needs.
-    pub(crate) fn mark_retention_start(&mut self, header: RecordHeader) {
+    /// Marks the last record, which has this size.
+    pub(crate) fn mark_retention_start(&mut self, header: RecordHeader, bytes: u64) {
         let frame = self.frames.last_mut().expect("the record is in it");
-        frame.retention_starts.push(RetentionStart { header, ordinal: frame.records - 1 });
+        frame.retention_starts.push(RetentionStart { header, ordinal: frame.records - 1, bytes });
     }
 
     /// Returns `true` if the last frame fits into its destination.

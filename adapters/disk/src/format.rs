@@ -6,7 +6,7 @@ use crc32fast::Hasher;
 use crate::options::Identity;
 
 /// Version of the format of all files.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"qrt-log\0";
 pub(crate) const MARK_MAGIC: [u8; 8] = *b"qrt-mark";
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"qrt-snap";
@@ -23,7 +23,7 @@ pub(crate) const BASE_BYTES: u64 = 8;
 /// Offset of the first record in a batch.
 pub(crate) const FIRST_RECORD_OFFSET: u64 = FRAME_HEADER_BYTES + BASE_BYTES;
 /// Length of the longest record header.
-pub(crate) const MAX_RECORD_HEADER_BYTES: u64 = 10;
+pub(crate) const MAX_RECORD_HEADER_BYTES: u64 = 30;
 /// Size of the length before each record. It counts the record header and the record.
 pub(crate) const LENGTH_BYTES: u64 = 4;
 
@@ -167,44 +167,48 @@ pub(crate) struct DecodedRecord<'b> {
     pub(crate) bytes: &'b [u8],
 }
 
-/// Group of a record, and whether the record is a checkpoint.
+/// What the log knows of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) group: u64,
-    pub(crate) is_checkpoint: bool,
+    /// The record replaces the entries of its group from this index on. 0 if it has nothing to do with them.
+    pub(crate) first: u64,
+    /// For a checkpoint, the first entry that its group still needs.
+    pub(crate) retained: Option<u64>,
 }
 
 impl RecordHeader {
-    /// Encodes the header as a LEB128 integer. Its lowest bit is set for a checkpoint, the others are the
-    /// group.
-    pub(crate) fn encode(self, buffer: &mut Vec<u8>) {
-        let mut low = (self.group as u8 & 0x3F) << 1 | u8::from(self.is_checkpoint);
-        let mut rest = self.group >> 6;
-        while rest > 0 {
-            buffer.push(low | 0x80);
-            low = rest as u8 & 0x7F;
-            rest >>= 7;
-        }
-        buffer.push(low);
+    pub(crate) const fn is_checkpoint(self) -> bool {
+        self.retained.is_some()
     }
 
-    /// Decodes a header. Rejects encodings that are longer than necessary.
-    fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (&first, mut rest) = bytes.split_first()?;
-        let (is_checkpoint, mut group) = (first & 1 == 1, u64::from(first >> 1 & 0x3F));
-        let (mut last, mut shift) = (first, 6);
-        while last & 0x80 != 0 {
-            (last, rest) = rest.split_first().map(|(next, rest)| (*next, rest))?;
-            let bits = u64::from(last & 0x7F);
-            let is_last_zero = last == 0;
-            if shift >= u64::BITS || bits << shift >> shift != bits || is_last_zero {
-                return None;
+    /// Encodes the header as LEB128 integers. The lowest bit of the first one is set for a checkpoint, and its
+    /// other bits are the group.
+    pub(crate) fn encode(self, buffer: &mut Vec<u8>) {
+        let kind = u128::from(self.group) << 1 | u128::from(self.is_checkpoint());
+        for mut number in [kind, self.first.into()].into_iter().chain(self.retained.map(u128::from)) {
+            while number >= 0x80 {
+                buffer.push(number as u8 | 0x80);
+                number >>= 7;
             }
-            group |= bits << shift;
-            shift += 7;
+            buffer.push(number as u8);
         }
-        Some((Self { group, is_checkpoint }, rest))
     }
+
+    fn decode(mut bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let kind = take_number(&mut bytes)?;
+        let (group, first) = ((kind >> 1).try_into().ok()?, take_number(&mut bytes)?.try_into().ok()?);
+        let retained = if kind & 1 == 1 { Some(take_number(&mut bytes)?.try_into().ok()?) } else { None };
+        Some((Self { group, first, retained }, bytes))
+    }
+}
+
+/// Decodes a LEB128 integer of up to ten bytes. Rejects encodings that are longer than necessary.
+fn take_number(bytes: &mut &[u8]) -> Option<u128> {
+    let last = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)?;
+    let digits = bytes.split_off(..=last)?;
+    let number = digits.iter().rfold(0, |number, byte| number << 7 | u128::from(byte & 0x7F));
+    (last == 0 || digits[last] != 0).then_some(number)
 }
 
 /// Splits the base from the body of a batch.

@@ -13,6 +13,7 @@
 //! - A record that does not fit on the disk is rejected with [`Error::DiskFull`] before it is buffered. Space
 //!   for a checkpoint is reserved.
 //! - A call that lacks a file descriptor has no effect, and can be repeated: see [`Error::is_transient`].
+//! - The entries of a Raft log can be read by their index, also those that a checkpoint has left behind.
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
@@ -39,6 +40,7 @@ mod reader;
 mod records;
 mod recovery;
 mod retention;
+mod runs;
 mod sectors;
 mod segment;
 mod snapshot;
@@ -55,7 +57,7 @@ pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, replace_file, sync_directory};
 pub use log::Log;
 pub use names::{holds_log, is_log_file};
-pub use options::{Identity, Options, SnapshotId};
+pub use options::{Identity, Options, Retained, SnapshotId};
 pub use reader::LogReader;
 pub use records::Records;
 pub use recovery::Recovered;

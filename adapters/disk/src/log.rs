@@ -8,15 +8,16 @@ use std::sync::Arc;
 use crate::batch::{Batch, BatchFrame, FrameTarget, RetentionStart};
 use crate::error::Error;
 use crate::files::{Directory, RealDirectory};
-use crate::format::{LENGTH_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::format::{RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::high_water_mark::HighWaterMark;
 use crate::incoming::IncomingSnapshots;
 use crate::names;
-use crate::options::{Identity, Options, SnapshotId};
+use crate::options::{Identity, Options, Retained, SnapshotId};
 use crate::preallocation::{PreallocatedSegment, Preallocation, Purpose};
 use crate::records::{Records, StoredRecords};
 use crate::recovery::{self, Recovered};
 use crate::retention::Retention;
+use crate::runs::Location;
 use crate::segment::{Segment, create_segment};
 use crate::snapshot::{SnapshotReader, SnapshotWriter};
 use crate::snapshot_index::SnapshotIndex;
@@ -99,11 +100,18 @@ impl Log {
     /// `encode` truncates the buffer.
     pub fn append_with(&mut self, group: u64, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
         self.check_not_poisoned()?;
-        self.append_record(RecordHeader { group, is_checkpoint: false }, encode)
+        self.append_record(RecordHeader { group, first: 0, retained: None }, encode)
+    }
+
+    /// Like [`append`](Self::append), for a record that replaces the entries of its group from the index
+    /// `first` on. Indexes begin with 1.
+    pub fn append_entries(&mut self, group: u64, first: u64, record: &[u8]) -> Result<(), Error> {
+        self.check_not_poisoned()?;
+        self.append_record(RecordHeader { group, first, retained: None }, |buffer| buffer.extend(record))
     }
 
     /// Appends a checkpoint, which replaces all earlier records of its group, and all its snapshots except
-    /// `keep`.
+    /// `keep`. If it has entries, they follow that snapshot.
     ///
     /// The next [`sync`](Self::sync) makes the checkpoint durable. Then it deletes these snapshots, and the
     /// segments that no group needs. After a crash at any point, the group has either its old records or the
@@ -113,9 +121,8 @@ impl Log {
         if let Some(id) = keep.filter(|of| of.group != group || !self.incoming.exists(*of)) {
             return Err(Error::SnapshotNotFound(id));
         }
-        self.append_record(RecordHeader { group, is_checkpoint: true }, |buffer| {
-            buffer.extend_from_slice(record)
-        })?;
+        let first = keep.map_or(0, |of| of.index).saturating_add(1);
+        self.partial_checkpoint(group, record, Retained { entries: first..first, snapshots_from: 0 })?;
         let others = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
         self.obsolete_snapshots.extend(others);
         if let Some(of) = keep {
@@ -124,14 +131,30 @@ impl Log {
         Ok(())
     }
 
+    /// Like [`checkpoint`](Self::checkpoint), but some entries and snapshots stay. [`records`](Self::records)
+    /// begins with the checkpoint, so only [`read_entries`](Self::read_entries) returns those entries.
+    pub fn partial_checkpoint(&mut self, group: u64, record: &[u8], retained: Retained) -> Result<(), Error> {
+        self.check_not_poisoned()?;
+        let header =
+            RecordHeader { group, first: retained.entries.end, retained: Some(retained.entries.start) };
+        self.append_record(header, |buffer| buffer.extend(record))?;
+        let snapshots = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
+        self.obsolete_snapshots.extend(snapshots.filter(|of| of.index < retained.snapshots_from));
+        Ok(())
+    }
+
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
-    /// Returns none until the log is longer than four segments plus twice the size of all needed records.
-    /// Returns up to 64 groups at a time, and others only after these have written a checkpoint or the log
+    /// Returns none until the log is longer than four segments plus twice the size of all needed records,
+    /// plus the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a checkpoint or the log
     /// has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
         let segment_capacity = self.options.segment_bytes - SEGMENT_HEADER_BYTES;
-        self.retention.checkpoint_candidates(self.tail.header.number, segment_capacity)
+        self.retention.checkpoint_candidates(
+            self.tail.header.number,
+            segment_capacity,
+            self.snapshots.max_bytes(),
+        )
     }
 
     /// Makes all appended records and snapshot chunks durable. Returns the bytes written to the log.
@@ -156,6 +179,12 @@ impl Log {
             tail: &self.tail,
             tail_end: self.tail_end,
         })
+    }
+
+    /// Reads the durable record with the entry at `index`, and the records of its group with entries that are
+    /// within about 1 MiB of it, in order. These may have entries that were replaced later.
+    pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
+        self.records().read_entries(group, index)
     }
 
     /// Writes a chunk of a snapshot from another node. It becomes durable with the next [`sync`](Self::sync),
@@ -222,12 +251,15 @@ impl Log {
         let placed = if bytes > self.options.max_record_bytes as usize {
             Err(Error::RecordTooLong { bytes, limit: self.options.max_record_bytes })
         } else {
-            self.place_record(start, if header.is_checkpoint { Purpose::Checkpoint } else { Purpose::Append })
+            self.place_record(
+                start,
+                if header.is_checkpoint() { Purpose::Checkpoint } else { Purpose::Append },
+            )
         };
         if placed.is_err() {
             self.batch.drop_record(start);
-        } else if self.retention.on_append(header, bytes + LENGTH_BYTES as usize) {
-            self.batch.mark_retention_start(header);
+        } else if self.retention.on_append(header, bytes as u64) {
+            self.batch.mark_retention_start(header, bytes as u64);
         }
         placed
     }
@@ -271,8 +303,11 @@ impl Log {
             std::mem::take(&mut frame.retention_starts),
         );
         let (batch, newest) = (self.next_batch, self.tail.header.number);
-        let number = if matches!(target, FrameTarget::CurrentSegment) { newest } else { newest + 1 };
-        self.retention.on_write(&retention_starts, number);
+        let (number, offset) = match target {
+            FrameTarget::CurrentSegment => (newest, self.tail_end),
+            FrameTarget::NewSegment { .. } => (newest + 1, SEGMENT_HEADER_BYTES),
+        };
+        self.retention.on_write(&retention_starts, Location { segment: number, offset, batch });
         // The frame itself tells recovery which segments are obsolete once it is durable.
         let base = self.retention.oldest_segment().unwrap_or(number);
         let written = match target {
@@ -323,7 +358,7 @@ impl Log {
             let name = names::segment(number);
             self.preallocated.recycle(&name).map_err(|source| Error::io(self.directory.path(), source))?;
         }
-        if retention_starts.iter().any(|start| start.header.is_checkpoint) {
+        if retention_starts.iter().any(|start| start.header.is_checkpoint()) {
             self.preallocated.on_checkpoint();
         }
         Ok(())

@@ -68,7 +68,7 @@ impl Options {
         }
         if self.segment_bytes < SEGMENT_HEADER_BYTES + longest {
             return Err(Error::Options(
-                "segment_bytes is too small: choose 8,240 more than max_record_bytes",
+                "segment_bytes is too small: choose 8,260 more than max_record_bytes",
             ));
         }
         Ok(())
@@ -82,6 +82,15 @@ pub struct Identity {
     pub cluster: u64,
     /// Node ID within the cluster.
     pub node: u64,
+}
+
+/// What a [partial checkpoint](crate::Log::partial_checkpoint) leaves to its group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Retained {
+    /// Indexes of the entries that stay in earlier records. Those of the checkpoint follow them.
+    pub entries: std::ops::Range<u64>,
+    /// Snapshots stay if they include the entry with this index.
+    pub snapshots_from: u64,
 }
 
 /// Identifies a snapshot.

@@ -39,11 +39,25 @@ impl LogReader {
 
     /// Reads the durable records like [`Log::records`](crate::Log::records).
     pub fn records(&self) -> impl Iterator<Item = Result<(u64, Vec<u8>), Error>> {
-        let records = self.log.as_ref().map(|LogExtent { base, retention, tail, end, .. }| {
-            let (directory, identity) = (&self.directory as &dyn Directory, self.identity);
-            Records::new(StoredRecords { directory, identity, retention, base: *base, tail, tail_end: *end })
-        });
-        records.into_iter().flatten()
+        self.stored_records().into_iter().flatten()
+    }
+
+    /// Reads records like [`Log::read_entries`](crate::Log::read_entries).
+    pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
+        self.stored_records().map_or(Ok(Vec::new()), |records| records.read_entries(group, index))
+    }
+
+    fn stored_records(&self) -> Option<Records<'_>> {
+        let LogExtent { base, retention, tail, end, .. } = self.log.as_ref()?;
+        let (directory, identity) = (&self.directory as &dyn Directory, self.identity);
+        Some(Records::new(StoredRecords {
+            directory,
+            identity,
+            retention,
+            base: *base,
+            tail,
+            tail_end: *end,
+        }))
     }
 
     /// The snapshots, each with its number of durable bytes.

@@ -46,6 +46,27 @@ impl<'a> Records<'a> {
         Self { log, segment: None, next_segment, position: 0, batch: 0, body, body_offset: 0, ordinal: 0 }
     }
 
+    /// Reads the run with an entry, instead of all records.
+    pub(crate) fn read_entries(mut self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
+        let mut records = Vec::new();
+        let Some(run) = self.log.retention.run_of(group, index) else { return Ok(records) };
+        self.next_segment = run.start.segment;
+        self.open_segment()?;
+        (self.position, self.batch) = (run.start.offset, run.start.batch);
+        while self.batch <= run.last_batch {
+            if !self.read_batch()? {
+                return Err(self.changed_since_open());
+            }
+            let mut rest = &self.body[self.body_offset..];
+            while let Some((record, left)) = split_record(rest) {
+                let has_entries = record.header.group == group && record.header.first > 0;
+                records.extend(has_entries.then(|| record.bytes.to_vec()));
+                rest = left;
+            }
+        }
+        Ok(records)
+    }
+
     fn read_next(&mut self) -> Result<Option<(u64, Vec<u8>)>, Error> {
         // Bounded by the records of the log.
         loop {

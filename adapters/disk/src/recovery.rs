@@ -20,6 +20,7 @@ use crate::names::{self, FileName};
 use crate::options::{Identity, Options, SnapshotId};
 use crate::preallocation::{Preallocation, Purpose};
 use crate::retention::Retention;
+use crate::runs::Location;
 use crate::sectors::Sectors;
 use crate::segment::{BatchRead, Segment, create_segment};
 use crate::snapshot;
@@ -285,12 +286,15 @@ fn retain_records(extent: &mut LogExtent, body: &[u8]) {
     let mut rest = split_base(body).map_or(body, |(_, rest)| rest);
     let (mut retention_starts, mut ordinal) = (Vec::new(), 0);
     while let Some((entry, left)) = split_record(rest) {
-        if extent.retention.on_append(entry.header, rest.len() - left.len()) {
-            retention_starts.push(RetentionStart { header: entry.header, ordinal });
+        let bytes = entry.bytes.len() as u64;
+        if extent.retention.on_append(entry.header, bytes) {
+            retention_starts.push(RetentionStart { header: entry.header, ordinal, bytes });
         }
         (rest, ordinal) = (left, ordinal + 1);
     }
-    extent.retention.on_write(&retention_starts, extent.tail.header.number);
+    let location =
+        Location { segment: extent.tail.header.number, offset: extent.end, batch: extent.next_batch };
+    extent.retention.on_write(&retention_starts, location);
     extent.retention.on_durable(&retention_starts, extent.next_batch);
 }
 

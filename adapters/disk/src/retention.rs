@@ -3,12 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::batch::RetentionStart;
-use crate::format::{MAX_RECORD_HEADER_BYTES, RecordHeader};
+use crate::format::RecordHeader;
+use crate::runs::{Location, Run, Runs};
 
 /// Groups that get a checkpoint request at the same time.
 const MAX_CANDIDATES: usize = 64;
 /// Segments that a log may have, in addition to twice the size of all needed records.
 const MIN_LOG_SEGMENTS: u64 = 4;
+
+/// About the size of a record header with its length.
+const HEADER_BYTES: u64 = 14;
 
 /// The needed records of each group. Bounded by the groups of the caller.
 #[derive(Debug, Default)]
@@ -24,7 +28,7 @@ pub(crate) struct Retention {
     requested: Option<CheckpointRequest>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct GroupRetention {
     group: u64,
     /// Segment of the first needed record. `None` until it is written.
@@ -34,6 +38,9 @@ struct GroupRetention {
     first_record: Option<(u64, u32)>,
     records: u64,
     bytes: u64,
+    /// Size of the records before its checkpoint that have entries which it needs.
+    retained_bytes: u64,
+    runs: Runs,
 }
 
 /// The last checkpoint request to some groups.
@@ -47,27 +54,38 @@ struct CheckpointRequest {
 }
 
 impl Retention {
-    /// Counts an appended record. Returns `true` if it is the first that its group needs.
-    pub(crate) fn on_append(&mut self, header: RecordHeader, record_bytes: usize) -> bool {
+    /// Counts an appended record. Returns `true` if it has to be located.
+    pub(crate) fn on_append(&mut self, header: RecordHeader, record_bytes: u64) -> bool {
         let at = self.position_of(header.group);
         let group_retention = &mut self.groups[at];
-        if header.is_checkpoint {
+        if header.is_checkpoint() {
             self.bytes -= group_retention.bytes;
             (group_retention.records, group_retention.bytes) = (0, 0);
         }
-        let bytes = record_bytes as u64 + MAX_RECORD_HEADER_BYTES;
+        let bytes = record_bytes + HEADER_BYTES;
         group_retention.records += 1;
         group_retention.bytes += bytes;
         self.bytes += bytes;
-        header.is_checkpoint || group_retention.segment.is_none()
+        header.is_checkpoint() || header.first > 0 || group_retention.segment.is_none()
     }
 
     /// Updates the oldest segment of each group before a batch is written.
-    pub(crate) fn on_write(&mut self, retention_starts: &[RetentionStart], segment: u64) {
+    pub(crate) fn on_write(&mut self, retention_starts: &[RetentionStart], location: Location) {
         for start in retention_starts {
             let at = self.position_of(start.header.group);
             let group_retention = &mut self.groups[at];
-            if group_retention.segment.is_some() && !start.header.is_checkpoint {
+            if start.header.first > 0 {
+                group_retention.runs.add(start.header.first, start.bytes, location);
+            }
+            let mut segment = location.segment;
+            if let Some(retained) = start.header.retained {
+                group_retention.runs.retain_from(retained);
+                // Rule disk.retained: A segment stays while it has an entry that a checkpoint retains.
+                segment = group_retention.runs.oldest_segment().unwrap_or(segment);
+                self.bytes -= group_retention.retained_bytes;
+                group_retention.retained_bytes = group_retention.runs.older_bytes();
+                self.bytes += group_retention.retained_bytes;
+            } else if group_retention.segment.is_some() {
                 continue;
             }
             if let Some(older) = group_retention.segment.replace(segment)
@@ -87,7 +105,7 @@ impl Retention {
         for start in retention_starts {
             let at = self.position_of(start.header.group);
             let from = &mut self.groups[at].first_record;
-            if start.header.is_checkpoint || from.is_none() {
+            if start.header.is_checkpoint() || from.is_none() {
                 *from = Some((batch, start.ordinal));
             }
         }
@@ -104,6 +122,11 @@ impl Retention {
         group_retention.and_then(|need| need.first_record).is_some_and(|from| from <= (batch, ordinal))
     }
 
+    /// The batches with an entry of a group.
+    pub(crate) fn run_of(&self, group: u64, index: u64) -> Option<&Run> {
+        self.groups.get(*self.positions.get(&group)?)?.runs.find(index)
+    }
+
     /// Number of needed records.
     pub(crate) fn retained_records(&self) -> u64 {
         self.groups.iter().map(|group_retention| group_retention.records).sum()
@@ -112,9 +135,16 @@ impl Retention {
     /// Returns groups that need the oldest segment of a log that is too long.
     ///
     /// Returns none while groups of the last request still need it, unless the log has grown since.
-    pub(crate) fn checkpoint_candidates(&mut self, newest: u64, segment_capacity: u64) -> Vec<u64> {
+    /// A request may cost a snapshot, which has up to `snapshot_bytes`.
+    pub(crate) fn checkpoint_candidates(
+        &mut self,
+        newest: u64,
+        segment_capacity: u64,
+        snapshot_bytes: u64,
+    ) -> Vec<u64> {
         let Some((&oldest, holders)) = self.groups_by_segment.first_key_value() else { return Vec::new() };
-        let allowed = MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity);
+        let allowed =
+            MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_bytes / segment_capacity;
         if newest.saturating_sub(oldest) < allowed {
             return Vec::new();
         }
@@ -136,13 +166,7 @@ impl Retention {
             let next = self.groups.len();
             self.last_found = *self.positions.entry(group).or_insert(next);
             if self.last_found == next {
-                self.groups.push(GroupRetention {
-                    group,
-                    segment: None,
-                    first_record: None,
-                    records: 0,
-                    bytes: 0,
-                });
+                self.groups.push(GroupRetention { group, ..GroupRetention::default() });
             }
         }
         self.last_found

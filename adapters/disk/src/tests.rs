@@ -3,6 +3,7 @@
 mod crash;
 mod damage;
 mod descriptors;
+mod entries;
 mod faults;
 mod format;
 mod groups;

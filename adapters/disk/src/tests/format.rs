@@ -8,7 +8,7 @@ use crate::format::{
 };
 use crate::memory::MemoryDisk;
 use crate::names;
-use crate::options::Identity;
+use crate::options::{Identity, Retained};
 
 const HEADER: SegmentHeader = SegmentHeader {
     identity: IDENTITY,
@@ -26,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
 fn segment_header_encoding_is_stable() {
     let expected = concat!(
         "7172742d6c6f6700", // qrt-log
-        "0200000041de2aab", // version, checksum so far
+        "0300000024b99613", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0300000000000000", // number
@@ -44,32 +44,32 @@ fn batch_and_high_water_mark_encoding_is_stable() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     log.tail.seed = HEADER.seed();
-    log.append(0, b"one").unwrap();
-    log.append_with(0x12345, |buffer| buffer.extend_from_slice(b"two!")).unwrap();
-    log.checkpoint(1, b"three", None).unwrap();
+    log.append_with(0, |buffer| buffer.extend_from_slice(b"one")).unwrap();
+    log.append_entries(0x12345, 300, b"two!").unwrap();
+    log.partial_checkpoint(1, b"three", Retained { entries: 5..9, snapshots_from: 4 }).unwrap();
     log.sync().unwrap();
     let batch = concat!(
-        "ebf9c0a3",         // checksum
-        "5a852bcb",         // checksum of the body
-        "25000000",         // length of the body
+        "1ad34e8f",         // checksum
+        "aa2438ea",         // checksum of the body
+        "2a000000",         // length of the body
         "03000000",         // records
         "0100000000000000", // number of the batch
         "0100000000000000", // base: the oldest needed segment
-        "04000000",
-        "00",
+        "05000000",
+        "0000",
         "6f6e65", // group 0: one
-        "07000000",
-        "8a8d09",
-        "74776f21", // group 0x12345: two!
-        "06000000",
-        "03",
-        "7468726565", // group 1, checkpoint: three
+        "09000000",
+        "8a8d09ac02",
+        "74776f21", // group 0x12345, entries from 300: two!
+        "08000000",
+        "030905",
+        "7468726565", // group 1, checkpoint with entries from 9, retains those from 5: three
     );
     assert_eq!(hex(&disk.read("0000000000000001.log")[4096..8192]), format!("{batch:0<8192}"));
     assert_eq!(log.tail_end, 8192);
     let mark = concat!(
         "7172742d6d61726b", // qrt-mark
-        "02000000f670468a", // version, checksum so far
+        "030000009317fa32", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0100000000000000", // the last durable batch
@@ -81,16 +81,16 @@ fn batch_and_high_water_mark_encoding_is_stable() {
 #[test]
 fn other_version_is_distinguished_from_damage() {
     let mut header = HEADER.encode();
-    header[8] = 3;
+    header[8] = 4;
     assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Damaged));
     let checksum = crc32fast::hash(&header[..12]);
     header[12..16].copy_from_slice(&checksum.to_le_bytes());
-    assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Version(3)));
+    assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Version(4)));
 
     let disk = MemoryDisk::new();
     drop(open(&disk).unwrap());
     disk.tamper("0000000000000001.log", |bytes| bytes[..16].copy_from_slice(&header[..16]));
-    assert!(matches!(open(&disk), Err(Error::Version { found: 3, .. })));
+    assert!(matches!(open(&disk), Err(Error::Version { found: 4, .. })));
 }
 
 #[test]
@@ -117,11 +117,11 @@ fn header_of_another_file_kind_is_rejected() {
 #[test]
 fn record_headers_round_trip_in_one_encoding() {
     for group in (0..64).flat_map(|bit| [0, 1 << bit, (1 << bit) - 1, u64::MAX >> bit]) {
-        for is_checkpoint in [false, true] {
-            let header = RecordHeader { group, is_checkpoint };
+        for retained in [None, Some(group / 3)] {
+            let header = RecordHeader { group, first: group / 2, retained };
             let mut bytes = Vec::new();
             header.encode(&mut bytes);
-            assert!(bytes.len() <= 10);
+            assert!(bytes.len() as u64 <= crate::format::MAX_RECORD_HEADER_BYTES);
             let mut framed = (bytes.len() as u32 + 1).to_le_bytes().to_vec();
             framed.extend(&bytes);
             framed.push(7);
@@ -130,9 +130,9 @@ fn record_headers_round_trip_in_one_encoding() {
         }
     }
     // Empty, incomplete and needlessly long headers, and groups of more than 64 bits.
-    let too_long = [&[0xFF; 9][..], &[0x0F]].concat();
-    let too_many = [&[0xFF; 10][..], &[1]].concat();
-    for bytes in [&[][..], &[0x80], &[0x80, 0x00], &[0x82, 0x80, 0x00], &too_long, &too_many] {
+    let too_long = [&[0xFF; 9][..], &[0x0F, 0, 0]].concat();
+    let too_many = [&[0xFF; 10][..], &[1, 0, 0]].concat();
+    for bytes in [&[][..], &[0x80], &[1, 0], &[0x80, 0, 0], &[0x82, 0x80, 0, 0], &too_long, &too_many] {
         let mut framed = (bytes.len() as u32).to_le_bytes().to_vec();
         framed.extend(bytes);
         assert_eq!(split_record(&framed), None, "{bytes:?}");

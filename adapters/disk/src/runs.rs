@@ -1,0 +1,68 @@
+//! Finds the records with the entries of a Raft log.
+//!
+//! A record replaces the entries from its first one on. So an entry is in the last record that begins with it
+//! or before it. The index is sparse: it has one item for each *run* of batches, and recovery builds it again.
+
+use std::collections::VecDeque;
+
+/// The batches of a run begin within this many bytes.
+const RUN_BYTES: u64 = 1 << 20;
+
+/// The place of a batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Location {
+    pub(crate) segment: u64,
+    pub(crate) offset: u64,
+    pub(crate) batch: u64,
+}
+
+/// Consecutive batches of one segment.
+#[derive(Debug)]
+pub(crate) struct Run {
+    /// The first entry of its first record.
+    first: u64,
+    pub(crate) start: Location,
+    pub(crate) last_batch: u64,
+    /// Size of the records of its group.
+    bytes: u64,
+}
+
+/// The runs of a group, in ascending order of their entries. Bounded by the segments that the group needs.
+#[derive(Debug, Default)]
+pub(crate) struct Runs(VecDeque<Run>);
+
+impl Runs {
+    /// Adds a record that replaces the entries from `first` on.
+    pub(crate) fn add(&mut self, first: u64, bytes: u64, at: Location) {
+        // Rule disk.runs.replaced: No entry is looked up in a run whose entries a later record has replaced.
+        self.0.truncate(self.0.partition_point(|run| run.first < first));
+        match self.0.back_mut() {
+            Some(run) if run.start.segment == at.segment && at.offset < run.start.offset + RUN_BYTES => {
+                (run.last_batch, run.bytes) = (at.batch, run.bytes + bytes);
+            }
+            Some(_) | None => self.0.push_back(Run { first, start: at, last_batch: at.batch, bytes }),
+        }
+    }
+
+    /// Removes the runs before the one with this entry.
+    pub(crate) fn retain_from(&mut self, index: u64) {
+        self.0.drain(..self.position_of(index).unwrap_or(0));
+    }
+
+    pub(crate) fn find(&self, index: u64) -> Option<&Run> {
+        self.0.get(self.position_of(index)?)
+    }
+
+    pub(crate) fn oldest_segment(&self) -> Option<u64> {
+        self.0.front().map(|run| run.start.segment)
+    }
+
+    /// Size of the records in all runs but the newest.
+    pub(crate) fn older_bytes(&self) -> u64 {
+        self.0.iter().rev().skip(1).map(|run| run.bytes).sum()
+    }
+
+    fn position_of(&self, index: u64) -> Option<usize> {
+        self.0.partition_point(|run| run.first <= index).checked_sub(1)
+    }
+}

@@ -1,0 +1,77 @@
+//! Entries that are read by their index.
+
+use std::io::Write;
+
+use quickcheck::quickcheck;
+
+use super::{open, record, records};
+use crate::log::Log;
+use crate::memory::{MemoryDisk, chooser};
+use crate::options::Retained;
+
+/// The record that each entry of a group is in, and the first entry that the group needs.
+#[derive(Default)]
+struct Model {
+    entries: Vec<Vec<u8>>,
+    retained: usize,
+}
+
+impl Model {
+    fn is_readable(&self, log: &Log, group: u64) -> bool {
+        let mut needed = (1..).zip(&self.entries).skip(self.retained);
+        needed.all(|(index, record)| log.read_entries(group, index).unwrap().contains(record))
+    }
+}
+
+quickcheck! {
+    fn retained_entries_are_found_after_truncations_checkpoints_and_restarts(steps: Vec<(u8, u8)>) -> bool {
+        let (mut disk, mut groups) = (MemoryDisk::new(), [Model::default(), Model::default()]);
+        let mut log = open(&disk).unwrap().0;
+        steps.into_iter().take(60).enumerate().all(|(number, (kind, amount))| {
+            let (group, amount, record) = (u64::from(kind >> 7), usize::from(amount), record(number));
+            let model = &mut groups[group as usize];
+            let after = model.entries.len().saturating_sub(amount % 16 / 12 * amount % 5).max(model.retained);
+            if kind % 8 == 0 {
+                model.retained = (model.retained + amount % 9).min(after);
+                let entries = model.retained as u64 + 1..after as u64 + 1;
+                log.partial_checkpoint(group, &record, Retained { entries, snapshots_from: 0 }).unwrap();
+            } else {
+                log.append_entries(group, after as u64 + 1, &record).unwrap();
+            }
+            model.entries.truncate(after);
+            model.entries.resize(after + amount % 3, record);
+            if kind % 3 == 0 {
+                return true;
+            }
+            log.sync().unwrap();
+            if kind % 5 == 0 {
+                disk = disk.after_power_failure(&mut chooser(number as u64));
+                log = open(&disk).unwrap().0;
+            }
+            (0..).zip(&groups).all(|(group, model)| model.is_readable(&log, group))
+        })
+    }
+}
+
+#[test]
+fn partial_checkpoint_frees_only_older_segments_and_snapshots() {
+    let disk = MemoryDisk::new();
+    let mut log = open(&disk).unwrap().0;
+    let count = |kind| disk.file_names().iter().filter(|name| name.ends_with(kind)).count();
+    for index in 1..=20 {
+        log.append_entries(0, index, &[index as u8; super::LONG]).unwrap();
+        log.sync().unwrap();
+    }
+    for index in [4, 8, 12] {
+        let mut writer = log.snapshot_writer(0, 1, index).unwrap();
+        writer.write_all(b"state").unwrap();
+        writer.finish(7).unwrap();
+    }
+    assert_eq!(count(".log"), 10);
+    log.partial_checkpoint(0, b"checkpoint", Retained { entries: 9..21, snapshots_from: 8 }).unwrap();
+    log.sync().unwrap();
+    assert_eq!((count(".log"), count(".snapshot")), (6, 2));
+    assert_eq!(records(&log), [b"checkpoint"], "a restart replays no retained entry");
+    assert_eq!(log.read_entries(0, 9).unwrap(), [[9; super::LONG], [10; super::LONG]]);
+    assert!(log.read_entries(0, 8).unwrap().is_empty());
+}
