@@ -67,7 +67,7 @@ mod peer;
 mod quiescence;
 
 pub use crate::raft::QuiescentState;
-pub use durable_machine::Settings;
+pub use durable_machine::{Settings, decode_record};
 pub use group_machine::GroupMachine;
 pub use output::{Message, WithGroup};
 pub use quiescence::QuiescentGroup;

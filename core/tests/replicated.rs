@@ -149,7 +149,9 @@ impl Cluster {
                     Output::Save(write) => {
                         let (record, pending) = write.split();
                         match Node::record_kind(&record) {
-                            RecordKind::Log => {}
+                            RecordKind::Log
+                            | RecordKind::Entries { .. }
+                            | RecordKind::PartialCheckpoint(_) => {}
                             RecordKind::Checkpoint { snapshot } => {
                                 host.snapshots.retain(|(id, _)| Some(*id) == snapshot)
                             }
@@ -206,6 +208,7 @@ impl Cluster {
                                 quorate::SnapshotResult::Read { to, snapshot, offset, bytes: &bytes };
                             host.node.handle_snapshot_result(now, result).expect("the chunk is sent");
                         }
+                        Some(SnapshotRequest::ReadEntries { .. }) => {}
                         Some(SnapshotRequest::Load { snapshot }) => {
                             let stored = host
                                 .snapshots

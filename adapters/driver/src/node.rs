@@ -271,6 +271,12 @@ impl<S: Service> Node<S> {
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &bytes })?;
                 }
             }
+            Stored::Entries(group, first, records) => {
+                store.snapshots.end_read(ChunkRead::entries(group, first), !records.is_empty());
+                records
+                    .iter()
+                    .try_for_each(|record| self.on_snapshot(SnapshotResult::Entries { group, record }))?;
+            }
             Stored::Begun(begun) => store.snapshots.on_begun(*now, begun)?,
             Stored::Measured(Some(mut space)) => {
                 service.on_disk_space(machine, &mut space);

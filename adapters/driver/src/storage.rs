@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
-use quorate::{GroupId, Position, SnapshotId};
+use quorate::{GroupId, Index, Position, Retained, SnapshotId};
 
 pub(crate) mod body;
 mod check;
@@ -45,10 +45,16 @@ pub trait Storage: Send + 'static {
     /// The disk is full, or the device failed.
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError>;
 
+    /// Appends a record that replaces the entries of its group from `first` on.
+    ///
+    /// # Errors
+    /// The disk is full, or the device failed.
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError>;
+
     /// Appends a checkpoint, which replaces all earlier records of its group.
     ///
     /// After the next sync, the storage may delete the earlier records of the group, and all its snapshots
-    /// except `keep`.
+    /// except `keep`. If the record has entries, they follow that snapshot.
     ///
     /// # Errors
     /// The disk is full, the snapshot does not exist or is incomplete, or the device failed.
@@ -58,6 +64,28 @@ pub trait Storage: Send + 'static {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError>;
+
+    /// Appends a checkpoint that leaves some entries and snapshots of its group in the storage. [`load`] begins
+    /// with it, as with any checkpoint.
+    ///
+    /// # Errors
+    /// The disk is full, or the device failed.
+    ///
+    /// [`load`]: Storage::load
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError>;
+
+    /// Reads the durable record with an entry: the last one whose entries begin with `index` or before it. It
+    /// may come with other records of the group that have entries, in order, and should with about 1 MiB of
+    /// later ones. The result may be empty if no checkpoint retains the entry.
+    ///
+    /// # Errors
+    /// The record is damaged, or the device failed.
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError>;
 
     /// Returns groups that should write a checkpoint, because their old records keep the log from being
     /// truncated.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate::cluster::IdentityFile;
-use quorate::{GroupId, Position, SnapshotId};
+use quorate::{GroupId, Index, Position, Retained, SnapshotId};
 use quorate_driver::{
     Contents, DiskStorage, MemoryDisk, SnapshotReader, SnapshotWriter, Storage, StorageError, check_storage,
 };
@@ -33,6 +33,7 @@ enum Mistake {
     ForgetsDigest,
     DropsSnapshotAtCheckpoint,
     KeepsLogOfOldIdentity,
+    DropsRetainedEntries,
 }
 
 struct Faulty<S>(S, Mistake);
@@ -50,6 +51,28 @@ impl<S: Storage> Storage for Faulty<S> {
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
         self.0.append(if self.1 == Mistake::MixesGroups { GroupId::default() } else { group }, record)
+    }
+
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
+        self.0.append_entries(group, first, record)
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        let entries_from = if self.1 == Mistake::DropsRetainedEntries {
+            retained.entries_until
+        } else {
+            retained.entries_from
+        };
+        self.0.partial_checkpoint(group, record, Retained { entries_from, ..retained })
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        self.0.read_entries(group, index)
     }
 
     fn checkpoint(
@@ -117,6 +140,7 @@ fn each_mistake_is_reported_with_its_requirement() {
         (Mistake::SortsRecords, 9),
         (Mistake::MixesGroups, 11),
         (Mistake::AppendsCheckpoints, 11),
+        (Mistake::DropsRetainedEntries, 11),
         (Mistake::KeepsBytesOfAnEarlierTransfer, 12),
         (Mistake::ForgetsDigest, 12),
         (Mistake::DropsSnapshotAtCheckpoint, 13),

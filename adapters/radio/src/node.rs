@@ -138,7 +138,9 @@ impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
             Task::Save { pending, kind, len } => {
                 let bytes = self.buffer.get(..len).ok_or(BufferFull)?;
                 match kind {
-                    RecordKind::Log => self.flash.append(bytes).await?,
+                    RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
+                        self.flash.append(bytes).await?
+                    }
                     RecordKind::Checkpoint { snapshot } => self.flash.checkpoint(bytes, snapshot).await?,
                     RecordKind::SnapshotChunk { snapshot, offset, .. } => {
                         self.flash.write_chunk(snapshot, offset, bytes).await?;
@@ -184,7 +186,9 @@ impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
             Some(Output::Save(write)) => {
                 let (record, pending) = write.split();
                 let kind = match M::record_kind(&record) {
-                    RecordKind::Log => RecordKind::Log,
+                    RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
+                        RecordKind::Log
+                    }
                     RecordKind::Checkpoint { snapshot } => RecordKind::Checkpoint { snapshot },
                     RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
                         buffer.put(bytes)?;
@@ -218,6 +222,8 @@ fn snapshot_task(request: SnapshotRequest<'_>, mut buffer: MessageBuffer<'_>) ->
         SnapshotRequest::Read { to, snapshot, offset, len } => {
             Task::ReadSnapshot { to: Some(to), snapshot, offset, len }
         }
+        // The log of a board is in its memory.
+        SnapshotRequest::ReadEntries { .. } => Task::Nothing,
         SnapshotRequest::Load { snapshot } => {
             let len = usize::try_from(snapshot.size_bytes).map_err(|_| BufferFull)?;
             Task::ReadSnapshot { to: None, snapshot, offset: 0, len }

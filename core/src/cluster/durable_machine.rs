@@ -391,8 +391,11 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     fn handle_snapshot_result(
         &mut self,
         now: Instant,
-        result: SnapshotResult<'_>,
+        mut result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
+        if let SnapshotResult::Entries { record, .. } = &mut result {
+            *record = record.strip_prefix(&[MACHINE_TAG]).unwrap_or_default();
+        }
         let Some((member, machine)) = self.running(now) else { return Ok(()) };
         let handled = match (result.split_group(), &mut member.controller) {
             (_, None) => return machine.handle_snapshot_result(now, result),

@@ -9,6 +9,9 @@
 //! Requests to read or load a snapshot are repeated until they are answered, so a driver may drop them while
 //! it is busy. A request to write one is made once and must be answered: with [`SnapshotResult::Written`] or
 //! [`SnapshotResult::Abandoned`].
+//!
+//! A machine whose log is on the disk requests its older entries in
+//! the same way. A store that never runs such a machine treats [`RecordKind::Entries`] as any other record.
 
 use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::{GroupId, Index, Instant, Machine, NodeId, Position, Term};
@@ -95,6 +98,15 @@ impl fmt::Debug for SnapshotId {
 pub enum RecordKind<'a> {
     /// Append the record to the log.
     Log,
+    /// Append the record to the log. It replaces the entries of its group from `first` on, so an entry is in
+    /// the last record that begins with it or before it. The entries of a checkpoint follow its snapshot.
+    Entries {
+        /// Index of its first entry, or of the next one if it has none.
+        first: Index,
+    },
+    /// Append the record to the log. Once it is durable, a restart replays no earlier record of this group,
+    /// and the store may delete all but what is retained.
+    PartialCheckpoint(Retained),
     /// Append the record to the log. Once it is durable, the store may delete all earlier records of this
     /// group, and all its snapshots except `snapshot`.
     Checkpoint {
@@ -114,12 +126,23 @@ pub enum RecordKind<'a> {
     },
 }
 
+/// What a [partial checkpoint](RecordKind::PartialCheckpoint) leaves in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Retained {
+    /// The first entry that stays in an earlier record.
+    pub entries_from: Index,
+    /// The entry after the last of those. The entries of the checkpoint begin here.
+    pub entries_until: Index,
+    /// Snapshots stay if they include this entry, also those that are being written or received.
+    pub snapshots_from: Index,
+}
+
 #[cfg(feature = "alloc")]
 impl RecordKind<'_> {
     /// The same place, with its snapshot labelled with `group`.
     pub(crate) fn in_group(self, group: GroupId) -> Self {
         match self {
-            Self::Log => Self::Log,
+            Self::Log | Self::Entries { .. } | Self::PartialCheckpoint(_) => self,
             // Rule groups.checkpoint: A checkpoint names the snapshot of its own group.
             Self::Checkpoint { snapshot } => {
                 Self::Checkpoint { snapshot: snapshot.map(|of| of.in_group(group)) }
@@ -157,7 +180,7 @@ impl<'r, I: Iterator<Item = &'r [u8]>> Records for I {
 /// The contents of a store, from which a machine is restored.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredState<'s, R> {
-    /// The log in order, from the last durable [`RecordKind::Checkpoint`] on. A store with many groups starts
+    /// The log in order, from the last durable checkpoint on, partial or not. A store with many groups starts
     /// at the checkpoint of each group, and keeps the common order.
     pub records: R,
     /// The snapshots, each with the number of its bytes that are stored.
@@ -222,6 +245,14 @@ pub enum SnapshotRequest<'e> {
         /// The snapshot to read.
         snapshot: SnapshotId,
     },
+    /// Read the record with an [entry](RecordKind::Entries), and return [`SnapshotResult::Entries`]. The
+    /// driver should return the following records of the group as well, up to about 1 MiB.
+    ReadEntries {
+        /// The group whose log has the entry.
+        group: GroupId,
+        /// Index of the entry, which is durable.
+        first: Index,
+    },
 }
 
 #[cfg(feature = "alloc")]
@@ -235,6 +266,7 @@ impl SnapshotRequest<'_> {
                 Self::Read { to, snapshot: snapshot.in_group(group), offset, len }
             }
             Self::Load { snapshot } => Self::Load { snapshot: snapshot.in_group(group) },
+            Self::ReadEntries { first, .. } => Self::ReadEntries { group, first },
         }
     }
 }
@@ -247,6 +279,7 @@ impl fmt::Debug for SnapshotRequest<'_> {
                 write!(f, "Read({to}, {snapshot:?}, {offset}, {len})")
             }
             Self::Load { snapshot } => write!(f, "Load({snapshot:?})"),
+            Self::ReadEntries { group, first } => write!(f, "ReadEntries({group}, {first})"),
         }
     }
 }
@@ -277,6 +310,14 @@ pub enum SnapshotResult<'d> {
         /// Its complete contents, as the machine encoded them. A driver may store them in another form.
         bytes: &'d [u8],
     },
+    /// A record with entries was read. The machine skips those that it does not wait for, or that a later
+    /// record has replaced.
+    Entries {
+        /// The group of the record.
+        group: GroupId,
+        /// The record, as the machine encoded it.
+        record: &'d [u8],
+    },
 }
 
 #[cfg(feature = "alloc")]
@@ -293,6 +334,7 @@ impl SnapshotResult<'_> {
             Self::Loaded { snapshot, bytes } => {
                 (snapshot.group, Self::Loaded { snapshot: snapshot.in_group(only), bytes })
             }
+            Self::Entries { group, record } => (group, Self::Entries { group: only, record }),
         }
     }
 }
@@ -403,7 +445,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// A checkpoint deletes other snapshots, so this call has no effect while one is being written. The
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
     /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
-    /// receives a snapshot that has advanced since the last one.
+    /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a snapshot
+    /// instead of copying a long log, and ignores the call while it fills a follower.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.

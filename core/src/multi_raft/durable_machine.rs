@@ -316,9 +316,12 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         self.advance_clock(now);
-        let (group, done) = result.split_group();
+        let (group, mut done) = result.split_group();
+        if let SnapshotResult::Entries { record, .. } = &mut done {
+            *record = decode_record(record)?.1;
+        }
         // Rule groups.snapshot.read: A chunk for an absent node does not wake a quiescent group.
-        if let SnapshotResult::Read { .. } = done
+        if let SnapshotResult::Read { .. } | SnapshotResult::Entries { .. } = done
             && self.is_quiescent(group)
         {
             // The recipient is absent, and requests the chunk again when it returns.
@@ -343,12 +346,23 @@ impl<M: GroupMachine + DurableMachine> MultiRaft<M> {
         let now = self.now;
         if let Some(group) = self.groups.get_mut(at) {
             group.machine.checkpoint(now);
+            // A long log on the disk takes a snapshot instead.
+            if group
+                .machine
+                .quiescent_state(&|node| group.voter_bit(node) & group.absent_voters != 0)
+                .is_none()
+            {
+                self.wake(at);
+            }
         }
     }
 }
 
 /// Splits a record into its group and the record of that group.
-fn decode_record(mut bytes: &[u8]) -> Result<(GroupId, &[u8]), Malformed> {
+///
+/// # Errors
+/// No [`MultiRaft`] of this version has written it.
+pub fn decode_record(mut bytes: &[u8]) -> Result<(GroupId, &[u8]), Malformed> {
     let version = decode::<u8>(&mut bytes)?;
     if version != VERSION {
         return Err(Malformed::Version(version));

@@ -103,7 +103,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
                 let _ = crate::Machine::request(self, now, super::Request::Compact(snapshot));
             }
             // Raft alone never requests a snapshot: the application decides when to write one.
-            SnapshotResult::Abandoned(_) => {}
+            SnapshotResult::Abandoned(_) | SnapshotResult::Entries { .. } => {}
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.handle_snapshot_chunk(now, to, snapshot, offset, bytes)
             }

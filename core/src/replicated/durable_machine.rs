@@ -308,6 +308,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.raft.handle_snapshot_chunk(now, to, snapshot, offset, bytes);
             }
+            SnapshotResult::Entries { .. } => {}
             SnapshotResult::Loaded { snapshot, bytes } => self.load_snapshot(now, snapshot, bytes)?,
         }
         self.assert_invariants();

@@ -373,7 +373,7 @@ impl Disk {
     fn save(&mut self, record: &<Node as Machine>::Record<'_>) {
         let (group, mut encoded) = (Node::record_group(record), Vec::new());
         match Node::record_kind(record) {
-            RecordKind::Log => {}
+            RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {}
             RecordKind::Checkpoint { snapshot } => {
                 self.records.retain(|(of, _)| *of != group);
                 self.snapshots.retain(|of, _| of.group != group || Some(*of) == snapshot);
@@ -390,6 +390,7 @@ impl Disk {
 
     fn execute(&mut self, request: SnapshotRequest<'_>) -> Option<(SnapshotId, Work)> {
         Some(match request {
+            SnapshotRequest::ReadEntries { .. } => unreachable!("the log is in memory"),
             SnapshotRequest::Load { snapshot } => (snapshot, Work::Load),
             SnapshotRequest::Read { to, snapshot, offset, len } => (snapshot, Work::Read(to, offset, len)),
             SnapshotRequest::Write { group, last_included, snapshot } => {

@@ -372,6 +372,7 @@ fn run_snapshot_request(
             let bytes = held(of).expect("it is kept")[offset as usize..offset as usize + len].to_vec();
             (of, Some((to, offset)), Some(bytes))
         }
+        SnapshotRequest::ReadEntries { .. } => unreachable!("the log is in memory"),
         SnapshotRequest::Load { snapshot: of } => (of, None, Some(held(of).expect("it is kept"))),
     };
     move |node| {
@@ -391,7 +392,7 @@ fn store_record(
 ) {
     let group = Node::record_group(record);
     match Node::record_kind(record) {
-        RecordKind::Log => {}
+        RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {}
         RecordKind::Checkpoint { snapshot } => {
             snapshots.retain(|(of, _)| of.group != group || Some(*of) == snapshot);
             records.retain(|record| group_of(record) != group);

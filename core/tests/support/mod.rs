@@ -374,7 +374,7 @@ pub fn restore(
 impl Disk {
     pub fn save(&mut self, record: &Record<'_, u64>) {
         match Node::record_kind(record) {
-            RecordKind::Log => {}
+            RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {}
             RecordKind::Checkpoint { snapshot } => {
                 self.snapshots.retain(|id, _| snapshot.is_some_and(|kept| key(kept) == *id))
             }

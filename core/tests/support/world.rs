@@ -359,7 +359,9 @@ where
 /// Stores a record.
 fn save_record<M: DurableMachine>(disk: &mut Disk, record: &M::Record<'_>) {
     match M::record_kind(record) {
-        RecordKind::Log => disk.append(|log| M::encode_record(record, log)),
+        RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
+            disk.append(|log| M::encode_record(record, log))
+        }
         RecordKind::Checkpoint { snapshot } => {
             disk.log.clear();
             disk.base_snapshot = snapshot;
@@ -389,6 +391,7 @@ fn handle_snapshot_request(
         SnapshotRequest::Read { to, snapshot, offset, len } => {
             SnapshotTask::Read { to, snapshot, offset, len }
         }
+        SnapshotRequest::ReadEntries { .. } => unreachable!("the log is in memory"),
         SnapshotRequest::Load { snapshot } => {
             counts.loads += 1;
             SnapshotTask::Load(snapshot)

@@ -163,6 +163,7 @@ impl Cluster {
                             Some(SnapshotRequest::Read { to, snapshot: of, offset, len }) => {
                                 done.push((of, Some((to, offset, len))))
                             }
+                            Some(SnapshotRequest::ReadEntries { .. }) => unreachable!("the log is in memory"),
                             Some(SnapshotRequest::Load { snapshot: of }) => {
                                 done.push((of, Some((NodeId::default(), 0, usize::MAX))))
                             }

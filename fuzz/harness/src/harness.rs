@@ -466,6 +466,7 @@ fn start_snapshot_job(
             assert!(len <= 48, "a chunk fits into a message");
             SnapshotJob::Read { to, of, offset, len }
         }
+        SnapshotRequest::ReadEntries { .. } => unreachable!("the log is in memory"),
         SnapshotRequest::Load { snapshot: of } => SnapshotJob::Load { of },
     }
 }

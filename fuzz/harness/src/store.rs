@@ -35,7 +35,7 @@ impl NodeStore {
 
     pub fn save_record<M: DurableMachine>(&mut self, record: &M::Record<'_>) {
         match M::record_kind(record) {
-            RecordKind::Log => {}
+            RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {}
             RecordKind::Checkpoint { snapshot: keep } => {
                 let group = M::record_group(record);
                 self.groups.resize(self.records.len(), GroupId::default());

@@ -124,6 +124,9 @@ impl<S: Service> Outputs<S> {
                 let read = ChunkRead { to, of, offset, len };
                 snapshots.begin_read(read).then_some(Task::Read(read))
             }
+            SnapshotRequest::ReadEntries { group, first } => snapshots
+                .begin_read(ChunkRead::entries(group, first))
+                .then_some(Task::ReadEntries(group, first)),
             // Rule node.load.room: Snapshots do not pile up behind a slow application.
             SnapshotRequest::Load { .. } if is_of_service && !self.service.has_room() => None,
             SnapshotRequest::Load { snapshot } => {

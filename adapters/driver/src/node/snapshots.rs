@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate::codec::BufferFull;
-use quorate::{FrozenSnapshot, GroupId, Instant, NodeId, Position, Snapshot, SnapshotId};
+use quorate::{FrozenSnapshot, GroupId, Index, Instant, NodeId, Position, Snapshot, SnapshotId};
 use tracing::{error, warn};
 
 use super::reason::StopReason;
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
-    /// The reads in progress. A load is that of no bytes.
+    /// The reads in progress. A load is that of no bytes, and one of entries has no snapshot.
     reads: Vec<ChunkRead>,
     writing: Option<Writing>,
     /// Groups that wait to write a snapshot, each once.
@@ -288,6 +288,10 @@ impl Snapshots {
 impl ChunkRead {
     pub(super) fn load(of: SnapshotId) -> Self {
         Self { to: NodeId::default(), of, offset: 0, len: 0 }
+    }
+
+    pub(super) fn entries(group: GroupId, first: Index) -> Self {
+        Self { offset: first.get(), ..Self::load(SnapshotId::new(Position::ORIGIN, 0).in_group(group)) }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
-use quorate::{GroupId, Instant, Position, Receipt, SnapshotId};
+use quorate::{GroupId, Index, Instant, Position, Receipt, SnapshotId};
 use tracing::{info, warn};
 
 use super::snapshots::{ChunkRead, Content, Snapshots};
@@ -61,6 +61,7 @@ enum Place {
 pub(super) enum Task {
     Read(ChunkRead),
     Load(SnapshotId),
+    ReadEntries(GroupId, Index),
     Begin(GroupId, Position, Content),
     StoreIdentity(Identity),
     Measure,
@@ -93,6 +94,8 @@ pub(super) enum Stored {
     Read(ChunkRead, Option<Vec<u8>>),
     /// What the machine has encoded, and what the application has added.
     Loaded(SnapshotId, Option<Loaded>),
+    /// The records with the entries from this one on. There are none if the read has to be repeated.
+    Entries(GroupId, Index, Vec<Vec<u8>>),
     Begun(Result<(Box<dyn SnapshotWriter>, Content), StorageError>),
     Measured(Option<DiskSpace>),
     Reloaded(Box<Contents>),
@@ -175,6 +178,7 @@ impl Store {
             Stored::Reloaded(_) => self.measure_at = Some(now),
             Stored::Read(..)
             | Stored::Loaded(..)
+            | Stored::Entries(..)
             | Stored::Begun(_)
             | Stored::Postponed(_)
             | Stored::Nothing => {}
@@ -244,7 +248,12 @@ impl Store {
             // Rule store.snapshot.ended: The storage is reset or closed only after its snapshot has ended.
             Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
-            Task::Read(_) | Task::Load(_) | Task::Begin(..) | Task::StoreIdentity(_) | Task::Measure => false,
+            Task::Read(_)
+            | Task::Load(_)
+            | Task::ReadEntries(..)
+            | Task::Begin(..)
+            | Task::StoreIdentity(_)
+            | Task::Measure => false,
         };
         let task = if must_wait { None } else { self.tasks.pop_front() }?;
         (self.ready_tasks, self.was_writing) = (self.ready_tasks.saturating_sub(1), false);
@@ -296,6 +305,10 @@ impl Task {
             Self::Load(of) => {
                 let reader = unless_short(storage.open_snapshot(of))?;
                 Stored::Loaded(of, reader.map(|reader| body::load(of, reader)).transpose()?.flatten())
+            }
+            Self::ReadEntries(group, first) => {
+                let records = unless_short(storage.read_entries(group, first).map(Some))?;
+                Stored::Entries(group, first, records.unwrap_or_default())
             }
             Self::Begin(group, at, content) => Stored::Begun(
                 storage.begin_snapshot(group, at, content.min_bytes()).map(|writer| (writer, content)),

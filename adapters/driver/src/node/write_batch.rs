@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate::codec::BufferFull;
-use quorate::{DurableMachine, GroupId, Pending, Receipt, RecordKind, SnapshotId, Write};
+use quorate::{DurableMachine, GroupId, Index, Pending, Receipt, RecordKind, Retained, SnapshotId, Write};
 use tracing::warn;
 
 use crate::monitoring::metrics::Metrics;
@@ -43,7 +43,9 @@ struct BufferedRecord {
 #[derive(Clone, Copy, Debug)]
 enum RecordTarget {
     Log,
+    Entries { first: Index },
     Checkpoint { keep: Option<SnapshotId> },
+    PartialCheckpoint(Retained),
     SnapshotChunk { of: SnapshotId, offset: u64 },
 }
 
@@ -56,19 +58,18 @@ impl WriteBatch {
         let (record, pending) = write.split();
         let group = M::record_group(&record);
         let target = match M::record_kind(&record) {
-            RecordKind::Log => {
-                M::encode_record(&record, &mut self.bytes)?;
-                RecordTarget::Log
-            }
-            RecordKind::Checkpoint { snapshot } => {
-                M::encode_record(&record, &mut self.bytes)?;
-                RecordTarget::Checkpoint { keep: snapshot }
-            }
+            RecordKind::Log => RecordTarget::Log,
+            RecordKind::Entries { first } => RecordTarget::Entries { first },
+            RecordKind::Checkpoint { snapshot } => RecordTarget::Checkpoint { keep: snapshot },
+            RecordKind::PartialCheckpoint(retained) => RecordTarget::PartialCheckpoint(retained),
             RecordKind::SnapshotChunk { snapshot: of, offset, bytes } => {
                 self.bytes.extend_from_slice(bytes);
                 RecordTarget::SnapshotChunk { of, offset }
             }
         };
+        if !matches!(target, RecordTarget::SnapshotChunk { .. }) {
+            M::encode_record(&record, &mut self.bytes)?;
+        }
         self.records.push(BufferedRecord { group, target, end: self.bytes.len() });
         self.add_pending(group, pending);
         self.has_new_records = true;
@@ -132,22 +133,25 @@ impl WriteBatch {
     }
 
     /// Drops records that a later checkpoint of their group replaces. On a full disk, the checkpoint may fit
-    /// although they do not, and it frees space.
+    /// although they do not, and it frees space. The entries that a partial one retains are durable already.
     fn drop_replaced_records(&mut self) {
         let mut checkpoints = BTreeMap::new();
         for (at, record) in self.records.iter().enumerate() {
-            if let RecordTarget::Checkpoint { keep } = record.target {
-                checkpoints.insert(record.group, (at, keep));
+            if let RecordTarget::Checkpoint { .. } | RecordTarget::PartialCheckpoint(_) = record.target {
+                checkpoints.insert(record.group, (at, record.target));
             }
         }
         let is_needed = |(at, record): (usize, &BufferedRecord)| {
             let is_needed = match (checkpoints.get(&record.group), record.target) {
-                (Some((checkpoint, keep)), RecordTarget::SnapshotChunk { of, .. }) => {
-                    at > *checkpoint || *keep == Some(of)
-                }
-                (Some((checkpoint, _)), RecordTarget::Log | RecordTarget::Checkpoint { .. }) => {
-                    at >= *checkpoint
-                }
+                (
+                    Some((checkpoint, RecordTarget::Checkpoint { keep })),
+                    RecordTarget::SnapshotChunk { of, .. },
+                ) => at > *checkpoint || *keep == Some(of),
+                (
+                    Some((checkpoint, RecordTarget::PartialCheckpoint(retained))),
+                    RecordTarget::SnapshotChunk { of, .. },
+                ) => at > *checkpoint || of.last_included.index >= retained.snapshots_from,
+                (Some((checkpoint, _)), _) => at >= *checkpoint,
                 (None, _) => true,
             };
             is_needed.then_some(at)
@@ -223,6 +227,10 @@ impl BufferedRecord {
     fn write(&self, storage: &mut dyn Storage, bytes: &[u8]) -> Result<(), StorageError> {
         match self.target {
             RecordTarget::Log => storage.append(self.group, bytes),
+            RecordTarget::Entries { first } => storage.append_entries(self.group, first, bytes),
+            RecordTarget::PartialCheckpoint(retained) => {
+                storage.partial_checkpoint(self.group, bytes, retained)
+            }
             RecordTarget::Checkpoint { keep } => storage.checkpoint(self.group, bytes, keep),
             RecordTarget::SnapshotChunk { of, offset } => storage.write_snapshot_chunk(of, offset, bytes),
         }

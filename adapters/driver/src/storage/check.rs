@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate::cluster::{Identity, IdentityFile};
-use quorate::{ClusterId, GroupId, Index, NodeId, Position, Rng, SnapshotId, Term};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, Rng, SnapshotId, Term};
 
 use super::{Contents, Storage, StorageError};
 
@@ -31,10 +31,11 @@ type Check<S> = fn(&mut Subject<'_, S>) -> Result<(), StorageError>;
 pub fn check_storage<S: Storage>(
     mut open: impl FnMut(usize) -> Result<S, StorageError>,
 ) -> Result<(), String> {
-    let checks: [(&str, Check<S>); 6] = [
+    let checks: [(&str, Check<S>); 7] = [
         ("9 and 10: synced records stay in order, and no others appear", |subject| subject.check_log(false)),
         ("11: a checkpoint replaces the records of its group", |subject| subject.check_log(true)),
         ("12: chunks of a snapshot are durable after a sync", |subject| subject.check_chunks()),
+        ("11: a partial checkpoint retains entries and snapshots", |subject| subject.check_entries()),
         ("13: a finished snapshot is durable", |subject| subject.check_writer()),
         ("14: one process at a time uses a storage", |subject| subject.check_exclusion()),
         ("17 and 18: the identity is durable, and a new one has no data", |subject| subject.check_identity()),
@@ -101,6 +102,34 @@ impl<S: Storage> Subject<'_, S> {
             written.truncate(kept.ok_or_else(|| StorageError::new(problem))?);
         }
         Ok(())
+    }
+
+    fn check_entries(&mut self) -> Result<(), StorageError> {
+        let (group, bytes) = (GROUPS[1], self.bytes(9000));
+        let of = SnapshotId::of(at(4), &bytes).in_group(group);
+        self.storage()?.write_snapshot_chunk(of, 0, &bytes)?;
+        // The third record replaces the second, and the end of the first.
+        for (first, record) in [(1, b"1-6"), (7, b"7-9"), (5, b"5-8")] {
+            self.storage()?.append_entries(group, Index::new(first), record)?;
+            self.storage()?.append_entries(GROUPS[0], Index::new(first), b"other")?;
+            self.storage()?.sync()?;
+        }
+        let [entries_from, entries_until, snapshots_from] = [3, 8, 4].map(Index::new);
+        self.storage()?.partial_checkpoint(
+            group,
+            b"8-9",
+            Retained { entries_from, entries_until, snapshots_from },
+        )?;
+        self.storage()?.sync()?;
+        self.expect_snapshot(of, &bytes)?;
+        expect(self.reopen()?.records.len() == 4, "it loads records before the checkpoint")?;
+        [(3, b"1-6"), (4, b"1-6"), (5, b"5-8"), (7, b"5-8"), (8, b"8-9")].into_iter().try_for_each(
+            |(index, record)| {
+                let read = self.storage()?.read_entries(group, Index::new(index))?;
+                expect(read.iter().all(|read| read != b"other"), "it returns the entries of another group")?;
+                expect(read.iter().any(|read| read == record), &format!("it does not find entry {index}"))
+            },
+        )
     }
 
     fn check_chunks(&mut self) -> Result<(), StorageError> {

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use quorate::cluster::{DiskSpace, IdentityFile};
-use quorate::{ClusterId, GroupId, Index, NodeId, Position, SnapshotId, Term};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId, Term};
 use quorate_disk::{DataDirectory, Error, Identity, Log, LogReader, Options, owner};
 use tracing::info;
 
@@ -84,7 +84,7 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint writes all of it
+    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint may have all of it
     /// in one record. Segments grow up to that size, so a new directory takes 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
@@ -183,6 +183,14 @@ impl DiskReader {
         loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
     }
 
+    /// Reads records like [`Storage::read_entries`].
+    ///
+    /// # Errors
+    /// The same.
+    pub fn read_entries(&self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        Ok(self.log.read_entries(group.get(), index.get())?)
+    }
+
     pub(crate) fn open_snapshot(&self, of: SnapshotId) -> Result<Box<dyn SnapshotReader>, StorageError> {
         Ok(Box::new(self.log.snapshot_reader(to_disk(of))?))
     }
@@ -256,6 +264,25 @@ impl Storage for DiskStorage {
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
         Ok(self.log()?.checkpoint(group.get(), record, keep.map(to_disk))?)
+    }
+
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
+        Ok(self.log()?.append_entries(group.get(), first.get(), record)?)
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        let entries = retained.entries_from.get()..retained.entries_until.get();
+        let retained = quorate_disk::Retained { entries, snapshots_from: retained.snapshots_from.get() };
+        Ok(self.log()?.partial_checkpoint(group.get(), record, retained)?)
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        Ok(self.log()?.read_entries(group.get(), index.get())?)
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {

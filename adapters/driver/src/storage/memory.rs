@@ -3,10 +3,12 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use quorate::cluster::IdentityFile;
-use quorate::{GroupId, Position, SnapshotId};
+use quorate::{GroupId, Index, Position, Retained, SnapshotId};
 
 use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::sync::lock;
+
+const RECORDS_PER_READ: usize = 16;
 
 /// A simulated disk in memory, which outlives its node.
 ///
@@ -39,7 +41,7 @@ struct SharedDisk {
 #[derive(Debug, Default)]
 struct DiskState {
     incarnation: u64,
-    records: Vec<(GroupId, Vec<u8>)>,
+    records: Vec<StoredRecord>,
     snapshots: Vec<(SnapshotId, Arc<Vec<u8>>)>,
     unsynced: Vec<UnsyncedWrite>,
     identity: Option<IdentityFile>,
@@ -50,10 +52,27 @@ struct DiskState {
     waiting: usize,
 }
 
+#[derive(Clone, Debug)]
+struct StoredRecord {
+    group: GroupId,
+    /// It replaces the entries from here on.
+    first: Option<Index>,
+    bytes: Vec<u8>,
+    /// It precedes a checkpoint that needs its entries.
+    is_retained: bool,
+}
+
+impl StoredRecord {
+    fn new(group: GroupId, first: Option<Index>, bytes: &[u8]) -> Self {
+        Self { group, first, bytes: bytes.to_vec(), is_retained: false }
+    }
+}
+
 #[derive(Debug)]
 enum UnsyncedWrite {
-    Append(GroupId, Vec<u8>),
-    Checkpoint(GroupId, Vec<u8>, Option<SnapshotId>),
+    Append(StoredRecord),
+    Checkpoint(StoredRecord, Option<SnapshotId>),
+    PartialCheckpoint(StoredRecord, Retained),
     SnapshotChunk { of: SnapshotId, offset: u64, bytes: Vec<u8> },
 }
 
@@ -204,8 +223,35 @@ impl Storage for MemoryStorage {
     }
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
-        self.state_with_space()?.unsynced.push(UnsyncedWrite::Append(group, record.to_vec()));
+        self.state_with_space()?.unsynced.push(UnsyncedWrite::Append(StoredRecord::new(group, None, record)));
         Ok(())
+    }
+
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
+        self.state_with_space()?.unsynced.push(UnsyncedWrite::Append(StoredRecord::new(
+            group,
+            Some(first),
+            record,
+        )));
+        Ok(())
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        let record = StoredRecord::new(group, Some(retained.entries_until), record);
+        self.state()?.unsynced.push(UnsyncedWrite::PartialCheckpoint(record, retained));
+        Ok(())
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        let state = self.state()?;
+        let records = state.position_of(group, index).map_or(&[][..], |at| &state.records[at..]);
+        let records = records.iter().filter(|record| record.group == group && record.first.is_some());
+        Ok(records.take(RECORDS_PER_READ).map(|record| record.bytes.clone()).collect())
     }
 
     fn checkpoint(
@@ -214,7 +260,10 @@ impl Storage for MemoryStorage {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
-        self.state()?.unsynced.push(UnsyncedWrite::Checkpoint(group, record.to_vec(), keep));
+        let first = keep.map_or(Index::default(), |of| of.last_included.index).next();
+        self.state()?
+            .unsynced
+            .push(UnsyncedWrite::Checkpoint(StoredRecord::new(group, Some(first), record), keep));
         Ok(())
     }
 
@@ -276,16 +325,38 @@ impl SnapshotWriter for MemoryWriter {
 impl DiskState {
     fn contents(&self) -> Contents {
         let snapshots = self.snapshots.iter().map(|(of, bytes)| (*of, bytes.len() as u64)).collect();
-        let records = self.records.iter().map(|(_, record)| record.clone()).collect();
+        let records = self
+            .records
+            .iter()
+            .filter(|record| !record.is_retained)
+            .map(|record| record.bytes.clone())
+            .collect();
         Contents { identity: self.identity.clone(), damage: None, records, snapshots }
+    }
+
+    /// The record with an entry.
+    fn position_of(&self, group: GroupId, index: Index) -> Option<usize> {
+        self.records
+            .iter()
+            .rposition(|record| record.group == group && record.first.is_some_and(|first| first <= index))
     }
 
     fn apply(&mut self, write: UnsyncedWrite) -> Result<(), StorageError> {
         match write {
-            UnsyncedWrite::Append(group, record) => self.records.push((group, record)),
-            UnsyncedWrite::Checkpoint(group, record, keep) => {
-                self.records.retain(|(of, _)| *of != group);
-                self.records.push((group, record));
+            UnsyncedWrite::Append(record) => self.records.push(record),
+            UnsyncedWrite::PartialCheckpoint(record, Retained { entries_from, snapshots_from, .. }) => {
+                let group = record.group;
+                let mut later = self.records.split_off(self.position_of(group, entries_from).unwrap_or(0));
+                later.iter_mut().for_each(|record| record.is_retained |= record.group == group);
+                self.records.retain(|record| record.group != group);
+                self.records.extend(later.into_iter().chain([record]));
+                self.snapshots
+                    .retain(|(id, _)| id.group != group || id.last_included.index >= snapshots_from);
+            }
+            UnsyncedWrite::Checkpoint(record, keep) => {
+                let group = record.group;
+                self.records.retain(|record| record.group != group);
+                self.records.push(record);
                 self.snapshots.retain(|(id, _)| id.group != group || Some(*id) == keep);
             }
             UnsyncedWrite::SnapshotChunk { of, offset, bytes } => {

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate::cluster::IdentityFile;
-use quorate::{GroupId, SnapshotId};
+use quorate::{GroupId, Index, Retained, SnapshotId};
 use quorate_driver::{
     Contents, Limits, MemoryDisk, RequestError, SnapshotReader, SnapshotWriter, StartError, StopReason,
     Storage, StorageError,
@@ -347,6 +347,23 @@ impl Storage for PanickingStorage {
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
         self.has_appended = true;
         self.storage.append(group, record)
+    }
+
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
+        self.storage.append_entries(group, first, record)
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        self.storage.partial_checkpoint(group, record, retained)
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        self.storage.read_entries(group, index)
     }
 
     fn checkpoint(

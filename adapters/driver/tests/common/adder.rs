@@ -389,6 +389,7 @@ impl DurableMachine for Adder {
                 self.events.extend(ended);
             }
             SnapshotResult::Loaded { bytes, .. } => self.loaded = Some(bytes.to_vec()),
+            SnapshotResult::Entries { .. } => unreachable!("no entries are requested"),
         }
         Ok(())
     }

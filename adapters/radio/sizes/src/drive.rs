@@ -79,9 +79,10 @@ fn drain<M: DurableMachine>(machine: &mut M) -> Result<(), RestoreError> {
             Some(Output::Save(write)) => {
                 receipt = write
                     .commit(|record| match M::record_kind(&record) {
-                        RecordKind::Log | RecordKind::Checkpoint { .. } => {
-                            M::encode_record(&record, &mut NullSink)
-                        }
+                        RecordKind::Log
+                        | RecordKind::Entries { .. }
+                        | RecordKind::PartialCheckpoint(_)
+                        | RecordKind::Checkpoint { .. } => M::encode_record(&record, &mut NullSink),
                         RecordKind::SnapshotChunk { bytes, .. } => NullSink.put(bytes),
                     })
                     .ok();
@@ -103,6 +104,7 @@ fn drain<M: DurableMachine>(machine: &mut M) -> Result<(), RestoreError> {
                     SnapshotRequest::Read { to, snapshot: of, offset, .. } => {
                         SnapshotResult::Read { to, snapshot: of, offset, bytes: black_box(&[]) }
                     }
+                    SnapshotRequest::ReadEntries { group, .. } => SnapshotResult::Abandoned(group),
                     SnapshotRequest::Load { snapshot: of } => {
                         SnapshotResult::Loaded { snapshot: of, bytes: black_box(&[]) }
                     }

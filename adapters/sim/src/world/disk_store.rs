@@ -2,8 +2,8 @@
 
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, ensure};
 use quorate::{
-    DurableMachine, GroupId, Instant, Pending, Position, Receipt, RecordKind, SnapshotId, SnapshotRequest,
-    SnapshotResult, Write,
+    DurableMachine, GroupId, Index, Instant, Pending, Position, Receipt, RecordKind, Retained, SnapshotId,
+    SnapshotRequest, SnapshotResult, Write,
 };
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,6 +15,7 @@ use std::ops::Range;
 enum UnsyncedWrite {
     Record,
     Checkpoint { group: GroupId, keep: Option<SnapshotId> },
+    PartialCheckpoint { group: GroupId, retained: Retained },
     SnapshotChunk { of: SnapshotId, end: usize },
 }
 
@@ -34,6 +35,24 @@ struct StoredSnapshot {
 struct StoredRecord {
     group: GroupId,
     range: Range<usize>,
+    /// It replaces the entries from here on.
+    first: Option<Index>,
+    /// It precedes a durable checkpoint that needs its entries.
+    is_retained: bool,
+}
+
+impl StoredRecord {
+    fn new(group: GroupId, kind: RecordKind<'_>, range: Range<usize>) -> Self {
+        let first = match kind {
+            RecordKind::Log | RecordKind::SnapshotChunk { .. } => None,
+            RecordKind::Entries { first } => Some(first),
+            RecordKind::Checkpoint { snapshot } => {
+                Some(snapshot.map_or(Index::default(), |of| of.last_included.index).next())
+            }
+            RecordKind::PartialCheckpoint(retained) => Some(retained.entries_until),
+        };
+        Self { group, range, first, is_retained: false }
+    }
 }
 
 /// Error: a chunk of a snapshot does not follow the chunks before it.
@@ -106,7 +125,11 @@ impl SimDisk {
     pub(crate) fn add_record<M: DurableMachine>(&mut self, record: &M::Record<'_>) {
         let start = self.log.len();
         M::encode_record(record, &mut self.log).expect("a vector is never full");
-        self.records.push_back(StoredRecord { group: M::record_group(record), range: start..self.log.len() });
+        self.records.push_back(StoredRecord::new(
+            M::record_group(record),
+            M::record_kind(record),
+            start..self.log.len(),
+        ));
         self.durable_records = self.records.len();
     }
 
@@ -122,16 +145,17 @@ impl SimDisk {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), ChunkGap> {
         let unsynced = match place {
-            RecordKind::Log => UnsyncedWrite::Record,
+            RecordKind::Log | RecordKind::Entries { .. } => UnsyncedWrite::Record,
+            RecordKind::PartialCheckpoint(retained) => UnsyncedWrite::PartialCheckpoint { group, retained },
             RecordKind::Checkpoint { snapshot } => UnsyncedWrite::Checkpoint { group, keep: snapshot },
             RecordKind::SnapshotChunk { snapshot: of, offset, bytes } => {
                 self.write_snapshot_chunk(of, offset, bytes)?
             }
         };
-        if matches!(place, RecordKind::Log | RecordKind::Checkpoint { .. }) {
+        if !matches!(place, RecordKind::SnapshotChunk { .. }) {
             let start = self.log.len();
             encode(&mut self.log);
-            self.records.push_back(StoredRecord { group, range: start..self.log.len() });
+            self.records.push_back(StoredRecord::new(group, place, start..self.log.len()));
         }
         self.unsynced.push_back(unsynced);
         self.last_write += 1;
@@ -211,21 +235,17 @@ impl SimDisk {
         match write {
             UnsyncedWrite::Record => self.durable_records += 1,
             UnsyncedWrite::Checkpoint { group, keep } => {
-                let mut place = 0;
-                for _ in 0..self.durable_records {
-                    if self.records[place].group == group {
-                        self.obsolete_bytes +=
-                            self.records.remove(place).map_or(0, |record| record.range.len());
-                    } else {
-                        place += 1;
-                    }
-                }
-                self.durable_records = place + 1;
+                self.on_checkpoint(group, self.durable_records);
                 let number = self.last_durable_write;
                 self.snapshots.retain(|snapshot| {
                     snapshot.id.group != group || Some(snapshot.id) == keep || snapshot.first_write > number
                 });
-                self.compact();
+            }
+            UnsyncedWrite::PartialCheckpoint { group, retained } => {
+                self.on_checkpoint(group, self.position_of(group, retained.entries_from).unwrap_or(0));
+                self.snapshots.retain(|StoredSnapshot { id, .. }| {
+                    id.group != group || id.last_included.index >= retained.snapshots_from
+                });
             }
             UnsyncedWrite::SnapshotChunk { of, end } => {
                 if let Some(snapshot) = self.snapshots.iter_mut().find(|snapshot| snapshot.id == of) {
@@ -233,6 +253,35 @@ impl SimDisk {
                 }
             }
         }
+    }
+
+    /// The next record becomes durable. It deletes those of its group before the one at `retained`.
+    fn on_checkpoint(&mut self, group: GroupId, retained: usize) {
+        let (mut at, checkpoint, before) = (0, self.durable_records, self.records.len());
+        self.records.retain_mut(|record| {
+            record.is_retained |= record.group == group && at < checkpoint;
+            let is_obsolete = record.group == group && at < retained;
+            self.obsolete_bytes += if is_obsolete { record.range.len() } else { 0 };
+            at += 1;
+            !is_obsolete
+        });
+        self.durable_records = checkpoint + 1 - (before - self.records.len());
+        self.compact();
+    }
+
+    /// The durable record with an entry.
+    fn position_of(&self, group: GroupId, index: Index) -> Option<usize> {
+        let has_entry =
+            |record: &StoredRecord| record.group == group && record.first.is_some_and(|first| first <= index);
+        self.records.range(..self.durable_records).rposition(has_entry)
+    }
+
+    /// The record with an entry, with some before and after it. Their entries may have been replaced.
+    fn read_entries(&self, group: GroupId, index: Index, around: usize) -> impl Iterator<Item = &[u8]> {
+        let near = |at: usize| at.saturating_sub(around)..self.durable_records.min(at + 1 + around);
+        let records = self.records.range(self.position_of(group, index).map_or(0..0, near));
+        let records = records.filter(move |record| record.group == group && record.first.is_some());
+        records.map(|record| &self.log[record.range.clone()])
     }
 
     /// Removes obsolete records from the buffer once they occupy more than half of it.
@@ -309,7 +358,8 @@ impl SimDisk {
     pub(crate) fn durable(&self) -> (impl Iterator<Item = &[u8]>, Vec<(SnapshotId, u64)>) {
         let snapshots = self.snapshots.iter().filter(|snapshot| snapshot.durable_bytes > 0);
         let snapshots = snapshots.map(|snapshot| (snapshot.id, snapshot.durable_bytes as u64));
-        (self.records().take(self.durable_records), snapshots.collect())
+        let replayed = self.records.range(..self.durable_records).filter(|record| !record.is_retained);
+        (replayed.map(|record| &self.log[record.range.clone()]), snapshots.collect())
     }
 
     /// The stored bytes of a snapshot.
@@ -368,6 +418,10 @@ pub(crate) enum SnapshotJob {
     Load {
         of: SnapshotId,
     },
+    ReadEntries {
+        group: GroupId,
+        first: Index,
+    },
 }
 
 impl SnapshotJob {
@@ -381,6 +435,7 @@ impl SnapshotJob {
             }
             SnapshotRequest::Read { to, snapshot: of, offset, len } => Self::Read { to, of, offset, len },
             SnapshotRequest::Load { snapshot: of } => Self::Load { of },
+            SnapshotRequest::ReadEntries { group, first } => Self::ReadEntries { group, first },
         }
     }
 
@@ -397,13 +452,18 @@ impl SnapshotJob {
                 SnapshotRequest::Read { to: peer, snapshot: id, offset: from, len: count },
             ) => (to, of, offset, len) == (peer, id, from, count),
             (Self::Load { of }, SnapshotRequest::Load { snapshot: wanted }) => of == wanted,
+            (
+                Self::ReadEntries { group, first },
+                SnapshotRequest::ReadEntries { group: of, first: wanted },
+            ) => (group, first) == (of, wanted),
             (Self::Abandoned(group), SnapshotRequest::Write { group: of, .. }) => group == of,
             (
                 Self::Write { .. }
                 | Self::Written(_)
                 | Self::Abandoned(_)
                 | Self::Read { .. }
-                | Self::Load { .. },
+                | Self::Load { .. }
+                | Self::ReadEntries { .. },
                 _,
             ) => false,
         }
@@ -442,6 +502,16 @@ impl SnapshotJob {
                 }
                 SnapshotResult::Read { to, snapshot: of, offset, bytes: &buffer }
             }
+            Self::ReadEntries { group, first } => {
+                // One read in eight fails.
+                let choice = quorate::Rng::new(at.now.as_micros()).below(8) as usize;
+                for record in disk.read_entries(group, first, choice * choice / 3).filter(|_| choice != 1) {
+                    let handled =
+                        machine.handle_snapshot_result(now, SnapshotResult::Entries { group, record });
+                    handled.map_err(|error| BrokenInvariant::new("a stored record can be read", error))?;
+                }
+                return Ok(None);
+            }
             Self::Load { of } => {
                 let Some(stored) = disk.snapshot(of) else { return Ok(None) };
                 ensure(of.matches(stored), "a complete snapshot matches its digest", || format!("{of:?}"))?;
@@ -458,7 +528,7 @@ impl SnapshotJob {
     pub(crate) fn writes_another_group(&self, group: GroupId) -> bool {
         match self {
             Self::Write { group: of, .. } | Self::Written(SnapshotId { group: of, .. }) => *of != group,
-            Self::Abandoned(_) | Self::Read { .. } | Self::Load { .. } => false,
+            Self::Abandoned(_) | Self::Read { .. } | Self::Load { .. } | Self::ReadEntries { .. } => false,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Stands between a node and its storage: it refuses records for a while, and sees what is left unsynced.
 
 use quorate::cluster::{DiskSpace, IdentityFile};
-use quorate::{GroupId, Position, SnapshotId};
+use quorate::{GroupId, Index, Position, Retained, SnapshotId};
 use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +35,23 @@ impl WatchedStorage {
 impl Storage for WatchedStorage {
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
         self.write(|disk| disk.append(group, record))
+    }
+
+    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
+        self.write(|disk| disk.append_entries(group, first, record))
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        self.write(|disk| disk.partial_checkpoint(group, record, retained))
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        self.0.read_entries(group, index)
     }
 
     fn checkpoint(

@@ -355,7 +355,10 @@ impl Workload<Machine> for Clients {
         let Disk { written, durable } = &mut self.disks[node_index(at.node)];
         let mut acceptors = match Machine::record_kind(record) {
             RecordKind::Checkpoint { .. } => Acceptors::default(),
-            RecordKind::Log | RecordKind::SnapshotChunk { .. } => *written.back().unwrap_or(durable),
+            RecordKind::Log
+            | RecordKind::Entries { .. }
+            | RecordKind::PartialCheckpoint(_)
+            | RecordKind::SnapshotChunk { .. } => *written.back().unwrap_or(durable),
         };
         record.for_each(|register, acceptor| {
             let link = *acceptor.value().value();
