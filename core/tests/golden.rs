@@ -203,6 +203,20 @@ fn record_bytes_are_stable() {
         &Record::Checkpoint { term: TERM, vote: None, snapshot: None, entries: Batch::empty() },
         &[1, 2, 0xAC, 2, 0, 0, 0],
     );
+    let spans =
+        [quorate::raft::Span { last: SNAPSHOT.last_included, end_bytes: 9, change: Content::LeaveJoint }];
+    let (spans, snapshots_from) = (Batch::from_slice(&spans), Index::new(4));
+    assert_record_bytes::<Raft<u32, Heap<3, 8>>>(
+        &Record::PartialCheckpoint {
+            term: TERM,
+            vote: None,
+            snapshot: Some(SNAPSHOT),
+            snapshots_from,
+            spans,
+            entries,
+        },
+        &[1, 4, 0xAC, 2, 0, 1, 2, 5, 0xE8, 7, 77, 4, 1, 2, 5, 9, 3, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+    );
     let bytes = b"abc";
     assert_record_bytes::<RaftNode>(
         &Record::SnapshotChunk { snapshot: SNAPSHOT, offset: 3, bytes },

@@ -12,8 +12,8 @@ use crate::codec::{
     encode, encode_batch, encode_numbers,
 };
 use crate::{
-    Command, DurableMachine, Index, Instant, Position, RecordKind, Records, RestoreError, SnapshotId,
-    SnapshotRequest, SnapshotResult, Space, StoredState, Term,
+    Command, DurableMachine, Index, Instant, Position, RecordKind, Records, RestoreError, Retained,
+    SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState, Term,
 };
 use core::convert::Infallible;
 use serde::{Serialize, de::DeserializeOwned};
@@ -35,7 +35,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         self.config.validate()?;
         stored.records.try_for_each_record(|bytes| {
             count += 1;
-            self.replay(decode_record(bytes)?)
+            self.replay(decode_record::<C, S>(bytes)?)
         })?;
         self.start_incarnation(seed, count, stored.snapshots)
     }
@@ -58,7 +58,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 
     fn encode_record(record: &Record<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        encode_record(record, sink)
+        encode_record::<C, S>(record, sink)
     }
 
     /// Raft reports committed entries instead of outcomes.
@@ -72,7 +72,17 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
 
     fn record_kind<'r>(record: &'r Record<'_, C>) -> RecordKind<'r> {
         match *record {
-            Record::HardState { .. } | Record::Append { .. } => RecordKind::Log,
+            Record::Append { after, .. } if S::IS_ON_HEAP => RecordKind::Entries { first: after.next() },
+            Record::PartialCheckpoint { snapshots_from, spans, .. } if S::IS_ON_HEAP => {
+                RecordKind::PartialCheckpoint(Retained {
+                    entries_from: spans.first().map_or(Index::default(), |span| span.last.index).next(),
+                    entries_until: record.entries().map_or(Index::default(), |(after, _)| after).next(),
+                    snapshots_from,
+                })
+            }
+            Record::HardState { .. } | Record::Append { .. } | Record::PartialCheckpoint { .. } => {
+                RecordKind::Log
+            }
             Record::Checkpoint { snapshot, .. } => RecordKind::Checkpoint { snapshot },
             Record::SnapshotChunk { snapshot, offset, bytes } => {
                 RecordKind::SnapshotChunk { snapshot, offset, bytes }
@@ -102,7 +112,8 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
                 // A refused compaction means that a later snapshot exists.
                 let _ = crate::Machine::request(self, now, super::Request::Compact(snapshot));
             }
-            // Raft alone never requests a snapshot: the application decides when to write one.
+            // Raft alone never requests a snapshot: the application decides when to write one. Its
+            // log is in memory.
             SnapshotResult::Abandoned(_) | SnapshotResult::Entries { .. } => {}
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.handle_snapshot_chunk(now, to, snapshot, offset, bytes)
@@ -248,7 +259,10 @@ fn decode_snapshot_id(input: &mut &[u8]) -> Result<SnapshotId, Malformed> {
     Ok(SnapshotId { digest, ..SnapshotId::new(position(term, index), size) })
 }
 
-fn encode_record<C: Serialize>(record: &Record<'_, C>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+fn encode_record<C: Serialize, S: Space>(
+    record: &Record<'_, C>,
+    sink: &mut dyn Sink,
+) -> Result<(), BufferFull> {
     sink.put(&[VERSION])?;
     match record {
         Record::HardState { term, vote } => encode(&(0_u8, term, vote), sink),
@@ -267,11 +281,22 @@ fn encode_record<C: Serialize>(record: &Record<'_, C>, sink: &mut dyn Sink) -> R
             encode_numbers(&[*offset, bytes.len() as u64], sink)?;
             sink.put(bytes)
         }
+        Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
+            if S::IS_ON_HEAP =>
+        {
+            encode(&(4_u8, term, vote, snapshot, snapshots_from), sink)?;
+            encode_batch(spans, sink)?;
+            encode_batch(entries, sink)
+        }
+        // A chip has no code for it.
+        Record::PartialCheckpoint { .. } => Err(BufferFull),
     }
 }
 
 /// Decodes a record from all of `bytes`.
-fn decode_record<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, C>, Malformed> {
+pub(super) fn decode_record<C: DeserializeOwned, S: Space>(
+    mut bytes: &[u8],
+) -> Result<Record<'_, C>, Malformed> {
     let input = &mut bytes;
     let version = decode::<u8>(input)?;
     if version != VERSION {
@@ -291,6 +316,11 @@ fn decode_record<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, C>,
         3 => {
             let (snapshot, [offset]) = (decode_snapshot_id(input)?, decode_numbers(input)?);
             Record::SnapshotChunk { snapshot, offset, bytes: decode(input)? }
+        }
+        4 if S::IS_ON_HEAP => {
+            let (term, vote, snapshot, snapshots_from) = decode(input)?;
+            let (spans, entries) = (decode_batch(input)?, decode_batch(input)?);
+            Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
         }
         _ => return Err(Malformed::Content),
     };

@@ -1,6 +1,6 @@
 //! The records that a Raft node stores. A restart replays them.
 
-use super::Entry;
+use super::{Entry, Span};
 use crate::{Batch, Index, NodeId, SnapshotId, Term};
 
 /// A change to the persistent state (Raft, figure 2). Replaying all records in order restores this state.
@@ -43,4 +43,38 @@ pub enum Record<'a, C> {
         /// The contents of this chunk.
         bytes: &'a [u8],
     },
+    /// The complete persistent state, apart from older entries that stay in earlier records. Only a node whose
+    /// log is on the disk writes it.
+    PartialCheckpoint {
+        /// The current term.
+        term: Term,
+        /// The candidate that received this node's vote in this term.
+        vote: Option<NodeId>,
+        /// The latest snapshot. It ends within the spans.
+        snapshot: Option<SnapshotId>,
+        /// The end of the oldest snapshot that the node still sends.
+        snapshots_from: Index,
+        /// The older entries, which are committed. The first span only marks the entry before them.
+        spans: Batch<'a, Span>,
+        /// All entries after those.
+        entries: Batch<'a, Entry<C>>,
+    },
+}
+
+impl<'a, C> Record<'a, C> {
+    /// The index after which this record replaces all entries, and its own ones.
+    pub fn entries(&self) -> Option<(Index, Batch<'a, Entry<C>>)> {
+        match *self {
+            Self::Append { after, entries, .. } => Some((after, entries)),
+            Self::Checkpoint { snapshot, entries, .. } => {
+                Some((snapshot.map_or(Index::default(), |snapshot| snapshot.last_included.index), entries))
+            }
+            Self::PartialCheckpoint { spans, entries, .. } => {
+                let mut after = Index::default();
+                spans.for_each(|span| after = span.last.index);
+                Some((after, entries))
+            }
+            Self::HardState { .. } | Self::SnapshotChunk { .. } => None,
+        }
+    }
 }

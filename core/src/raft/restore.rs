@@ -124,6 +124,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 self.stored_commit.saved = Index::default();
                 self.replay_entries(self.log.base().index, entries)
             }
+            Record::PartialCheckpoint { .. } => Err(RestoreError::InvalidSettings("the log is on the disk")),
             // Snapshots are stored beside the log.
             Record::SnapshotChunk { .. } => Ok(()),
         }

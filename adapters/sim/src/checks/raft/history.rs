@@ -306,6 +306,19 @@ impl History {
                 }
                 (base, entries)
             }
+            Record::PartialCheckpoint { spans, entries, term, .. } => {
+                let (log, mut last) = (&self.disks[node_index(at.node)].written, Position::ORIGIN);
+                spans.try_for_each(|span| {
+                    last = span.last;
+                    ensure(log.covers(last), "spans end at entries of the log", || {
+                        format!("{} has {last}", at.node)
+                    })
+                })?;
+                if last.index > self.committed() {
+                    self.on_commit(at, last.index, term)?;
+                }
+                (last, entries)
+            }
             Record::SnapshotChunk { snapshot, offset, bytes } => {
                 if offset + bytes.len() as u64 == snapshot.size_bytes {
                     self.critical_node = Some(at.node);

@@ -35,6 +35,7 @@ enum LogChange {
     State { term: Term, vote: Option<NodeId> },
     Append { after: Index, count: usize },
     Checkpoint { term: Term, vote: Option<NodeId>, base: Position, count: usize },
+    PartialCheckpoint { term: Term, vote: Option<NodeId>, base: Position, after: Index, count: usize },
     Chunk { of: SnapshotId, end: u64 },
 }
 
@@ -114,6 +115,14 @@ impl ReplayedLog {
                 self.entries.clear();
                 self.entries.extend(slots);
             }
+            LogChange::PartialCheckpoint { term, vote, base, after, count } => {
+                self.apply(LogChange::Append { after, count }, slots);
+                self.entries.drain(..(base.index.get() - self.base.index.get()) as usize);
+                (self.term, self.vote, self.base) = (term, vote, base);
+                self.incoming.take_if(|(of, _)| of.last_included.index <= base.index);
+                self.received.retain(|(of, _)| of.last_included.index >= base.index);
+                self.had_complete_snapshot = self.complete_snapshot().is_some();
+            }
             LogChange::Chunk { of, end } => {
                 self.incoming = Some((of, end));
                 match self.received.iter_mut().find(|(known, _)| *known == of) {
@@ -150,6 +159,12 @@ impl ReplayedDisk {
                 let base = snapshot.map_or(Position::ORIGIN, |of| of.last_included);
                 LogChange::Checkpoint { term, vote, base, count: entries.len() }
             }
+            Record::PartialCheckpoint { term, vote, snapshot, entries, .. } => {
+                entries.for_each(|entry| self.unsynced_entries.push_back(printer.hash_entry(entry)));
+                let base = snapshot.map_or(Position::ORIGIN, |of| of.last_included);
+                let after = record.entries().map_or(base.index, |(after, _)| after);
+                LogChange::PartialCheckpoint { term, vote, base, after, count: entries.len() }
+            }
             Record::SnapshotChunk { snapshot: of, offset, bytes } => {
                 LogChange::Chunk { of, end: offset + bytes.len() as u64 }
             }
@@ -162,7 +177,9 @@ impl ReplayedDisk {
     pub(super) fn make_next_durable(&mut self) {
         let Some(effect) = self.pending.pop_front() else { return };
         let count = match effect {
-            LogChange::Append { count, .. } | LogChange::Checkpoint { count, .. } => count,
+            LogChange::Append { count, .. }
+            | LogChange::Checkpoint { count, .. }
+            | LogChange::PartialCheckpoint { count, .. } => count,
             LogChange::State { .. } | LogChange::Chunk { .. } => 0,
         };
         self.durable.apply(effect, self.unsynced_entries.drain(..count));

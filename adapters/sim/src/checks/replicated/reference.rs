@@ -175,13 +175,7 @@ where
     }
 
     pub(crate) fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<A::Command>>) -> Check {
-        let (mut index, entries) = match *record {
-            Record::Append { after, entries, .. } => (after, entries),
-            Record::Checkpoint { snapshot, entries, .. } => {
-                (snapshot.map_or(Index::default(), |snapshot| snapshot.last_included.index), entries)
-            }
-            Record::HardState { .. } | Record::SnapshotChunk { .. } => return Ok(()),
-        };
+        let Some((mut index, entries)) = record.entries() else { return Ok(()) };
         entries.try_for_each(|entry| {
             index = index.next();
             if let Content::Command(operation) = &entry.content

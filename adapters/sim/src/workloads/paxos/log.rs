@@ -125,7 +125,7 @@ impl ReplicatedLog for Raft<u64, Space> {
             raft::Record::Checkpoint { term, entries, .. } => {
                 *stored = Position { term: *term, index: Index::new(entries.len() as u64) };
             }
-            raft::Record::SnapshotChunk { .. } => {}
+            raft::Record::SnapshotChunk { .. } | raft::Record::PartialCheckpoint { .. } => {}
         }
     }
 }

@@ -330,7 +330,7 @@ impl Workload<Machine> for Proposals {
             self.hit(Path::Truncated);
         }
         match record {
-            Record::Checkpoint { .. } => self.hit(Path::Compacted),
+            Record::Checkpoint { .. } | Record::PartialCheckpoint { .. } => self.hit(Path::Compacted),
             Record::SnapshotChunk { .. } => self.pending[node_index(at.node)].has_chunk = true,
             Record::HardState { .. } | Record::Append { .. } => {}
         }
