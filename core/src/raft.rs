@@ -27,8 +27,9 @@
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
 //! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `lease` (thesis 6.4.1),
-//! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, and
-//! `stall` for a leader that cannot commit. Every majority decision goes through [`Quorum`].
+//! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state,
+//! `retention` for a log on the disk, and `stall` for a leader that cannot commit. Every majority decision
+//! goes through [`Quorum`].
 
 mod commit;
 mod config;
@@ -52,6 +53,7 @@ mod record;
 mod refill;
 mod replication;
 mod restore;
+mod retention;
 mod role;
 mod snapshot;
 mod stall;
@@ -68,6 +70,7 @@ pub use older::Span;
 pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;
 pub use record::Record;
+pub use retention::AbandonedFill;
 pub use role::{Role, Status};
 
 use crate::codec::EncodingError;
@@ -167,6 +170,7 @@ pub struct Raft<C: Command, S: Space> {
     heartbeat_at: Instant,
     reads: Reads,
     pending_load: Option<PendingLoad>,
+    retention: older::IfOnDisk<retention::Retention<S>, S>,
 
     // Pending outputs: `poll` derives messages from the state, and these fields limit its search.
     pending_replies: S::PeerList<Option<Gated<PendingReply>>>,
@@ -303,14 +307,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
-    /// Number of entries in the log, and their total size in bytes.
+    /// Number of entries in the window of the log, and their total size in bytes.
     pub fn window_usage(&self) -> (usize, u64) {
         (self.log.len(), self.log.size_bytes())
     }
 
-    /// Number of entries in the log up to `index`, and their total size in bytes.
-    pub(crate) fn window_usage_to(&self, index: Index) -> (usize, u64) {
-        let base = self.log.base().index;
+    /// Number of entries after the snapshot and up to `index`, and their total size in bytes.
+    pub(crate) fn log_usage_to(&self, index: Index) -> (usize, u64) {
+        let base = self.compacted().index;
         (index.since(base) as usize, self.log.bytes_between(base, index))
     }
 
@@ -358,7 +362,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The entry at `index`, if it is in memory.
     pub(crate) fn entry(&self, index: Index) -> Option<&Entry<C>> {
-        self.log.entry(index)
+        self.log.entry(index).or_else(|| self.log.older_entry(index))
     }
 
     /// The last entry of the log.
@@ -506,7 +510,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn assert_invariants(&self) {
-        let (base, last) = (self.log.base().index, self.log.last().index);
+        let (base, last) = (self.compacted().index, self.log.last().index);
         assert!(
             base <= self.last_applied || self.pending_load.is_some(),
             "a snapshot covers only applied entries"
@@ -536,8 +540,8 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
             ),
             Request::Read => Ticket::Read(self.request_read_index(now)),
             Request::Compact(snapshot) => {
-                self.advance_clock(now);
-                self.compact(snapshot).map_err(|reason| Refusal { request, reason })?;
+                self.compact(now, snapshot, self.last_applied, 0)
+                    .map_err(|reason| Refusal { request, reason })?;
                 Ticket::Compacted
             }
             Request::ChangeMembership(change) => Ticket::Proposed(

@@ -220,6 +220,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.last_entry()
     }
 
+    /// The size of the entries in a log on the disk, and [the limit](Settings::log_bytes) for a follower.
+    pub fn disk_usage(&self) -> Option<(u64, u64)> {
+        self.raft.disk_usage()
+    }
+
     /// Counters of ignored input since the start of this node.
     pub const fn counters(&self) -> raft::Counters {
         self.raft.counters()

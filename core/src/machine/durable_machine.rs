@@ -10,7 +10,7 @@
 //! it is busy. A request to write one is made once and must be answered: with [`SnapshotResult::Written`] or
 //! [`SnapshotResult::Abandoned`].
 //!
-//! A machine whose log is on the disk requests its older entries in
+//! A machine whose [log is on the disk](crate::replicated::Settings::log_bytes) requests its older entries in
 //! the same way. A store that never runs such a machine treats [`RecordKind::Entries`] as any other record.
 
 use crate::codec::{self, BufferFull, Malformed, Sink};

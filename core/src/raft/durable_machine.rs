@@ -23,7 +23,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     type Outcome = Infallible;
 
     fn unrestored(settings: &Config<S>, now: Instant) -> Self {
-        Self::unrestored(settings.clone(), now)
+        Self::unrestored(settings.clone(), 0, now)
     }
 
     fn restore_in_place(

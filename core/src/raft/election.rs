@@ -391,7 +391,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (_, progress) in
             leader.progress.iter_mut().enumerate().filter(|(peer, _)| !active.contains(*peer))
         {
-            progress.on_silence();
+            progress.on_silence::<S>();
         }
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;

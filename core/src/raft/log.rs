@@ -1,14 +1,16 @@
 //! The log in memory: a bounded window of entries after a snapshot. It tracks which entries are saved, and
 //! which of those are durable.
 
-use super::{Content, Entry};
+use super::older::{IfOnDisk, OlderEntries, Span};
+use super::{Config, Content, Entry};
 use crate::batch::{Batch, WindowSlot};
+use crate::codec::Malformed;
 use crate::durable::{Epoch, Ledger};
-use crate::space::Window;
-use crate::{Command, Index, Position, Space, Term};
+use crate::space::{List, Window};
+use crate::{Command, Index, Instant, Position, Space, Term};
 
-/// The entries after `base`. A snapshot covers `base` and everything before it. Some of those may stay in the
-/// window as *trailing* entries, for followers that are a little behind.
+/// The entries after `base`. A snapshot covers `base` and everything before it, or those are `older` entries.
+/// Some of them may stay in the window as *trailing* entries, for followers that are a little behind.
 #[derive(Debug)]
 // The window comes last, since it is large: see `Raft`.
 #[repr(C)]
@@ -22,14 +24,16 @@ pub(super) struct Log<C: Command, S: Space> {
     last_epoch: Epoch,
     saved: Index,
     durable: Index,
-    /// The number of entries in the window that the snapshot covers.
+    /// The number of entries in the window up to `base`.
     trailing: usize,
+    /// Only if the log is on the disk.
+    pub(super) older: IfOnDisk<OlderEntries<C, S>, S>,
     window: S::Window<WindowSlot<Entry<C>>>,
 }
 
 impl<C: Command, S: Space> Log<C, S> {
     /// Creates an empty log that starts after `base`.
-    pub(super) fn new(base: Position) -> Self {
+    pub(super) fn new(base: Position, log_bytes: u64) -> Self {
         let (window, index) = (S::Window::default(), base.index);
         Self {
             window,
@@ -41,6 +45,7 @@ impl<C: Command, S: Space> Log<C, S> {
             saved: index,
             durable: index,
             trailing: 0,
+            older: IfOnDisk::new(|| (log_bytes > 0).then(|| OlderEntries::new(log_bytes))),
         }
     }
 
@@ -50,22 +55,71 @@ impl<C: Command, S: Space> Log<C, S> {
         (self.base, self.last, self.trailing) = (base, base, 0);
         (self.base_end_bytes, self.last_end_bytes, self.last_epoch) = Default::default();
         (self.saved, self.durable) = (base.index, base.index);
+        self.forget_older();
+    }
+
+    pub(super) fn forget_older(&mut self) {
+        if let Some(older) = self.older.get_mut() {
+            older.clear();
+        }
+    }
+
+    /// Removes all entries and starts after those of `spans`.
+    pub(super) fn reset_to_spans(&mut self, spans: Batch<'_, Span>) -> Result<(), Malformed> {
+        let mut last = None;
+        spans.for_each(|span| last = Some((span.last, span.end_bytes)));
+        let (base, end_bytes) = last.ok_or(Malformed::Content)?;
+        self.reset(base);
+        (self.base_end_bytes, self.last_end_bytes) = (end_bytes, end_bytes);
+        self.older.get_mut().ok_or(Malformed::Content)?.restore(spans)
+    }
+
+    /// The spans of the older entries, which end at the base.
+    pub(super) fn spans(&self) -> &[Span] {
+        self.older.get().map_or(&[], |older| &older.spans)
+    }
+
+    /// Adds spans for the entries up to `to`, as far as they fit. Returns the end of the last span, which has to
+    /// become the base.
+    pub(super) fn describe(&mut self, to: Index) -> Position {
+        let (base, from, to) = (self.base, self.trailing, self.offset(to.next()));
+        let Some(older) = self.older.get_mut() else { return base };
+        if older.spans.is_empty() {
+            older.spans = List::from_items([Span {
+                last: base,
+                end_bytes: self.base_end_bytes,
+                change: Content::Noop,
+            }]);
+        }
+        let ((front, back), mut index) = (self.window.range(from, to), base.index);
+        front.iter().chain(back).all(|slot| {
+            index = index.next();
+            older.push(index, slot, index == base.index.next())
+        });
+        older.spans.last().map_or(base, |span| span.last)
     }
 
     #[cfg(feature = "alloc")]
     pub(super) fn shrink_to_fit(&mut self) {
         self.trim(0, 0);
         self.window.shrink_to_fit();
+        self.older.get_mut().into_iter().for_each(OlderEntries::drop_pages);
     }
 
-    /// The last entry that the snapshot covers.
+    /// The entry before the window, apart from trailing ones.
     pub(super) const fn base(&self) -> Position {
         self.base
     }
 
     /// A follower that has this entry can get all later ones. Its term is known.
-    pub(super) const fn start(&self) -> Index {
-        Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64)
+    pub(super) fn start(&self) -> Index {
+        let start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
+        self.older.get().and_then(OlderEntries::start).map_or(start, |older| older.min(start))
+    }
+
+    /// Returns true if the log is on the disk, and the window begins after this entry.
+    pub(super) fn is_evicted(&self, index: Index) -> bool {
+        S::IS_ON_HEAP && index.get() <= self.before_window() && self.older.get().is_some()
     }
 
     /// The last entry, or `base` if there is none.
@@ -101,7 +155,7 @@ impl<C: Command, S: Space> Log<C, S> {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        self.slot(index).map(|slot| slot.item.term)
+        self.slot(index).map(|slot| slot.item.term).or_else(|| self.older.get()?.term_at(index))
     }
 
     /// Returns true if the log contains this entry.
@@ -115,11 +169,20 @@ impl<C: Command, S: Space> Log<C, S> {
         let count = self.window.partition_point(0, self.offset(index.next()), &|slot| slot.item.term <= term);
         let at = Index::new(self.before_window() + count as u64);
         let term_at = self.term_at(at)?;
+        if let Some(older) = self.older.get().filter(|_| at > index || term_at > term) {
+            return older.find_conflict_by_term(index, term);
+        }
         (at <= index && term_at <= term).then_some(Position { term: term_at, index: at })
     }
 
     pub(super) fn entry(&self, index: Index) -> Option<&Entry<C>> {
         self.slot(index).map(|slot| &slot.item)
+    }
+
+    /// An entry before the window, if it was read from the disk.
+    pub(super) fn older_entry(&self, index: Index) -> Option<&Entry<C>> {
+        let (front, back) = self.older.get()?.loaded(index.prev()?, index);
+        front.first().or(back.first()).map(|slot| &slot.item)
     }
 
     /// Returns true if the last entry is a placeholder.
@@ -157,7 +220,7 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable = self.durable.min(index);
     }
 
-    /// Removes the entries up to `to`, which a snapshot covers. The last ones stay, up to a number and a
+    /// Removes the entries up to `to`, which a snapshot or spans cover. The last ones stay, up to a number and a
     /// size.
     pub(super) fn compact(&mut self, to: Position, (kept_entries, kept_bytes): (usize, u64)) {
         assert!(self.contains(to) && to.index >= self.base.index, "only entries in the log are compacted");
@@ -205,6 +268,9 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// The entries after `after`, up to `to`.
     pub(super) fn entries(&self, after: Index, to: Index) -> Batch<'_, Entry<C>> {
+        if let Some(older) = self.older.get().filter(|_| self.is_evicted(after.next())) {
+            return Batch::from_window(older.loaded(after, to));
+        }
         Batch::from_window(self.window.range(self.offset(after.next()), self.offset(to.next())))
     }
 
@@ -221,6 +287,36 @@ impl<C: Command, S: Space> Log<C, S> {
         after.forward(count.max(1) as u64).min(self.last.index)
     }
 
+    /// The last entry of the next message after `after`. If the next entry is not in memory, the message is
+    /// empty, and the log requests the entry for `reader`.
+    #[inline(always)]
+    pub(super) fn message_end(
+        &mut self,
+        reader: usize,
+        after: Index,
+        config: &Config<S>,
+        now: Instant,
+    ) -> Index {
+        if self.is_evicted(after.next()) {
+            self.older_message_end(reader, after, config, now)
+        } else {
+            self.batch_end(after, config.append_bytes as u64)
+        }
+    }
+
+    #[cold]
+    fn older_message_end(&mut self, reader: usize, after: Index, config: &Config<S>, now: Instant) -> Index {
+        let (Some(older), bytes) = (self.older.get_mut(), config.append_bytes as u64) else { return after };
+        let (front, back) = older.loaded(after, self.base.index);
+        let Some(first) = front.first().or(back.first()) else {
+            older.request(reader, after, now, config.heartbeat_interval_micros());
+            return after;
+        };
+        let limit_bytes = (first.end_bytes - entry_size_bytes(&first.item)).saturating_add(bytes);
+        let count = front.iter().chain(back).take_while(|slot| slot.end_bytes <= limit_bytes).count();
+        after.forward(count.max(1) as u64)
+    }
+
     /// Total size of the entries after `after`, up to `to`.
     pub(super) fn bytes_between(&self, after: Index, to: Index) -> u64 {
         if after >= to {
@@ -233,6 +329,10 @@ impl<C: Command, S: Space> Log<C, S> {
     fn end_bytes(&self, index: Index) -> u64 {
         if index >= self.last.index {
             return self.last_end_bytes;
+        }
+        let evicted = self.older.get().filter(|_| self.is_evicted(index));
+        if let Some(end_bytes) = evicted.and_then(|older| older.end_bytes(index)) {
+            return end_bytes;
         }
         self.slot(index).map_or(self.base_end_bytes, |slot| slot.end_bytes)
     }

@@ -76,6 +76,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Ok(members);
         }
         let (base, last_change) = (self.log.base().index, index.min(self.last_change));
+        if let Some(older) = self.log.older.get() {
+            // Rule raft.members.evicted: The changes that have left memory count as well.
+            for (_, change) in older.changes(self.compacted().index).filter(|(at, _)| *at <= index) {
+                change.apply_to(&mut members)?;
+            }
+        }
         let changes = (1..=last_change.since(base)).filter_map(|count| self.log.entry(base.forward(count)));
         for entry in changes.filter(|entry| entry.content.changes_members()) {
             entry.content.apply_to(&mut members)?;
@@ -303,7 +309,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_change =
             |index: &Index| self.log.entry(*index).is_some_and(|entry| entry.content.changes_members());
         let mut entries = (0..last.since(base)).rev().map(|count| base.forward(count).next());
-        self.last_change = entries.find(is_change).unwrap_or(base);
+        let evicted = || Some(self.log.older.get()?.changes(self.compacted().index).last()?.0);
+        self.last_change = entries.find(is_change).or_else(evicted).unwrap_or(self.compacted().index);
         let members = self.replay_changes(last)?;
         if members.is_empty() {
             return Ok(());
@@ -447,7 +454,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 && role_in(&self.members_at(self.last_applied), peer.id).is_member()
         };
         S::MEMBERSHIP_CHANGES
-            && self.last_change > self.log.base().index
+            && self.last_change > self.compacted().index
             && self.members.iter().zip(leader.progress.iter()).enumerate().any(is_waiting)
     }
 

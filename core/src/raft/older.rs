@@ -1,8 +1,47 @@
 //! The older entries of a log, which are only on the disk. All of them are committed and durable.
+//!
+//! Memory holds a summary in *spans*, which is all that elections, probes and membership need. A reader that
+//! needs the entries themselves gets a *page* of them from the driver.
 
-use super::Content;
-use crate::Position;
+use super::log::entry_size_bytes;
+use super::{Content, Entry};
+use crate::batch::{Batch, WindowSlot};
+use crate::codec::Malformed;
+use crate::durable::Epoch;
+use crate::space::{HeapOnly, List, Window, retain};
+use crate::{Command, Index, Instant, Position, Space, Term};
+use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
+
+/// A checkpoint has all spans, each in up to 40 bytes.
+pub(super) const MAX_SPANS: usize = 1 << 16;
+/// A log at its limit has this many spans, and one more for each term, membership change and checkpoint.
+const SPANS_AT_LIMIT: u64 = 1 << 13;
+
+type Slots<C> = [WindowSlot<Entry<C>>];
+
+/// State that exists only if the log is on the disk. A chip has neither memory nor code for it.
+#[derive(Debug)]
+pub(super) struct IfOnDisk<T: Debug, S: Space>(S::HeapOnly<Option<T>>);
+
+impl<T: Debug, S: Space> IfOnDisk<T, S> {
+    pub(super) fn new(mut create: impl FnMut() -> Option<T>) -> Self {
+        let mut state = S::HeapOnly::default();
+        // In a closure, the value takes no stack where it does not exist, also without optimization.
+        state.get_mut().into_iter().for_each(|place| *place = create());
+        Self(state)
+    }
+
+    #[inline(always)]
+    pub(super) fn get(&self) -> Option<&T> {
+        if S::IS_ON_HEAP { self.0.get()?.as_ref() } else { None }
+    }
+
+    #[inline(always)]
+    pub(super) fn get_mut(&mut self) -> Option<&mut T> {
+        if S::IS_ON_HEAP { self.0.get_mut()?.as_mut() } else { None }
+    }
+}
 
 /// Consecutive entries of one term on the disk. They follow those of the previous span.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,4 +52,180 @@ pub struct Span {
     pub end_bytes: u64,
     /// The contents of that entry if it changes the members, or else `Noop`. No other entry changes them.
     pub change: Content<()>,
+}
+
+/// Entries that were read from the disk, or are requested.
+#[derive(Debug)]
+struct Page<C: Command, S: Space> {
+    /// The peer that needs them, or this node.
+    reader: usize,
+    after: Index,
+    entries: S::Window<WindowSlot<Entry<C>>>,
+    /// The earliest time at which the request is repeated.
+    retry_at: Instant,
+    is_due: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct OlderEntries<C: Command, S: Space> {
+    /// The size of the entries that a leader keeps for a follower.
+    pub(super) limit_bytes: u64,
+    /// The first one only marks the entry before the others. The last one ends at the base of the log. Empty if
+    /// the latest checkpoint has all entries after its snapshot.
+    pub(super) spans: S::Items<Span, MAX_SPANS>,
+    /// At most one for each reader.
+    pages: S::PeerList<Page<C, S>>,
+}
+
+impl<C: Command, S: Space> OlderEntries<C, S> {
+    pub(super) fn new(limit_bytes: u64) -> Self {
+        Self { limit_bytes, spans: Default::default(), pages: Default::default() }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.limit_bytes);
+    }
+
+    /// Takes the spans of a checkpoint.
+    pub(super) fn restore(&mut self, spans: Batch<'_, Span>) -> Result<(), Malformed> {
+        spans.try_for_each_owned(|span| {
+            let follows = self.spans.last().is_none_or(|before| {
+                before.last.index < span.last.index
+                    && before.last.term <= span.last.term
+                    && before.end_bytes <= span.end_bytes
+            });
+            let is_valid = follows && span.end_bytes < u64::MAX / 2;
+            if is_valid {
+                self.spans.push(span).map_err(|_| Malformed::Content)
+            } else {
+                Err(Malformed::Content)
+            }
+        })
+    }
+
+    /// Adds the next entry. Returns false if there are too many spans.
+    pub(super) fn push(&mut self, index: Index, slot: &WindowSlot<Entry<C>>, begins_span: bool) -> bool {
+        let change = match slot.item.content {
+            Content::Membership(change) => Content::Membership(change),
+            Content::LeaveJoint => Content::LeaveJoint,
+            Content::Noop | Content::Command(_) | Content::Placeholder => Content::Noop,
+        };
+        let span = Span { last: Position { term: slot.item.term, index }, end_bytes: slot.end_bytes, change };
+        if let [.., before, open] = &mut *self.spans
+            && !begins_span
+            // Rule raft.older.term: The entries of a span have one term.
+            && open.last.term == span.last.term
+            // Rule raft.older.change: A membership change ends its span, so that it stays in memory.
+            && !open.change.changes_members()
+            && open.end_bytes - before.end_bytes < self.limit_bytes / SPANS_AT_LIMIT
+        {
+            *open = span;
+            return true;
+        }
+        self.spans.push(span).is_ok()
+    }
+
+    /// Forgets the spans that end at `index` or before, as far as the later ones exceed a size or a number.
+    pub(super) fn release(&mut self, index: Index, is_kept: impl Fn(&Span) -> bool, max_spans: usize) {
+        let excess = self.spans.len().saturating_sub(max_spans);
+        let unwanted = self.spans.partition_point(|span| !is_kept(span)).max(excess);
+        let unneeded = self.spans.partition_point(|span| span.last.index <= index).saturating_sub(1);
+        let Some(start) = self.spans.get(unwanted.min(unneeded)).map(|span| span.last.index) else { return };
+        retain(&mut self.spans, |span| span.last.index >= start);
+    }
+
+    /// The entry before the first one on the disk.
+    pub(super) fn start(&self) -> Option<Index> {
+        self.spans.first().map(|span| span.last.index)
+    }
+
+    pub(super) fn term_at(&self, index: Index) -> Option<Term> {
+        let span = self.spans.get(self.position_of(index))?;
+        (index >= self.start()?).then_some(span.last.term)
+    }
+
+    /// The last entry whose index is at most `index` and whose term is at most `term`.
+    pub(super) fn find_conflict_by_term(&self, index: Index, term: Term) -> Option<Position> {
+        let count = self.spans.partition_point(|span| span.last.term <= term);
+        let index = index.min(self.spans.get(count.checked_sub(1)?)?.last.index);
+        Some(Position { term: self.term_at(index)?, index })
+    }
+
+    /// Total size of all entries up to `index`. Within a span, it is an estimate.
+    pub(super) fn end_bytes(&self, index: Index) -> Option<u64> {
+        let at = self.position_of(index);
+        let (before, span) = (self.spans.get(at.saturating_sub(1))?, self.spans.get(at)?);
+        let mean_bytes =
+            (span.end_bytes - before.end_bytes).checked_div(span.last.index.since(before.last.index));
+        Some(span.end_bytes - mean_bytes.unwrap_or(0) * span.last.index.since(index))
+    }
+
+    /// The membership changes after `after`, each with its index.
+    pub(super) fn changes(&self, after: Index) -> impl Iterator<Item = (Index, &Content<()>)> {
+        let spans = self.spans.iter().skip(self.position_of(after.next()));
+        spans.filter(|span| span.change.changes_members()).map(|span| (span.last.index, &span.change))
+    }
+
+    fn position_of(&self, index: Index) -> usize {
+        self.spans.partition_point(|span| span.last.index < index)
+    }
+
+    /// The entries after `after`, up to `to`, as far as one page has them.
+    pub(super) fn loaded(&self, after: Index, to: Index) -> (&Slots<C>, &Slots<C>) {
+        let has_next = |page: &&Page<C, S>| page.after <= after && after < page.last();
+        let Some(page) = self.pages.iter().find(has_next) else { return (&[], &[]) };
+        let offset = |index: Index| usize::try_from(index.since(page.after)).unwrap_or(usize::MAX);
+        page.entries.range(offset(after), offset(to))
+    }
+
+    /// Replaces the page of a reader by a request for the entries after `after`.
+    pub(super) fn request(&mut self, reader: usize, after: Index, now: Instant, retry_micros: u64) {
+        let is_pending = |page: &Page<C, S>| page.after == after && now < page.retry_at;
+        if self.pages.iter().any(is_pending) {
+            return;
+        }
+        retain(&mut self.pages, |page| page.reader != reader);
+        let (entries, retry_at) = (Default::default(), now.after_micros(retry_micros));
+        let fits = self.pages.push(Page { reader, after, entries, retry_at, is_due: true }).is_ok();
+        assert!(fits, "each peer has one page");
+    }
+
+    /// The first entry of the next page to request from the driver.
+    pub(super) fn take_request(&mut self) -> Option<Index> {
+        let page = self.pages.iter_mut().find(|page| page.is_due)?;
+        page.is_due = false;
+        Some(page.after.next())
+    }
+
+    /// Adds an entry from the disk to the pages that it continues, unless they have `page_bytes`.
+    pub(super) fn on_read(&mut self, index: Index, entry: &Entry<C>, page_bytes: u64) {
+        // Rule raft.older.replaced: A record may have an entry that was replaced, which has another term.
+        if self.term_at(index) != Some(entry.term) {
+            return;
+        }
+        for page in self.pages.iter_mut().filter(|page| page.last().next() == index) {
+            let last = page.entries.len().checked_sub(1).and_then(|at| page.entries.get(at));
+            let size_bytes = last.map_or(0, |slot| slot.end_bytes);
+            if size_bytes <= page_bytes {
+                let end_bytes = size_bytes + entry_size_bytes(entry);
+                // The reader requests the rest with its next page.
+                let _ = page.entries.push_back(WindowSlot {
+                    item: entry.clone(),
+                    epoch: Epoch::default(),
+                    end_bytes,
+                });
+            }
+        }
+    }
+
+    /// Frees the pages. A reader that still needs one requests it again.
+    pub(super) fn drop_pages(&mut self) {
+        self.pages = Default::default();
+    }
+}
+
+impl<C: Command, S: Space> Page<C, S> {
+    fn last(&self) -> Index {
+        self.after.forward(self.entries.len() as u64)
+    }
 }

@@ -219,6 +219,16 @@ impl<C: Command, S: Space> Raft<C, S> {
                 commit: self.stored_commit.saved,
                 entries: self.log.entries(after, to),
             },
+            RecordPlan::Checkpoint { to } if S::IS_ON_HEAP && !self.log.spans().is_empty() => {
+                Record::PartialCheckpoint {
+                    term,
+                    vote,
+                    snapshot,
+                    snapshots_from: self.oldest_snapshot(),
+                    spans: Batch::from_slice(self.log.spans()),
+                    entries: self.log.entries(self.log.base().index, to),
+                }
+            }
             RecordPlan::Checkpoint { to } => Record::Checkpoint {
                 term,
                 vote,

@@ -39,7 +39,20 @@ impl Progress {
         }
     }
 
-    /// The same, to advance it.
+    /// Returns true if the follower may be in the midst of a transfer. That of a silent one may have expired.
+    pub(super) const fn awaits_chunks<S: Space>(&self) -> bool {
+        !matches!(self.state, ProgressState::Replicate) || self.lacks_state::<S>()
+    }
+
+    /// Ends a transfer. The next one begins with the latest snapshot.
+    pub(super) fn end_transfer(&mut self) {
+        if matches!(self.state, ProgressState::Snapshot { .. }) {
+            self.state = ProgressState::Probe { sent: false };
+        }
+        self.refill.iter_mut().for_each(|refill| refill.transfer = None);
+    }
+
+    /// The [transfer](Self::transfer), to advance it.
     pub(super) fn transfer_mut<S: Space>(&mut self) -> Option<(&mut SnapshotId, &mut u64)> {
         match (&mut self.state, &mut self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
@@ -68,7 +81,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Delivers no entries after `applied` until a snapshot from a leader has replaced the state.
     #[cfg(feature = "alloc")]
     pub(crate) fn lose_state(&mut self, applied: crate::Index) {
-        self.last_applied = applied.max(self.log.base().index);
+        self.last_applied = applied.max(self.compacted().index);
         match &mut self.pending_load {
             // The node still needs the members in its own snapshot.
             Some(PendingLoad::Stored { lacks_state, .. }) => *lacks_state = true,
@@ -113,7 +126,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let refill = progress.refill.get_or_insert_default();
         refill.expires_at = self.now.after_micros(self.timing.timeout_micros);
         let is_usable = |snapshot: &SnapshotId| snapshot.last_included.index >= applied.index;
-        let Some(snapshot) = self.snapshot.filter(is_usable).filter(|_| !self.withholds_snapshot) else {
+        refill.transfer.take_if(|(snapshot, _)| !is_usable(snapshot));
+        let latest = self.snapshot.filter(is_usable).filter(|_| !self.withholds_snapshot);
+        let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest) else {
             // The follower waits for this leader, so a log that runs full meanwhile is no stall.
             progress.backlog.heartbeats = 0;
             self.withholds_snapshot = true;

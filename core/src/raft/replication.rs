@@ -338,6 +338,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             leader.chunk_reads_due.insert(to);
         }
         let after = match progress.state {
+            ProgressState::Snapshot { snapshot, .. } if S::IS_ON_HEAP => snapshot.last_included.index,
             ProgressState::Snapshot { .. } => base,
             ProgressState::Probe { .. } | ProgressState::Replicate => {
                 progress.next.prev().unwrap_or_default()
@@ -354,7 +355,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 }
             };
         let last_sent =
-            if may_send_entries { self.log.batch_end(after, self.config.append_bytes as u64) } else { after };
+            if may_send_entries { self.log.message_end(to, after, &self.config, self.now) } else { after };
         let commit_notice_due = matches!(progress.state, ProgressState::Replicate)
             && self.config.commit_propagation != CommitPropagation::Piggybacked
             && progress.awaits_commit()

@@ -3,12 +3,15 @@
 use super::divergence::StoredCommit;
 use super::election::ElectionTimer;
 use super::log::Log;
+use super::older::IfOnDisk;
 use super::read::Reads;
 use super::record::Record;
+use super::retention::Retention;
 use super::role::{Follower, RoleState};
 use super::snapshot::IncomingSnapshot;
 use super::timing::Timing;
 use super::{Config, Counters, Entry, Member, MemberRole, Raft, UnsavedRecords};
+use crate::codec::Malformed;
 use crate::durable::Ledger;
 use crate::durable_machine::RestoreError;
 use crate::quorum::{NodeSet, Quorum};
@@ -40,7 +43,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         snapshots: &[(SnapshotId, u64)],
     ) -> Result<Self, RestoreError> {
         config.validate()?;
-        let mut raft = Self::unrestored(config, now);
+        let mut raft = Self::unrestored(config, 0, now);
         let mut count = 0;
         for record in records {
             raft.replay(record)?;
@@ -50,8 +53,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(raft)
     }
 
-    /// Creates a node that still lacks its stored state.
-    pub(crate) fn unrestored(config: Config<S>, now: Instant) -> Self {
+    /// Creates a node that still lacks its stored state. Its log is on the disk unless `log_bytes` is 0.
+    pub(crate) fn unrestored(config: Config<S>, log_bytes: u64, now: Instant) -> Self {
         let voter = |&id: &NodeId| Member { id, role: MemberRole::Voter };
         let mut members = S::PeerList::from_items(config.voters.iter().map(voter));
         let voters = members.len();
@@ -60,7 +63,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // A full list fails the check of the configuration.
             let _ = members.push(Member { id: config.id, role: MemberRole::Stranger });
         }
-        let (log, ledger) = (Log::new(Position::ORIGIN), Ledger::new(0));
+        let (log, ledger) = (Log::new(Position::ORIGIN, log_bytes), Ledger::new(0));
         Self {
             me,
             quorum: Quorum::new(NodeSet::first(voters)),
@@ -92,6 +95,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             heartbeat_at: now,
             reads: Reads::new(0),
             pending_load: None,
+            retention: IfOnDisk::new(|| (log_bytes > 0).then(|| Retention::new(now))),
             outgoing: None,
             pending_replies: S::PeerList::from_items(members.iter().map(|_| None)),
             base_members: S::PeerList::from_items(
@@ -124,9 +128,22 @@ impl<C: Command, S: Space> Raft<C, S> {
                 self.stored_commit.saved = Index::default();
                 self.replay_entries(self.log.base().index, entries)
             }
-            Record::PartialCheckpoint { .. } => Err(RestoreError::InvalidSettings("the log is on the disk")),
-            // Snapshots are stored beside the log.
-            Record::SnapshotChunk { .. } => Ok(()),
+            Record::PartialCheckpoint { term, vote, snapshot, spans, entries, .. }
+                if self.is_log_on_disk() =>
+            {
+                self.replay_hard_state(term, vote)?;
+                self.log.reset_to_spans(spans)?;
+                (self.snapshot, self.stored_commit.saved) = (snapshot, Index::default());
+                if !self.log.contains(self.compacted()) {
+                    return Err(Malformed::Content.into());
+                }
+                self.replay_entries(self.log.base().index, entries)
+            }
+            Record::PartialCheckpoint { .. } if S::IS_ON_HEAP => {
+                Err(RestoreError::InvalidSettings("the log is on the disk, and `log_bytes` is 0"))
+            }
+            // Snapshots are stored beside the log. A chip decodes no partial checkpoint.
+            Record::SnapshotChunk { .. } | Record::PartialCheckpoint { .. } => Ok(()),
         }
     }
 
@@ -186,13 +203,17 @@ impl<C: Command, S: Space> Raft<C, S> {
             (self.term, self.vote) = (log_term, None);
         }
         self.stored_commit.restored = self.known_commit();
-        (self.commit_index, self.last_applied) = (self.log.base().index, self.log.base().index);
+        (self.commit_index, self.last_applied) = (self.compacted().index, self.compacted().index);
         self.reset_election_timer();
         // Rule raft.lease.restart: A node that restarts keeps any promise that it may have made.
         if self.term > Term::default() {
             self.promise();
         }
         self.restore_snapshots(snapshots)?;
+        // Rule raft.restore.evicted: Entries that have left memory are committed.
+        if self.is_log_on_disk() {
+            self.commit_index = self.commit_index.max(self.log.base().index);
+        }
         if S::MEMBERSHIP_CHANGES {
             self.refresh_members()?;
         }

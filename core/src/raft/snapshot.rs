@@ -108,10 +108,18 @@ pub(super) enum PendingLoad {
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Removes the entries that a durable snapshot covers.
-    pub(super) fn compact(&mut self, snapshot: SnapshotId) -> Result<(), Reason> {
-        let is_new = snapshot.last_included.index > self.log.base().index
-            || self.is_snapshot_withheld() && snapshot.last_included == self.log.base();
+    /// Removes the entries that a durable snapshot covers. A log on the disk keeps up to `trailing_bytes` of
+    /// them, and may evict later ones that the application has `applied`.
+    pub(crate) fn compact(
+        &mut self,
+        now: Instant,
+        snapshot: SnapshotId,
+        applied: Index,
+        trailing_bytes: u64,
+    ) -> Result<(), Reason> {
+        self.advance_clock(now);
+        let is_new = snapshot.last_included.index > self.compacted().index
+            || self.is_snapshot_withheld() && snapshot.last_included == self.compacted();
         // Rule raft.compact.applied: Only applied entries are compacted.
         let is_compactable = is_new
             && snapshot.last_included.index <= self.last_applied
@@ -122,10 +130,24 @@ impl<C: Command, S: Space> Raft<C, S> {
         if S::MEMBERSHIP_CHANGES {
             self.base_members = self.members_at(snapshot.last_included.index);
         }
-        let trailing = (self.config.trailing_entries as usize, self.config.window_bytes / 4);
-        self.log.compact(snapshot.last_included, trailing);
         (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
-        // The store keeps a single snapshot, so all transfers start again.
+        if self.is_log_on_disk() {
+            self.compact_on_disk(snapshot.last_included, applied, trailing_bytes);
+        } else {
+            self.log.compact(snapshot.last_included, self.trailing_limits());
+            self.restart_transfers(snapshot);
+        }
+        self.on_window_freed();
+        Ok(())
+    }
+
+    /// The number and the size of the entries that stay in memory behind the window.
+    pub(super) const fn trailing_limits(&self) -> (usize, u64) {
+        (self.config.trailing_entries as usize, self.config.window_bytes / 4)
+    }
+
+    /// After a whole checkpoint, the store keeps a single snapshot.
+    fn restart_transfers(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {
             for progress in leader.progress.iter_mut() {
@@ -137,12 +159,14 @@ impl<C: Command, S: Space> Raft<C, S> {
                 }
             }
         }
+        self.retry_chunk_reads();
+    }
+
+    pub(super) fn on_window_freed(&mut self) {
         // Rule raft.notice.compact: Followers need the commit index to free their logs as the leader has.
         self.announce_commit_to_all();
-        self.retry_chunk_reads();
         self.follow_placeholder();
         self.stage_checkpoint();
-        Ok(())
     }
 
     /// Keeps the current snapshot from followers, because it lacks the state: the application stores that
@@ -155,7 +179,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         for progress in leader.progress.iter_mut() {
             // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the
             // state.
-            if matches!(progress.state, ProgressState::Snapshot { .. }) {
+            if matches!(progress.state, ProgressState::Snapshot { snapshot, .. } if Some(snapshot) == self.snapshot)
+            {
                 progress.state = ProgressState::Probe { sent: false };
             }
         }
@@ -171,7 +196,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
         let is_behind = |at: usize| {
             leader.progress.get(at).is_some_and(|peer| {
-                !peer.has_lost_entries && (self.needs_snapshot(at, peer) || peer.lacks_state::<S>())
+                let has_earlier = self.is_log_on_disk()
+                    && peer.transfer::<S>().is_some_and(|(sent, _)| Some(sent) != self.snapshot);
+                !peer.has_lost_entries
+                    && !has_earlier
+                    && (self.needs_snapshot(at, peer) || peer.lacks_state::<S>())
             })
         };
         self.other_peers()
@@ -192,6 +221,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         // The store keeps a single snapshot, so the incoming transfer starts again.
         self.incoming = None;
+        if self.is_log_on_disk() && self.log.base() == self.compacted() {
+            self.log.forget_older();
+        }
         // Rule raft.checkpoint.written: A checkpoint record replaces all records before it.
         self.stage_checkpoint();
         self.assert_invariants();
@@ -319,10 +351,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.is_obsolete(snapshot) {
             return;
         }
-        if self.log.contains(snapshot.last_included) {
-            self.log.compact(snapshot.last_included, (0, 0));
-        } else {
+        if !self.log.contains(snapshot.last_included) {
             self.log.reset(snapshot.last_included);
+        // Rule raft.snapshot.evicted: The entries on the disk stay if they follow the snapshot.
+        } else if !self.is_log_on_disk() || snapshot.last_included.index >= self.log.base().index {
+            self.log.compact(snapshot.last_included, (0, 0));
+            self.log.forget_older();
         }
         (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
         // Rule raft.refill.kept: The commit index does not go back to the end of a copy of the state.
@@ -397,6 +431,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // A follower that stores the chunks of a snapshot makes progress.
             progress.backlog.heartbeats = 0;
             leader.chunk_reads_due.insert(from);
+            self.begin_fill(from);
         }
         self.on_round_reply(from, round);
     }
@@ -461,7 +496,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let progress = leader.progress.get(to)?;
         outgoing.is_sent = true;
         let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
-        is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })
+        let plan = is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round });
+        self.begin_fill(to);
+        plan
     }
 
     /// The message with the outgoing chunk.

@@ -14,8 +14,8 @@ use crate::raft::{Config, Member, Raft, Record, TooManyMembers};
 use crate::rng::mix;
 use crate::space::List;
 use crate::{
-    DurableMachine, GroupId, Index, Instant, Machine, NodeId, Position, RecordKind, Records, RestoreError,
-    Rng, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
+    DurableMachine, GroupId, Index, Instant, NodeId, Position, RecordKind, Records, RestoreError, Rng,
+    SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
 use core::fmt::Display;
 use core::time::Duration;
@@ -41,6 +41,14 @@ pub struct Settings<S: Space> {
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
+    /// The size of the entries that a leader keeps on the disk for a follower, from the first chunk of a snapshot
+    /// until that follower has caught up. The log of any node may take a quarter more, and two windows.
+    ///
+    /// Memory then holds only the tail of the log: entries leave it at `snapshot_entries` or `snapshot_bytes`,
+    /// and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A snapshot then waits for a
+    /// 32nd of this size, and that of a large state until the log is as large. The default is 0: the whole log is in
+    /// memory. Has an effect only on the heap.
+    pub log_bytes: u64,
     /// The application stores its state itself. A snapshot then [needs the
     /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
     /// effect only on the heap.
@@ -61,6 +69,7 @@ impl<S: Space> Settings<S> {
             tick_interval: Duration::from_secs(1),
             snapshot_entries: S::WINDOW / 2,
             snapshot_bytes: raft.window_bytes / 2,
+            log_bytes: 0,
             is_state_durable: false,
             raft,
         }
@@ -114,7 +123,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn unrestored(settings: &Settings<S>, now: Instant) -> Self {
         Self {
-            raft: Raft::unrestored(settings.raft.clone(), now),
+            raft: Raft::unrestored(settings.raft.clone(), settings.log_bytes, now),
             rng: Rng::new(0),
             now,
             application: A::default(),
@@ -167,6 +176,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn checkpoint(&mut self, now: Instant) {
         self.advance_clock(now);
+        // Rule replicated.checkpoint.fill: A checkpoint does not end the fill of a follower.
+        if self.raft.is_log_on_disk() && self.raft.is_filling(false) {
+            return;
+        }
+        if !self.raft.release_disk(now, false, self.can_compact()) {
+            self.is_snapshot_requested |= self.can_compact();
+            return;
+        }
         // A checkpoint would delete the unfinished snapshot. Completing the snapshot writes a checkpoint as
         // well.
         // Rule replicated.checkpoint.transfer: A checkpoint does not end a transfer that advances.
@@ -177,8 +194,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn free_storage(&mut self, now: Instant) {
         self.advance_clock(now);
-        let base = self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index);
-        if self.applied.index > base {
+        self.raft.release_disk(now, true, self.can_compact());
+        if self.can_compact() {
             self.is_snapshot_requested = true;
         } else {
             // A transfer has to give way to a lack of space.
@@ -241,7 +258,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             | Event::Status(_)
             | Event::WriteSnapshot { .. }
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. }) => Err(other),
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_)) => Err(other),
         }
     }
 
@@ -250,6 +269,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     }
 
     fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn Display> {
+        if let Event::FillAbandoned(abandoned) = event
+            && S::IS_ON_HEAP
+        {
+            return Some(abandoned);
+        }
         if let Event::SnapshotRefused(refused) = event { Some(refused) } else { None }
     }
 
@@ -280,7 +304,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             &Event::ReadSnapshot { to, snapshot, offset, len } => {
                 Some(SnapshotRequest::Read { to, snapshot, offset, len })
             }
+            &Event::ReadEntries { first } if S::IS_ON_HEAP => {
+                Some(SnapshotRequest::ReadEntries { group: GroupId::default(), first })
+            }
             Event::RequestCompleted { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_)
             | Event::Notification(_)
             | Event::SnapshotLoaded { .. }
             | Event::SnapshotRefused(_)
@@ -296,9 +325,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.advance_clock(now);
         match result {
             SnapshotResult::Written(snapshot) => {
+                // Entries are worth keeping while they take less than a copy. A durable state may have any size.
+                let copy_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
+                let trailing_bytes = if self.is_snapshot_requested { 0 } else { copy_bytes };
                 (self.is_writing_snapshot, self.is_snapshot_requested) = (false, false);
                 // Raft refuses a snapshot that a later one has overtaken.
-                let is_compacted = self.raft.request(now, crate::raft::Request::Compact(snapshot)).is_ok();
+                let is_compacted =
+                    self.raft.compact(now, snapshot, self.applied.index, trailing_bytes).is_ok();
                 // Rule replicated.state.omitted: A snapshot that was written without the state is withheld.
                 if self.is_state_durable() && self.omits_state && is_compacted {
                     self.raft.withhold_snapshot();
@@ -308,8 +341,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.raft.handle_snapshot_chunk(now, to, snapshot, offset, bytes);
             }
-            SnapshotResult::Entries { .. } => {}
             SnapshotResult::Loaded { snapshot, bytes } => self.load_snapshot(now, snapshot, bytes)?,
+            // A detached state has applied more than Raft has delivered.
+            SnapshotResult::Entries { record, .. } => {
+                return Ok(self.raft.handle_stored_record(now, record)?);
+            }
         }
         self.assert_invariants();
         Ok(())
@@ -319,6 +355,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
+    /// Returns true if entries were applied since the last snapshot.
+    fn can_compact(&self) -> bool {
+        self.applied.index > self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index)
+    }
+
     /// Restores the state from a snapshot, if Raft waits for this one.
     fn load_snapshot(
         &mut self,

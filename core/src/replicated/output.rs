@@ -10,10 +10,13 @@ use crate::batch::Batch;
 use crate::bounded::{Bounded, NUMBER_BYTES};
 use crate::codec::{BufferFull, Sink, VERSION, encode, encoded_bytes};
 use crate::raft::output::{EventPlan, RaftPlan};
-use crate::raft::{self, Content, Member, Status};
+use crate::raft::{self, AbandonedFill, Content, Member, Status};
 use crate::space::Window;
 use crate::{Index, NodeId, Output, OutputOf, Position, Snapshot, SnapshotId, Space, SplitPoll};
 use core::fmt;
+
+/// Large entries cause no more snapshots than these while a log on the disk grows by its limit.
+const SNAPSHOTS_PER_LIMIT: u64 = 32;
 
 /// A message between peers.
 #[derive(Debug)]
@@ -81,6 +84,13 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         /// Number of bytes.
         len: usize,
     },
+    /// Read entries of a [log on the disk](super::Settings::log_bytes).
+    ReadEntries {
+        /// Index of the first one.
+        first: Index,
+    },
+    /// A follower that was being filled has to begin again with a new snapshot.
+    FillAbandoned(AbandonedFill),
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> fmt::Debug
@@ -100,6 +110,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> fmt:
             Self::ReadSnapshot { to, snapshot, offset, len } => {
                 write!(f, "ReadSnapshot({to}, {snapshot:?}, {offset}, {len})")
             }
+            Self::ReadEntries { first } => write!(f, "ReadEntries({first})"),
+            Self::FillAbandoned(abandoned) => write!(f, "{abandoned:?}"),
         }
     }
 }
@@ -180,6 +192,8 @@ pub enum ReplicatedPlan<A: Application> {
     SnapshotLoaded,
     SnapshotRefused(RefusedSnapshot),
     WriteSnapshot,
+    ReadEntries(Index),
+    FillAbandoned(AbandonedFill),
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> SplitPoll
@@ -223,6 +237,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             .or_else(|| self.plan_query_reply())
             .or_else(|| self.plan_expired())
             .or_else(|| self.plan_write_snapshot())
+            .or_else(|| if self.raft.is_log_on_disk() { self.plan_log_on_disk() } else { None })
     }
 
     fn build_output(&self, plan: ReplicatedPlan<A>) -> OutputOf<'_, Self> {
@@ -250,6 +265,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             ReplicatedPlan::WriteSnapshot => {
                 Output::Event(Event::WriteSnapshot { last_included: self.applied, snapshot: self.snapshot() })
             }
+            ReplicatedPlan::ReadEntries(first) => Output::Event(Event::ReadEntries { first }),
+            ReplicatedPlan::FillAbandoned(abandoned) => Output::Event(Event::FillAbandoned(abandoned)),
         }
     }
 }
@@ -463,9 +480,25 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::WriteSnapshot)
     }
 
+    /// Moves entries out of memory, or back.
+    fn plan_log_on_disk(&mut self) -> Option<ReplicatedPlan<A>> {
+        let (len, size_bytes) = self.raft.window_usage();
+        let is_long = len >= self.limits.snapshot_entries || size_bytes >= self.limits.snapshot_bytes;
+        if is_long && self.raft.evict_if_due(self.applied.index, self.is_log_nearly_full()) {
+            return self.plan_raft();
+        }
+        let read = self.raft.plan_read_entries(self.applied.index).map(ReplicatedPlan::ReadEntries);
+        read.or_else(|| self.raft.take_abandoned_fill().map(ReplicatedPlan::FillAbandoned))
+    }
+
     /// Returns true if the log is long enough to be replaced by a snapshot.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        let (len, size_bytes) = self.raft.window_usage();
+        let is_on_disk = self.raft.is_log_on_disk();
+        let (len, size_bytes) = if is_on_disk {
+            self.raft.log_usage_to(self.last_entry().index)
+        } else {
+            self.raft.window_usage()
+        };
         let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
         if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed(is_awaited) {
@@ -480,10 +513,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             size_bytes < last_size && len < entries + entries / 2 && size_bytes < bytes + bytes / 2;
         // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
         // is space.
-        let keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
+        let mut keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
+        if is_on_disk {
+            keeps_log &= len < S::WINDOW && size_bytes < self.raft.config().window_bytes;
+            // Thesis 5.1.2: a large state is written when the log has become as large.
+            keeps_log |= size_bytes < last_size && bytes < last_size || self.raft.is_filling(true);
+            keeps_log |= len < entries
+                && size_bytes < self.raft.disk_usage().map_or(0, |usage| usage.1 / SNAPSHOTS_PER_LIMIT);
+            // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
+            keeps_log &= !self.raft.exceeds_disk_limit(0);
+        }
+        // Entries that can leave memory need no snapshot for that.
+        let is_full = self.is_log_nearly_full() && (!is_on_disk || self.raft.exceeds_disk_limit(1));
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
-        let (freed_entries, freed_bytes) = self.raft.window_usage_to(self.applied.index);
+        let (freed_entries, freed_bytes) = self.raft.log_usage_to(self.applied.index);
         let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
         // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no
         // later entry may commit without the follower that needs it.
@@ -492,7 +536,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         (self.applied.index > base || is_repeated && self.applied.index == base && base > Index::default())
             // Rule replicated.state.lost: A node without the state writes no snapshot.
             && !self.raft.lacks_state()
-            && (is_awaited || !(keeps_log || frees_too_little) || self.is_log_nearly_full())
+            && (is_awaited || !(keeps_log || frees_too_little) || is_full)
     }
 
     /// Returns true if the log has no space for the largest command.

@@ -29,6 +29,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             | ReplicatedPlan::Notification(_)
             | ReplicatedPlan::SnapshotLoaded
             | ReplicatedPlan::SnapshotRefused(_)
+            | ReplicatedPlan::ReadEntries(_)
+            | ReplicatedPlan::FillAbandoned(_)
             | ReplicatedPlan::WriteSnapshot => None,
         }
     }

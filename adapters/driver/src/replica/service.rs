@@ -488,7 +488,9 @@ impl<S: StateMachine> Service for StateService<S> {
             | replicated::Event::Status(_)
             | replicated::Event::WriteSnapshot { .. }
             | replicated::Event::LoadSnapshot { .. }
-            | replicated::Event::ReadSnapshot { .. } => {}
+            | replicated::Event::ReadSnapshot { .. }
+            | replicated::Event::ReadEntries { .. }
+            | replicated::Event::FillAbandoned(_) => {}
         }
     }
 

@@ -78,7 +78,9 @@ impl Node {
                 | replicated::Event::SnapshotRefused(_)
                 | replicated::Event::WriteSnapshot { .. }
                 | replicated::Event::LoadSnapshot { .. }
-                | replicated::Event::ReadSnapshot { .. } => {}
+                | replicated::Event::ReadSnapshot { .. }
+                | replicated::Event::ReadEntries { .. }
+                | replicated::Event::FillAbandoned(_) => {}
             },
         }
     }

@@ -261,7 +261,11 @@ where
             Event::SnapshotRefused(refused) => {
                 return Err(BrokenInvariant::new("a valid state is not refused", refused));
             }
-            Event::Status(_) | Event::LoadSnapshot { .. } | Event::ReadSnapshot { .. } => {}
+            Event::Status(_)
+            | Event::LoadSnapshot { .. }
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_) => {}
         }
         Ok(())
     }

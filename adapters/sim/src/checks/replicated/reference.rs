@@ -209,7 +209,9 @@ where
             | Event::WriteSnapshot { .. }
             | Event::SnapshotRefused(_)
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => {}
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_) => {}
         }
         Ok(())
     }

@@ -565,7 +565,9 @@ impl Workload<Machine> for BurstClients {
             | Event::WriteSnapshot { .. }
             | Event::Status(_)
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => Ok(()),
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_) => Ok(()),
         }
     }
 

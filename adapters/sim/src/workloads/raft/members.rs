@@ -358,7 +358,9 @@ impl Workload<Machine> for Operators {
             | Event::Status(_)
             | Event::WriteSnapshot { .. }
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => return Ok(()),
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_) => return Ok(()),
         };
         match (self.pending.remove(&(at.node, ticket)), outcome) {
             (Some(Pending::Count(id)), Outcome::Applied { reply: total, .. } | Outcome::Queried(total)) => {

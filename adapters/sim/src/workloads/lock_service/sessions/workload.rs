@@ -419,7 +419,9 @@ impl Workload<Machine> for Clients {
             | Event::WriteSnapshot { .. }
             | Event::Status(_)
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => Ok(()),
+            | Event::ReadSnapshot { .. }
+            | Event::ReadEntries { .. }
+            | Event::FillAbandoned(_) => Ok(()),
         }
     }
 
