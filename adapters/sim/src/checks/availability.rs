@@ -20,6 +20,7 @@ pub struct Availability {
     allowance: Duration,
     health: Health,
     last_write_at: Instant,
+    voters_since: Instant,
     longest_timeout: Duration,
 }
 
@@ -41,6 +42,11 @@ impl Availability {
         self.longest_timeout = self.longest_timeout.max(timeout);
     }
 
+    /// The voters have changed. A majority of them could not serve before.
+    pub const fn on_new_voters(&mut self, now: Instant) {
+        self.voters_since = now;
+    }
+
     /// A write has succeeded.
     pub fn on_write(&mut self, now: Instant) {
         (self.last_write_at, self.longest_timeout) = (now, Duration::ZERO);
@@ -59,7 +65,7 @@ impl Availability {
             return Ok(());
         }
         let healthy_since = match voter_sets {
-            [voters] => self.health.majority_since(voters),
+            [voters] => self.health.majority_since(voters).map(|since| since.max(self.voters_since)),
             sets => self.health.connected_since(&sets.concat()),
         };
         let Some(since) = healthy_since.map(|since| since.max(waiting_since)) else { return Ok(()) };

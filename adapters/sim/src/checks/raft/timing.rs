@@ -123,7 +123,12 @@ impl TimingChecker {
     pub(crate) fn on_voters(&mut self, now: Instant, voters: Option<Vec<NodeId>>) {
         match voters {
             Some(voters) if voters == self.voters && self.voters_since.is_some() => {}
-            Some(voters) => (self.voters, self.voters_since) = (voters, Some(now)),
+            Some(voters) => {
+                if voters != self.voters {
+                    self.availability.iter_mut().for_each(|availability| availability.on_new_voters(now));
+                }
+                (self.voters, self.voters_since) = (voters, Some(now));
+            }
             None => self.voters_since = None,
         }
     }
