@@ -34,6 +34,9 @@ struct Host {
     loaded_snapshots: Vec<quorate::Index>,
     /// The snapshots that were written without the state.
     stateless: Vec<SnapshotId>,
+    /// No snapshot that it begins to write ends.
+    hangs_in_snapshots: bool,
+    abandoned_fills: Vec<quorate::raft::AbandonedFill>,
 }
 
 struct Cluster {
@@ -67,6 +70,8 @@ impl Cluster {
         let host = |id| Host {
             node: restore(&settings(id), id, Instant::default(), &[], &[]),
             stateless: Vec::new(),
+            hangs_in_snapshots: false,
+            abandoned_fills: Vec::new(),
             records: Vec::new(),
             snapshots: Vec::new(),
             outcomes: BTreeMap::new(),
@@ -149,9 +154,10 @@ impl Cluster {
                     Output::Save(write) => {
                         let (record, pending) = write.split();
                         match Node::record_kind(&record) {
-                            RecordKind::Log
-                            | RecordKind::Entries { .. }
-                            | RecordKind::PartialCheckpoint(_) => {}
+                            RecordKind::Log | RecordKind::Entries { .. } => {}
+                            RecordKind::PartialCheckpoint(retained) => host
+                                .snapshots
+                                .retain(|(id, _)| id.last_included.index >= retained.snapshots_from),
                             RecordKind::Checkpoint { snapshot } => {
                                 host.snapshots.retain(|(id, _)| Some(*id) == snapshot)
                             }
@@ -179,6 +185,7 @@ impl Cluster {
                         self.in_flight.push((NodeId::new(id), to, bytes));
                     }
                     Output::Event(event) => match Node::snapshot_request(&event) {
+                        Some(SnapshotRequest::Write { .. }) if host.hangs_in_snapshots => {}
                         Some(SnapshotRequest::Write { last_included, snapshot, .. }) => {
                             let mut bytes = Vec::new();
                             snapshot.write(&mut bytes).expect("a vector is never full");
@@ -208,7 +215,12 @@ impl Cluster {
                                 quorate::SnapshotResult::Read { to, snapshot, offset, bytes: &bytes };
                             host.node.handle_snapshot_result(now, result).expect("the chunk is sent");
                         }
-                        Some(SnapshotRequest::ReadEntries { .. }) => {}
+                        Some(SnapshotRequest::ReadEntries { group, .. }) => {
+                            for record in &host.records {
+                                let read = quorate::SnapshotResult::Entries { group, record };
+                                host.node.handle_snapshot_result(now, read).expect("the record is valid");
+                            }
+                        }
                         Some(SnapshotRequest::Load { snapshot }) => {
                             let stored = host
                                 .snapshots
@@ -232,6 +244,9 @@ impl Cluster {
                             }
                             Err(quorate::replicated::Event::SnapshotLoaded { last_included }) => {
                                 host.loaded_snapshots.push(last_included.index)
+                            }
+                            Err(quorate::replicated::Event::FillAbandoned(fill)) => {
+                                host.abandoned_fills.push(fill)
                             }
                             Err(_) => {}
                         },
@@ -1234,6 +1249,99 @@ fn transfer_of_a_durable_state_begins_again_after_its_follower_was_silent() {
     (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), false);
     cluster.advance(Duration::from_secs(2));
     assert_eq!(cluster.add(follower, 0), 24);
+}
+
+/// The window has 32 entries of about 20 bytes.
+fn on_disk<const LOG_BYTES: u64>(id: u64) -> Settings<Space> {
+    Settings { log_bytes: LOG_BYTES, snapshot_entries: 6, ..settings(id) }
+}
+
+#[test]
+fn log_grows_beyond_memory_while_a_snapshot_is_written() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    (0..10).for_each(|_| _ = cluster.add(1, 1));
+    cluster.hosts.iter_mut().for_each(|host| host.hangs_in_snapshots = true);
+    let leader = cluster.leader();
+    cluster.flood(leader, 300);
+    assert_eq!(cluster.add(leader, 1), 11);
+    for id in 1..=3 {
+        cluster.restart(id);
+        assert!(cluster.node(id).applied().get() > 300, "the entries on the disk are known to be committed");
+    }
+    cluster.assert_refilled(11);
+
+    let Host { node, records, snapshots, .. } = cluster.hosts.remove(0);
+    let mut survivor = restore(&on_disk::<100_000>(1), 9, cluster.now, &records, &snapshots);
+    let (snapshot, bytes) = snapshots.last().expect("it has one");
+    let loaded = quorate::SnapshotResult::Loaded { snapshot: *snapshot, bytes };
+    survivor.handle_snapshot_result(cluster.now, loaded).expect("it is valid");
+    while DetachedState::apply_log(&mut survivor, drop).is_some() {
+        for record in &records {
+            let read = quorate::SnapshotResult::Entries { group: snapshot.group, record };
+            survivor.handle_snapshot_result(cluster.now, read).expect("it is valid");
+        }
+    }
+    assert_eq!(survivor.applied(), node.applied(), "a recovery applies them too");
+}
+
+#[test]
+fn log_on_disk_is_bounded_while_no_snapshot_ends() {
+    let mut cluster = Cluster::with(on_disk::<2000>);
+    cluster.hosts.iter_mut().for_each(|host| host.hangs_in_snapshots = true);
+    let leader = cluster.leader();
+    cluster.flood(leader, 500);
+    let (bytes, limit_bytes) = cluster.node(leader).disk_usage().expect("the log is on the disk");
+    assert!(
+        cluster.node(leader).is_log_nearly_full()
+            && (limit_bytes..limit_bytes * 9 / 8 + 2 * 32 * 20).contains(&bytes),
+        "{bytes}"
+    );
+}
+
+/// Lets a follower store the first chunk of a snapshot, and then cuts it off. Returns the leader and the follower.
+fn begin_transfer(cluster: &mut Cluster) -> (u64, u64) {
+    let (leader, follower) = (cluster.leader(), leave_behind(cluster, 20));
+    (cluster.partitioned, cluster.chunks_with_checkpoints) = (Vec::new(), Some(1));
+    cluster.advance(Duration::from_secs(1));
+    (cluster.partitioned, cluster.chunks_with_checkpoints) = (vec![NodeId::new(follower)], None);
+    cluster.advance(Duration::from_secs(1));
+    (leader, follower)
+}
+
+#[test]
+fn transfer_ends_although_the_leader_writes_many_windows() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    let (leader, follower) = begin_transfer(&mut cluster);
+    let first = cluster.hosts[follower as usize - 1].snapshots.last().expect("it has a chunk").0;
+    cluster.flood(leader, 300);
+    cluster.advance(Duration::from_secs(10));
+    let now = cluster.now;
+    cluster.node(leader).checkpoint(now);
+    cluster.flood(leader, 300);
+    cluster.assert_refilled(20);
+    assert_eq!(cluster.hosts[follower as usize - 1].loaded_snapshots, [first.last_included.index]);
+    cluster.flood(leader, 20);
+    assert!(
+        cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500),
+        "the log is freed again"
+    );
+}
+
+#[test]
+fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
+    for (is_full, advice) in [(false, "Raise the size"), (true, "Free some space")] {
+        let mut cluster = Cluster::with(on_disk::<2000>);
+        let (leader, follower) = begin_transfer(&mut cluster);
+        cluster.flood(leader, 50);
+        assert_eq!(cluster.hosts[leader as usize - 1].abandoned_fills, []);
+        let now = cluster.now;
+        is_full.then(|| cluster.node(leader).free_storage(now));
+        cluster.flood(leader, if is_full { 1 } else { 200 });
+        let [fill] = cluster.hosts[leader as usize - 1].abandoned_fills[..] else { panic!("one report") };
+        assert!(fill.node.get() == follower && fill.to_string().contains(advice), "{fill}");
+        assert!(cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500));
+        cluster.assert_refilled(20);
+    }
 }
 
 impl Cluster {

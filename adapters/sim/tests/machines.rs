@@ -42,6 +42,15 @@ fn group_stays_awake_if_freeing_its_log_makes_a_snapshot_due() {
     }
 }
 
+/// In these runs, the leader is lost in a joint configuration, and the new voters alone are a majority.
+#[test]
+fn new_voters_need_not_have_served_before_their_change() {
+    let members = SimulatedMachine::by_name("members").expect("a machine");
+    for seed in [1562, 1625] {
+        assert_eq!(members.run(Simulation::random(seed, 5)).violation, None);
+    }
+}
+
 #[test]
 fn same_seed_gives_the_same_run() {
     for_each_machine(|machine| {

@@ -273,6 +273,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.older.get_mut()?.take_request()
     }
 
+    /// Requests the entries after `applied`, whatever was requested before.
+    pub(crate) fn await_entries(&mut self, applied: Index) {
+        self.log.older.get_mut().into_iter().for_each(OlderEntries::drop_pages);
+        self.log.message_end(self.me, applied, &self.config, self.now);
+    }
+
     /// Takes the requested entries from a record.
     pub(crate) fn handle_stored_record(&mut self, now: Instant, record: &[u8]) -> Result<(), Malformed> {
         self.advance_clock(now);

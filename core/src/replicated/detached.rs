@@ -111,21 +111,34 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The clock is behind the data, or not set. Nothing was applied.
     ///
     /// # Panics
-    /// The node still waits for its snapshot.
+    /// The node still waits for its snapshot, or for [entries on the disk](Self::apply_log).
     pub fn new(
         mut node: Replicated<A, S, SESSIONS, REPLIES>,
         clock: WallClock,
-        mut notify: impl FnMut(A::Notification),
+        notify: impl FnMut(A::Notification),
     ) -> Result<Self, WrongClock> {
         let last = node.last_entry();
         let index = clock.index_after(last.index)?;
-        node.commit_index = last.index;
-        while node.apply_next() {
-            core::iter::from_fn(|| node.application.next_notification()).for_each(&mut notify);
-        }
+        Self::apply_log(&mut node, notify);
         assert!(node.applied == last, "a node loads its snapshot before it applies its log");
         node.applied.index = index;
         Ok(Self(node))
+    }
+
+    /// Applies the log of such a node as far as it is in memory. Returns the entry that the node then has to
+    /// [read from the disk](crate::SnapshotRequest::ReadEntries). The node must not run afterwards.
+    pub fn apply_log(
+        node: &mut Replicated<A, S, SESSIONS, REPLIES>,
+        mut notify: impl FnMut(A::Notification),
+    ) -> Option<Index> {
+        node.commit_index = node.last_entry().index;
+        while node.apply_next() {
+            core::iter::from_fn(|| node.application.next_notification()).for_each(&mut notify);
+        }
+        (node.applied.index < node.commit_index).then(|| {
+            node.raft.await_entries(node.applied.index);
+            node.applied.index.next()
+        })
     }
 
     /// The application.

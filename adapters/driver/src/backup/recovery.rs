@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
+use quorate::codec::Malformed;
 use quorate::raft::Record;
 use quorate::replicated::{DetachedState, Settings, StampedOperation, WallClock};
 use quorate::{
@@ -36,26 +37,64 @@ pub(crate) struct Survivor {
     pub(crate) directory: PathBuf,
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
+    unwrap: Unwrap,
+}
+
+/// Finds the record of a group in that of its machine.
+type Unwrap = fn(&[u8]) -> Result<&[u8], Malformed>;
+
+impl Survivor {
+    /// Applies the whole log of a group of this node, with the entries that are only on its disk.
+    pub(crate) fn apply_log<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+        &self,
+        group: GroupId,
+        log: &mut Replicated<A, S, SESSIONS, REPLIES>,
+        mut notify: impl FnMut(A::Notification),
+    ) -> Result<(), StorageError> {
+        let mut last_read = None;
+        while let Some(first) = DetachedState::apply_log(log, &mut notify) {
+            if last_read.replace(first) == Some(first) {
+                return Err(StorageError::damaged(format!(
+                    "{} lacks entry {first}",
+                    self.directory.display()
+                )));
+            }
+            for stored in self.reader.read_entries(group, first)? {
+                let StoredRecord::Machine(record) =
+                    StoredRecord::decode(&stored).map_err(StorageError::new)?
+                else {
+                    continue;
+                };
+                let read = SnapshotResult::Entries {
+                    group,
+                    record: (self.unwrap)(record).map_err(StorageError::new)?,
+                };
+                log.handle_snapshot_result(Instant::default(), read).map_err(StorageError::new)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
-    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups. Of each
-    /// group, the log counts that would win an election.
+    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups. `unwrap`
+    /// finds the record of a group in one of `M`. Of each group, the log counts that would win an election.
     ///
     /// # Errors
     /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.
     pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
         directories: &[PathBuf],
         split: impl Fn(M) -> I,
+        unwrap: Unwrap,
         settings: impl Fn(&Identity) -> M::Settings,
     ) -> Result<Self, StorageError> {
         let (mut nodes, mut ids, mut groups) = (Vec::<Rc<Survivor>>::new(), Vec::new(), BTreeMap::new());
         for directory in directories {
             let unreadable =
                 |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
-            let (node, machine) = read_node(directory, &settings).map_err(unreadable)?;
+            let (node, machine) = read_node(directory, unwrap, &settings).map_err(unreadable)?;
             if nodes.iter().any(|other| other.identity.cluster != node.identity.cluster) {
                 return Err(StorageError::new("the directories belong to different clusters"));
             }
@@ -96,15 +135,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         first_identity([self.highest_id], cluster, address, self.groups.len() as u64, version)
     }
 
-    /// The log that counts for each group, with its snapshot loaded.
-    pub fn into_logs(self) -> impl Iterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)> {
-        self.groups.into_iter().map(|(group, (log, ..))| (group, log))
+    /// The log that counts for each group, with all its entries applied.
+    pub fn into_logs(
+        self,
+    ) -> impl Iterator<Item = Result<(GroupId, Replicated<A, S, SESSIONS, REPLIES>), StorageError>> {
+        self.groups
+            .into_iter()
+            .map(|(group, (mut log, node, _))| node.apply_log(group, &mut log, drop).map(|()| (group, log)))
     }
 }
 
 /// A node, and its machine without the snapshots.
 fn read_node<M: DurableMachine>(
     directory: &Path,
+    unwrap: Unwrap,
     settings: impl FnOnce(&Identity) -> M::Settings,
 ) -> Result<(Rc<Survivor>, M), StorageError> {
     let reader = DiskReader::open(directory)?;
@@ -125,7 +169,7 @@ fn read_node<M: DurableMachine>(
     let stored = StoredState { records: of_machine.into_iter(), snapshots: &snapshots };
     // The machine sends nothing, so any seed will do.
     let machine = M::restore(&settings(&identity), 1, Instant::default(), stored);
-    let node = Rc::new(Survivor { directory: directory.into(), reader, identity });
+    let node = Rc::new(Survivor { directory: directory.into(), reader, identity, unwrap });
     Ok((node, machine.map_err(StorageError::new)?))
 }
 
@@ -135,7 +179,7 @@ fn load_snapshot<M: DurableMachine>(
     read: impl FnOnce(SnapshotId) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Option<SnapshotId>, StorageError> {
     let mut wanted = None;
-    // Nothing is applied before the snapshot, and without one nothing is known to be committed.
+    // Nothing is applied before the snapshot, and without one nothing that is committed is in memory.
     while wanted.is_none()
         && let Some(output) = machine.poll()
     {

@@ -127,16 +127,17 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             let mut survivors = builder.read_survivors(&directories)?;
             let identity = survivors.first_identity(|_| ClusterId::new(random_seed()), &builder.address);
             check_version::<S>(identity.version)?;
-            let (_, (log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
+            let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
             let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
             let mut open = copy_state::<S>(&node, snapshot, log.application().last.index, &directory)?;
             let mut applied = Ok(());
-            let state = DetachedState::new(log, wall_clock(Duration::ZERO), |delivery| {
+            node.apply_log(group, &mut log, |delivery| {
                 if let (Delivery::Entry(entry), Ok(())) = (delivery, &applied) {
                     applied = open.apply(&entry).map(|_| drop(open.take_events()));
                 }
             })?;
             applied.and_then(|()| open.sync())?;
+            let state = DetachedState::new(log, wall_clock(Duration::ZERO), drop)?;
             let version = state.application().last.version;
             let identity = Identity { version: identity.version.max(version), ..identity };
             builder.write_node(identity, &state, open.body(true)?)
@@ -178,7 +179,12 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             check_directory(directory, &self.name)?;
         }
         let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
-        let survivors = Survivors::read(directories, |log: Log| [(GroupId::default(), log)], settings)?;
+        let survivors = Survivors::read(
+            directories,
+            |log: Log| [(GroupId::default(), log)],
+            |record| Ok(record),
+            settings,
+        )?;
         for (directory, damage) in survivors.damages() {
             let directory = directory.display();
             tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
@@ -243,7 +249,9 @@ mod tests {
             node.finish().map(|_| directory).expect("there is space")
         });
         for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
-            let all = Survivors::read(&both, |log: Log| [(GroupId::default(), log)], settings).expect("logs");
+            let all =
+                Survivors::read(&both, |log: Log| [(GroupId::default(), log)], |record| Ok(record), settings)
+                    .expect("logs");
             assert_eq!(all.groups[&GroupId::default()].1.directory, ahead);
             let identity = all.first_identity(|_| ClusterId::new(8), "");
             assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));

@@ -23,7 +23,12 @@ const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// As [`Survivors::read`].
 pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, StorageError> {
-    Survivors::read(directories, MultiRaft::<Group>::into_groups, |node| group_settings(node, ANY_TIMEOUT))
+    Survivors::read(
+        directories,
+        MultiRaft::<Group>::into_groups,
+        |record| Ok(quorate::multi_raft::decode_record(record)?.1),
+        |node| group_settings(node, ANY_TIMEOUT),
+    )
 }
 
 /// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its peers.
@@ -36,7 +41,9 @@ pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> 
     let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
     let identity = survivors.first_identity(|old| Numbering::of(old).successor(index), address);
     let mut first = FirstNode::create(identity, directory, log_options())?;
-    survivors.into_logs().try_for_each(|(id, machine)| write_group(&mut first, id, machine, clock))?;
+    survivors
+        .into_logs()
+        .try_for_each(|log| log.and_then(|(id, machine)| write_group(&mut first, id, machine, clock)))?;
     first.finish()
 }
 

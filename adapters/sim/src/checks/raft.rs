@@ -2,6 +2,7 @@
 
 mod commits;
 mod configuration;
+mod fills;
 mod history;
 mod replayed_log;
 mod timing;

@@ -159,12 +159,13 @@ impl Shape for ManyGroups {
 }
 
 /// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs
-/// it.
+/// it. Half of them have the log on the disk, with a limit of a few entries, of some windows, or none.
 pub(crate) fn vary_snapshots<S: Space>(
     mut settings: replicated::Settings<S>,
     rng: &mut Rng,
 ) -> replicated::Settings<S> {
     settings.raft.trailing_entries = [0, 0, 1, 2, 9, 60][rng.below(6) as usize];
     settings.is_state_durable = rng.below(3) == 0;
+    settings.log_bytes = [0, 0, 0, 300, 20_000, 1 << 30][rng.below(6) as usize];
     settings
 }

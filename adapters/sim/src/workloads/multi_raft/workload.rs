@@ -42,6 +42,8 @@ const QUIET_MICROS: u64 = 1_500_000;
 crate::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
+        /// A node requested entries that are only on its disk.
+        EntriesRead = "groups: entries read from the disk",
         /// The leader of a group changed.
         LeaderChanged = "groups: leader changed",
         /// A leader became quiescent.
@@ -565,9 +567,15 @@ impl Workload<Machine> for BurstClients {
             | Event::WriteSnapshot { .. }
             | Event::Status(_)
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. }
-            | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_) => Ok(()),
+            | Event::ReadSnapshot { .. } => Ok(()),
+            Event::ReadEntries { .. } => {
+                self.hit(Path::EntriesRead);
+                Ok(())
+            }
+            Event::FillAbandoned(fill) => {
+                self.histories.group(event.group).fills.on_abandoned(at, fill);
+                Ok(())
+            }
         }
     }
 
@@ -602,6 +610,7 @@ impl Workload<Machine> for BurstClients {
             let history = self.histories.group(group);
             crate::checks::raft::History::check_one_history(at, member.has_diverged())?;
             history.after_step(at, &status)?;
+            history.fills.after_step(at, member)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
             let seen = self.group(group);

@@ -46,6 +46,10 @@ const MEMBERS_TIMER: u64 = 1;
 crate::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
+        /// A node requested entries that are only on its disk.
+        EntriesRead = "members: entries read from the disk",
+        /// A leader gave up the fill of a follower.
+        FillAbandoned = "members: fill abandoned",
         /// A node joined as a learner.
         Joined = "members: learner added",
         /// A learner became a voter.
@@ -358,9 +362,16 @@ impl Workload<Machine> for Operators {
             | Event::Status(_)
             | Event::WriteSnapshot { .. }
             | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. }
-            | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_) => return Ok(()),
+            | Event::ReadSnapshot { .. } => return Ok(()),
+            Event::ReadEntries { .. } => {
+                self.hit(Path::EntriesRead);
+                return Ok(());
+            }
+            Event::FillAbandoned(fill) => {
+                self.hit(Path::FillAbandoned);
+                self.history.fills.on_abandoned(at, fill);
+                return Ok(());
+            }
         };
         match (self.pending.remove(&(at.node, ticket)), outcome) {
             (Some(Pending::Count(id)), Outcome::Applied { reply: total, .. } | Outcome::Queried(total)) => {
@@ -394,6 +405,7 @@ impl Workload<Machine> for Operators {
         let status = machine.status();
         History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
+        self.history.fills.after_step(at, machine)?;
         self.history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
         if status.role == Role::Leader && self.history.leader() == Some(at.node) {
             let members = Configuration::of_members(machine.members());

@@ -1,0 +1,55 @@
+//! A leader whose log is on the disk ends each transfer that it has begun, or reports that it gives it up.
+
+use crate::world::workload::{At, Check, ensure};
+use quorate::raft::AbandonedFill;
+use quorate::{Application, Instant, NodeId, Replicated, SnapshotId, Space, Term};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A leader waits much longer for a silent follower.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+struct Transfer {
+    term: Term,
+    /// The snapshot, and the bytes that the follower has stored.
+    progress: (SnapshotId, u64),
+    advanced_at: Instant,
+}
+
+/// The transfers of one group that have begun, by leader and follower.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fills(BTreeMap<(NodeId, NodeId), Transfer>);
+
+impl Fills {
+    pub(crate) fn on_abandoned(&mut self, at: At, fill: AbandonedFill) {
+        self.0.remove(&(at.node, fill.node));
+    }
+
+    pub(crate) fn after_step<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+        &mut self,
+        at: At,
+        machine: &Replicated<A, S, SESSIONS, REPLIES>,
+    ) -> Check {
+        let term = machine.status().term;
+        for follower in machine.followers().filter(|_| machine.disk_usage().is_some()) {
+            let before = self.0.remove(&(at.node, follower.id)).filter(|before| {
+                let is_done = follower.matched >= before.progress.0.last_included.index;
+                before.term == term && !is_done
+            });
+            let is_kept = |before: &Transfer| at.now < before.advanced_at.after(PATIENCE);
+            let sent = follower.snapshot.map(|(snapshot, _)| snapshot);
+            ensure(
+                before.filter(is_kept).is_none_or(|before| sent == Some(before.progress.0)),
+                "a transfer does not begin again within the limit",
+                || format!("{} sent {before:?} to {}, and now {sent:?}", at.node, follower.id),
+            )?;
+            let Some(progress) = follower.snapshot.filter(|(_, bytes)| *bytes > 0) else { continue };
+            let advanced_at = before
+                .filter(|before| before.progress == progress)
+                .map_or(at.now, |before| before.advanced_at);
+            self.0.insert((at.node, follower.id), Transfer { term, progress, advanced_at });
+        }
+        Ok(())
+    }
+}
