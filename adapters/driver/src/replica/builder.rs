@@ -65,6 +65,7 @@ pub struct Builder<S, R> {
     election_timeout: Duration,
     lease_drift_percent: Option<u8>,
     snapshot_entries: Option<usize>,
+    log_bytes: u64,
     limits: Limits,
     #[cfg(feature = "tls")]
     certificates: Option<PathBuf>,
@@ -93,6 +94,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             election_timeout: Duration::from_millis(300),
             lease_drift_percent: None,
             snapshot_entries: None,
+            log_bytes: log::DISK_LOG_BYTES,
             limits: Limits {
                 queued_requests: MAX_WAITERS,
                 max_backoff: Duration::from_secs(1),
@@ -210,10 +212,21 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or 32 MiB if that
-    /// comes first. A quarter as many stay for nodes that are a little behind.
+    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or a 32nd of the
+    /// [log on disk](Self::log_on_disk) if that comes first. The copy of a larger state is replaced
+    /// when the log has become as large.
     pub const fn snapshot_entries(mut self, entries: usize) -> Self {
         self.snapshot_entries = Some(entries);
+        self
+    }
+
+    /// The bytes of the log that a leader keeps on its disk for a node that it fills with a copy of the state.
+    /// If that node lacks more, it gets another copy, and the leader logs an error. The default is 8 GiB.
+    ///
+    /// Each node keeps up to an eighth of it for nodes that were away, and needs up to five quarters. It keeps
+    /// less if its disk is almost full. Memory holds only the last 64 MiB.
+    pub const fn log_on_disk(mut self, bytes: u64) -> Self {
+        self.log_bytes = bytes;
         self
     }
 
@@ -274,6 +287,8 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         machine.snapshot_entries = self.snapshot_entries.unwrap_or(machine.snapshot_entries);
         machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
         machine.raft.lease_drift_percent = self.lease_drift_percent;
+        // With 0, the node could not read a log that is on the disk already.
+        machine.log_bytes = self.log_bytes.max(1);
         machine.request_timeout = self.timeout;
         let mut setup = Setup::new(cluster::Settings {
             version_of: log::version_of,

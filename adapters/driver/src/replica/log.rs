@@ -22,6 +22,8 @@ pub(super) const MAX_MEMBERS: usize = 15;
 /// Limits of the log in memory. A snapshot is due at half of either.
 const LOG_ENTRIES: usize = 1 << 18;
 const LOG_BYTES: u64 = 64 << 20;
+/// The default for the log on the disk.
+pub(super) const DISK_LOG_BYTES: u64 = 8 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
 /// One for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
@@ -331,10 +333,10 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
         window_bytes: LOG_BYTES,
         ..raft::Config::joining(NodeId::new(1))
     };
-    Settings { is_state_durable, ..Settings::with_raft(raft) }
+    Settings { is_state_durable, log_bytes: DISK_LOG_BYTES, ..Settings::with_raft(raft) }
 }
 
-/// A checkpoint has the whole log in one record.
+/// A checkpoint has the entries that are not applied yet, which may be all those in memory.
 pub(super) fn disk_options() -> quorate_disk::Options {
     crate::DiskStorage::options_for(LOG_BYTES)
 }

@@ -34,7 +34,8 @@ pub use command::command_table;
 pub use connection::{Connection, End};
 pub use front::{Config, Counters, Front};
 pub use node::machine::{
-    Group, GroupState, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings, group_settings,
+    Group, GroupState, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
+    group_settings,
 };
 pub use node::{
     Backup, DiskStatus, FrozenGroup, GROUPS, Host, Job, Placement, Release, RequestKind, Unavailable, Worker,

@@ -45,7 +45,7 @@ impl Settings {
         let identity = Identity::first(cluster, id, &addresses, front.groups, quorate_kv::VERSION);
         let cluster = cluster::Settings {
             identity: Some(IdentityFile::Member(identity)),
-            ..cluster_settings(config, Release::THIS)
+            ..cluster_settings(config, Release::THIS, quorate_front::LOG_BYTES)
         };
         Self { cluster, front, max_job_micros: 0 }
     }

@@ -147,9 +147,11 @@ impl Workload<Server> for Clients {
         let mut settings =
             Settings::new(CLUSTER, node, nodes, Config { script_limits, ..Config::new(self.groups) });
         settings.cluster.machine.groups[0].1.request_timeout = self.request_timeout;
+        settings.cluster.machine.groups[0].1.log_bytes =
+            [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
         settings.cluster.configure = |example, identity| {
             let example = &example.groups[0].1;
-            let mut settings = group_settings(identity, example.raft.election_timeout);
+            let mut settings = group_settings(identity, example.raft.election_timeout, example.log_bytes);
             for (_, group) in &mut settings.groups {
                 group.request_timeout = example.request_timeout;
                 // A run has few entries, and shall have snapshots.

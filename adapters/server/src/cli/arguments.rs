@@ -261,6 +261,12 @@ pub(crate) struct ServeArgs {
     /// cannot measure. Use the same value on all nodes.
     #[arg(long, value_parser = election_timeout, value_name = "DURATION")]
     pub(crate) election_timeout: Option<Duration>,
+    /// Size of the log that a leader keeps on disk for a node that it fills with a copy of the data.
+    ///
+    /// A node that lacks more gets another copy. The log takes up to a quarter more, and less if the disk is
+    /// almost full.
+    #[arg(long, default_value_t = quorate_front::LOG_BYTES >> 20, value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
+    pub(crate) log_on_disk: u64,
     /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later
     /// [default: 1].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=quorate_front::GROUPS))]

@@ -7,7 +7,7 @@ use quorate::cluster::Identity;
 use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::replicated::WallClock;
 use quorate::{ClusterId, GroupId, Index, NodeId, Position};
-use quorate_front::{Group, GroupState, group_settings};
+use quorate_front::{Group, GroupState, LOG_BYTES, group_settings};
 use quorate_kv::numbering::Numbering;
 use quorate_tokio::StorageError;
 use quorate_tokio::backup::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
@@ -27,7 +27,7 @@ pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, Stora
         directories,
         MultiRaft::<Group>::into_groups,
         |record| Ok(quorate::multi_raft::decode_record(record)?.1),
-        |node| group_settings(node, ANY_TIMEOUT),
+        |node| group_settings(node, ANY_TIMEOUT, LOG_BYTES),
     )
 }
 
@@ -101,6 +101,7 @@ fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageErr
     let settings = group_settings(
         &Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0),
         ANY_TIMEOUT,
+        LOG_BYTES,
     );
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
     from_snapshot(settings, last, state)

@@ -4,7 +4,7 @@ use super::host::{FrontService, NodeHandle, Program};
 use crate::monitor::round_trips::{self, RoundTrips};
 use quorate::cluster;
 use quorate_driver::{Builder, Running, Setup};
-use quorate_front::{Config, Front, Host, Release, cluster_settings};
+use quorate_front::{Config, Front, Host, LOG_BYTES, Release, cluster_settings};
 use quorate_tokio::tls::Tls;
 use quorate_tokio::{DiskStorage, Limits, StartError, StopReason, Tokio};
 use ring::rand::{self, SystemRandom};
@@ -32,6 +32,8 @@ pub struct ReplicaConfig {
     pub disk: DiskStorage,
     /// Time after which a silent client is disconnected.
     pub idle_timeout: Option<Duration>,
+    /// The size of the log that this node keeps on its disk for a node that it fills.
+    pub log_bytes: u64,
     /// The versions of the commands.
     pub release: Release,
 }
@@ -40,7 +42,15 @@ impl ReplicaConfig {
     /// A node of this release, without TLS.
     #[must_use]
     pub const fn new(cluster: cluster::Config, listener: TcpListener, disk: DiskStorage) -> Self {
-        Self { cluster, listener, tls: None, disk, idle_timeout: None, release: Release::THIS }
+        Self {
+            cluster,
+            listener,
+            tls: None,
+            disk,
+            idle_timeout: None,
+            log_bytes: LOG_BYTES,
+            release: Release::THIS,
+        }
     }
 }
 
@@ -65,7 +75,7 @@ impl Replica {
     ) -> futures_util::future::BoxFuture<'static, Result<Self, StartError>> {
         // Each crate that awaits an `async fn` compiles it again, and this one contains the whole machine.
         Box::pin(async move {
-            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, release } = config;
+            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes, release } = config;
             let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
             let program = Arc::new(Program::new());
             let front = new_front(&program, config);
@@ -74,10 +84,12 @@ impl Replica {
             let listener = listener
                 .into_std()
                 .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
-            let node =
-                Builder::<_, Tokio>::with_service(Setup::new(cluster_settings(cluster, release)), service)
-                    .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
-                    .listener(listener);
+            let node = Builder::<_, Tokio>::with_service(
+                Setup::new(cluster_settings(cluster, release, log_bytes)),
+                service,
+            )
+            .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
+            .listener(listener);
             let node = if let Some(tls) = tls { node.security(tls) } else { node };
             let node =
                 node_runtime().spawn(node.start(disk)).await.map_err(|_| StartError::RestorePanicked)??;

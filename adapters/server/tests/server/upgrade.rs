@@ -71,6 +71,7 @@ impl Cluster {
             cluster: Config { groups: GROUPS, ..Config::new(self.address(number), Start::Wait) },
             listener: TcpListener::from_std(listener).expect("a socket"),
             tls: None,
+            log_bytes: 1 << 20,
             idle_timeout: None,
             release,
             disk: open_disk(&self.data.path().join(number.to_string())).expect("the directory is free"),

@@ -95,6 +95,7 @@ struct Settings {
     election_micros: u64,
     leases: Leases,
     snapshot_entries: usize,
+    log_bytes: u64,
     backlog_bytes: usize,
     event_bytes: usize,
     /// The number of programs outside the cluster, and the timeout of their clients.
@@ -131,6 +132,7 @@ pub(super) fn run<S: Checkable>(
         storage_bytes: rng.choose(&[small_bytes, 64 << 20]),
         outgoing_bytes: rng.choose(&[2 * small_bytes, 8 << 20]),
         window_bytes: rng.choose(&[small_bytes, 64 << 20]),
+        log_bytes: rng.choose(&[1, small_bytes as u64, 32 * small_bytes as u64, 8 << 30]),
     };
     let site = Rc::new(Site {
         tasks: Executor::default(),

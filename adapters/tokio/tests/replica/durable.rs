@@ -152,8 +152,9 @@ async fn state_that_is_ahead_of_the_snapshot_applies_nothing_twice() {
 #[tokio::test]
 async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
     let machines = Machines::new();
-    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(400));
-    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(400)).await;
+    // An eighth of this log has fewer entries than memory keeps.
+    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(400).log_on_disk(8 << 10));
+    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(400).log_on_disk(8 << 10)).await;
     // The node that stays has its snapshots from itself.
     nodes[0]
         .set_leadership(&machines.addresses[0], quorate::cluster::Leadership::Preferred)
@@ -179,7 +180,7 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
 #[tokio::test]
 async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
     let machines = Machines::new();
-    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20)).await;
+    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
     kill(nodes.remove(2)).await;
     add(&nodes[0], 85).await;
     // A backup syncs the state, which is then ahead of the last snapshot.
@@ -187,7 +188,7 @@ async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
     for node in nodes {
         kill(node).await;
     }
-    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(20));
+    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(20).log_on_disk(1));
     let (_ahead, behind) = tokio::join!(start(0), start(2));
     assert_eq!(behind.command(1).await.expect("a majority runs"), 86);
 }
@@ -203,7 +204,7 @@ async fn node_whose_state_is_lost_or_restored_in_part_is_filled_under_its_id() {
     ];
     for damage in damages {
         let machines = Machines::new();
-        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20)).await;
+        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
         add_until_snapshot(&nodes[2]).await;
         let sum = add_until_snapshot(&nodes[2]).await;
         let id = nodes[2].status().id;

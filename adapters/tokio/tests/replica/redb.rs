@@ -51,7 +51,7 @@ fn balance(view: &View, account: u8) -> Result<i64> {
 }
 
 fn bank<const VERSION: u8>(machines: &Machines, at: usize) -> ReplicaBuilder<Redb<Bank<VERSION>>, Tokio> {
-    machines.builder(at).snapshot_entries(8)
+    machines.builder(at).snapshot_entries(8).log_on_disk(1)
 }
 
 /// Pays into account 1, and returns the last index.
@@ -70,7 +70,7 @@ async fn paid<const VERSION: u8>(node: &Replica<Redb<Bank<VERSION>>>) -> Result<
 #[tokio::test]
 async fn state_survives_kills_and_fills_a_new_node() -> Result<()> {
     let machines = Machines::new();
-    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8)).await;
+    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
     pay(&nodes[0], 50).await?;
     let view = nodes[1].view().await?;
     for node in nodes {
@@ -117,7 +117,7 @@ async fn views_are_frozen_and_are_read_on_other_threads_during_writes() -> Resul
 #[tokio::test]
 async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()> {
     let machines = Machines::new();
-    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8)).await;
+    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
     pay(&nodes[0], 1).await?;
     nodes[2].shutdown().await?;
     pay(&nodes[0], 50).await?;

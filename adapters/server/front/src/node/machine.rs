@@ -17,6 +17,8 @@ pub const MAX_MEMBERS: usize = 9;
 const PEERS: usize = 2 * MAX_MEMBERS;
 /// Maximum number of log entries of a group in memory.
 const WINDOW_ENTRIES: usize = 1 << 18;
+/// Entries that stay in memory behind those, so that a follower which is a little behind causes no reads.
+const TRAILING_ENTRIES: u32 = 1 << 12;
 /// Maximum number of pending requests of a group on a node, of clients and transactions.
 pub(crate) const REQUESTS: usize = 65_536;
 /// Maximum size of a snapshot chunk. The receiver syncs each one before it requests the next.
@@ -24,10 +26,12 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum size of the log entries of all groups in memory, unless many groups take the minimum each. The
 /// longer the log, the fewer snapshots are written.
 const ALL_WINDOWS_BYTES: u64 = 256 << 20;
-/// Least share of a group. The checkpoint record of a compacted log holds all entries of its group.
+/// Least share of a group. A checkpoint may hold all entries that its group has in memory.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum size of the log entries of a group in memory.
 pub const MAX_WINDOW_BYTES: u64 = 64 << 20;
+/// The default size of the logs of all groups that a leader keeps on its disk for a node that it fills.
+pub const LOG_BYTES: u64 = 8 << 30;
 /// Maximum number of client sessions of a group: one for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
 /// Maximum number of commands in flight from a node in a group, including those of transactions.
@@ -45,9 +49,14 @@ pub type MachineEvent<'e> = transaction::Event<'e, Service, Space, SESSIONS, IN_
 /// The state of a group apart from its cluster.
 pub type GroupState = DetachedState<Participant<Service>, Space, SESSIONS, IN_FLIGHT>;
 
-/// The settings of all groups of a node. `election_timeout` is the shortest one.
+/// The settings of all groups of a node. `election_timeout` is the shortest one. The groups share
+/// `log_bytes` on the disk.
 #[must_use]
-pub fn group_settings(identity: &Identity, election_timeout: Duration) -> transaction::Settings<Space> {
+pub fn group_settings(
+    identity: &Identity,
+    election_timeout: Duration,
+    log_bytes: u64,
+) -> transaction::Settings<Space> {
     // The number may come from the invitation of a stranger.
     let (id, groups) = (identity.id, identity.groups.clamp(1, GROUPS));
     let raft = raft::Config {
@@ -58,10 +67,14 @@ pub fn group_settings(identity: &Identity, election_timeout: Duration) -> transa
         inflight_bytes: 4 << 20,
         record_bytes: 4 << 20,
         window_bytes: (ALL_WINDOWS_BYTES / groups).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
+        trailing_entries: TRAILING_ENTRIES,
         ..raft::Config::joining(id)
     };
-    let settings =
-        Settings { request_timeout: REQUEST_TIMEOUT, ..Settings::with_raft(raft.for_node(identity)) };
+    let settings = Settings {
+        request_timeout: REQUEST_TIMEOUT,
+        log_bytes: (log_bytes / groups).max(1),
+        ..Settings::with_raft(raft.for_node(identity))
+    };
     // The cluster spreads the leaders anew once this node knows the voters.
     let founders = identity.founders.iter().map(|founder| founder.id);
     let leaders: Vec<_> = if identity.founders.is_empty() { vec![id] } else { founders.collect() };
@@ -70,13 +83,16 @@ pub fn group_settings(identity: &Identity, election_timeout: Duration) -> transa
 
 /// The settings of a node of a server. The version and the limit of members in `config` do not matter.
 #[must_use]
-pub fn cluster_settings(mut config: Config, release: Release) -> cluster::Settings<Machine> {
+pub fn cluster_settings(mut config: Config, release: Release, log_bytes: u64) -> cluster::Settings<Machine> {
     (config.node.version, config.max_members) = (release.version, MAX_MEMBERS);
     let example = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), 1, release.version);
-    let machine = group_settings(&example, config.election_timeout);
+    let machine = group_settings(&example, config.election_timeout, log_bytes);
     cluster::Settings::<Machine> {
-        // The identity has the number of groups.
-        configure: |example, identity| group_settings(identity, example.groups[0].1.raft.election_timeout),
+        // The identity has the number of groups, and the example has one.
+        configure: |example, identity| {
+            let example = &example.groups[0].1;
+            group_settings(identity, example.raft.election_timeout, example.log_bytes)
+        },
         version_of: release.version_of,
         ..cluster::Settings::managed(config, machine)
     }

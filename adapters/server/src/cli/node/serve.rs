@@ -131,6 +131,7 @@ impl Process {
         let config = ReplicaConfig {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
+            log_bytes: self.arguments.log_on_disk << 20,
             ..ReplicaConfig::new(cluster, share(&self.peers)?, disk)
         };
         let replica = match Replica::start(config).await {

@@ -139,6 +139,7 @@ impl<S: Checkable> Cluster<S> {
             .timeout(Duration::from_micros(settings.timeout_micros))
             .election_timeout(Duration::from_micros(settings.election_micros))
             .snapshot_entries(settings.snapshot_entries)
+            .log_on_disk(settings.log_bytes)
             .limits(|limits| {
                 limits.backlog_bytes = settings.backlog_bytes;
                 limits.event_bytes = settings.event_bytes;
@@ -305,6 +306,13 @@ impl<S: Checkable> Cluster<S> {
         let pass_on = probe::with_host(self, at, || task.run_and_hold());
         let is_synced = !storage.has_unsynced.load(Ordering::Relaxed);
         self.expect(ensure(is_synced, "a job syncs what it has written", || format!("n{}", at + 1)));
+        if storage.has_read_entries.swap(false, Ordering::Relaxed) {
+            self.reach(if self.host(at).process.last_operation.is_some() {
+                Path::ReadBeforeCrash
+            } else {
+                Path::EntriesRead
+            });
+        }
         self.check_power(at, if queue == Queue::Log { Path::CrashInLog } else { Path::CrashInSnapshot });
         Some(pass_on)
     }

@@ -3,8 +3,9 @@
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{GroupId, Index, Position, Retained, SnapshotId};
 use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
-use std::sync::Arc;
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 pub(super) struct WatchedStorage(pub(super) DiskStorage, pub(super) Arc<Watch>);
 
@@ -14,6 +15,10 @@ pub(super) struct Watch {
     pub(super) is_full: AtomicBool,
     /// A record was written, and neither a sync nor a failure has followed.
     pub(super) has_unsynced: AtomicBool,
+    /// Entries were read since this was last reset.
+    pub(super) has_read_entries: AtomicBool,
+    /// The snapshots of the application of which chunks were written.
+    pub(super) received: Mutex<HashSet<SnapshotId>>,
 }
 
 impl WatchedStorage {
@@ -51,6 +56,7 @@ impl Storage for WatchedStorage {
     }
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        self.1.has_read_entries.store(true, Ordering::Relaxed);
         self.0.read_entries(group, index)
     }
 
@@ -69,6 +75,7 @@ impl Storage for WatchedStorage {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
+        self.1.received.lock().expect("no panic holds it").extend(Some(of).filter(|of| of.group.get() == 0));
         self.write(|disk| disk.write_snapshot_chunk(of, offset, bytes))
     }
 

@@ -16,6 +16,7 @@ use quorate_driver::replica::{Error, ErrorKind, Log};
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 const HEALING_MICROS: u64 = 60 * SECOND;
 /// A node that has handed over refuses to lead for a while.
@@ -40,7 +41,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(16) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(18) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -54,6 +55,7 @@ impl<S: Checkable> Cluster<S> {
             11 => self.try_singleton().await?,
             13 | 14 => self.try_isolation().await?,
             12 => self.try_locks().await?,
+            15 | 16 => self.try_fill().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
@@ -260,6 +262,41 @@ impl<S: Checkable> Cluster<S> {
         self.tasks.sleep_until(until + 4 * SECOND).await;
         let answer = self.command(at, &node).await?;
         ensure(answer.is_ok(), "a node serves soon after its return", || format!("n{}: {answer:?}", at + 1))
+    }
+
+    /// A node with a slow disk gets one copy of the state, while the others write several snapshots' worth.
+    async fn try_fill(self: &Rc<Self>) -> Check {
+        self.tasks.sleep(RESIGNATION_MICROS).await;
+        let Some(leader) = self.leader().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let (node, at, count) =
+            (self.running(leader)?, (leader + 1) % self.hosts.len(), self.settings.snapshot_entries);
+        let term = || node.node().inspect(|log| log.status().term);
+        let (before, returns_at) = (term().await.ok(), self.now() + 3 * SECOND);
+        self.crash(at, false, Some(returns_at));
+        self.send_commands(leader, 3)?;
+        self.tasks.sleep(2 * SECOND).await;
+        node.node().free_storage();
+        self.tasks.sleep_until(returns_at + 1).await;
+        let (storage, micros) =
+            (Arc::clone(&self.host(at).process.storage), self.choose(&[SECOND / 4, SECOND]));
+        self.host(at).slow_disk = Delay { micros, until: returns_at + 12 * micros };
+        for _ in 0..12 {
+            let answers = self.send_commands(leader, count)?;
+            self.tasks.sleep(micros).await;
+            all_succeed(&answers, count, "a fill holds back no command")?;
+        }
+        let (filled, last) = (self.running(at)?, self.history.borrow().last());
+        let waited = self.tasks.within(10 * SECOND, self.wait_for(&filled, last)).await.transpose()?;
+        ensure(waited.is_some(), "a fill ends", || format!("n{}", at + 1))?;
+        let written_bytes = 13 * count * (self.settings.command_bytes + 64);
+        if written_bytes as u64 > self.settings.log_bytes || term().await.ok() != before {
+            return Ok(());
+        }
+        let received = storage.received.lock().expect("no panic holds it").clone();
+        (received.len() == 1).then(|| self.reach(Path::FilledOnce));
+        ensure(received.len() <= 1, "a transfer does not begin again within the limit", || {
+            format!("{received:?}")
+        })
     }
 
     /// A shutdown gives up on a job that hangs, and says so.
