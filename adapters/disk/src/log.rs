@@ -145,7 +145,7 @@ impl Log {
 
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
-    /// Returns none until the log is longer than four segments plus twice the size of all needed records,
+    /// Unless these groups have next to no records, it returns none until the log is longer than four segments plus twice the size of all needed records,
     /// plus the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a checkpoint or the log
     /// has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {

@@ -11,6 +11,8 @@ const MAX_CANDIDATES: usize = 64;
 /// Segments that a log may have, in addition to twice the size of all needed records.
 const MIN_LOG_SEGMENTS: u64 = 4;
 
+/// Groups that need only this part of a segment write their checkpoints as soon as that frees two.
+const CHEAP_DIVISOR: u64 = 1024;
 /// About the size of a record header with its length.
 const HEADER_BYTES: u64 = 14;
 
@@ -132,7 +134,7 @@ impl Retention {
         self.groups.iter().map(|group_retention| group_retention.records).sum()
     }
 
-    /// Returns groups that need the oldest segment of a log that is too long.
+    /// Returns groups that need the oldest segment of a log that is too long, or that is cheap to free.
     ///
     /// Returns none while groups of the last request still need it, unless the log has grown since.
     /// A request may cost a snapshot, which has up to `snapshot_bytes`.
@@ -145,7 +147,15 @@ impl Retention {
         let Some((&oldest, holders)) = self.groups_by_segment.first_key_value() else { return Vec::new() };
         let allowed =
             MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_bytes / segment_capacity;
-        if newest.saturating_sub(oldest) < allowed {
+        // Segments that are freed a few at a time are reused, which saves writing zeros.
+        let is_cheap = self.groups_by_segment.keys().nth(1).is_some_and(|next| {
+            let held = holders.iter().filter_map(|group| self.groups.get(*self.positions.get(group)?));
+            next - oldest >= 2 + snapshot_bytes / segment_capacity
+                && holders.len() <= MAX_CANDIDATES
+                && held.map(|group| group.bytes + group.retained_bytes).sum::<u64>()
+                    <= segment_capacity / CHEAP_DIVISOR
+        });
+        if newest.saturating_sub(oldest) < allowed && !is_cheap {
             return Vec::new();
         }
         let is_pending = |requested: &CheckpointRequest| {

@@ -75,3 +75,17 @@ fn partial_checkpoint_frees_only_older_segments_and_snapshots() {
     assert_eq!(log.read_entries(0, 9).unwrap(), [[9; super::LONG], [10; super::LONG]]);
     assert!(log.read_entries(0, 8).unwrap().is_empty());
 }
+
+#[test]
+fn tiny_group_is_asked_as_soon_as_it_alone_retains_two_segments() {
+    let mut log = open(&MemoryDisk::new()).unwrap().0;
+    log.append(1, b"tiny").unwrap();
+    for index in 1..=6 {
+        log.append_entries(0, index, &[0; super::LONG]).unwrap();
+        log.sync().unwrap();
+    }
+    assert_eq!(log.checkpoint_candidates(), []);
+    log.checkpoint(0, b"checkpoint", None).unwrap();
+    log.sync().unwrap();
+    assert_eq!(log.checkpoint_candidates(), [1]);
+}
