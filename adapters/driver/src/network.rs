@@ -204,7 +204,8 @@ impl Network {
         let (mut rest, header) = (bytes, self.local.frame_header(self.local.address_id));
         while let Some(frame) = frames::take_frame(&mut rest, self.limits.frame_bytes)? {
             self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
-            let (from, message) = codec::decode_frame(frame, header.cluster, header.to)?;
+            let (from, message) =
+                codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
             // Rule network.sender: A connection carries only the frames of the node that has opened it.
             if from != caller {
                 return Err(Malformed::Recipient(from).into());

@@ -294,13 +294,27 @@ pub fn encode_frame<B: Sink + AsRef<[u8]>>(
     header: FrameHeader,
     body: impl FnOnce(&mut B) -> Result<(), BufferFull>,
 ) -> Result<(), BufferFull> {
+    encode_frame_with(|bytes| CRC.checksum(bytes), buffer, header, body)
+}
+
+/// [`encode_frame`] with a faster implementation of CRC-32 (IEEE).
+///
+/// # Errors
+/// The same.
+#[inline(always)]
+pub fn encode_frame_with<B: Sink + AsRef<[u8]>>(
+    crc32: impl FnOnce(&[u8]) -> u32,
+    buffer: &mut B,
+    header: FrameHeader,
+    body: impl FnOnce(&mut B) -> Result<(), BufferFull>,
+) -> Result<(), BufferFull> {
     let start = buffer.as_ref().len();
     buffer.put(&[VERSION])?;
     for number in [header.cluster.get(), header.from.get(), header.to.get()] {
         buffer.put(&number.to_le_bytes())?;
     }
     body(buffer)?;
-    let checksum = CRC.checksum(buffer.as_ref().get(start..).unwrap_or_default());
+    let checksum = crc32(buffer.as_ref().get(start..).unwrap_or_default());
     buffer.put(&checksum.to_le_bytes())
 }
 
@@ -309,9 +323,23 @@ pub fn encode_frame<B: Sink + AsRef<[u8]>>(
 /// # Errors
 /// The frame is damaged, or it belongs to another version, cluster or recipient.
 pub fn decode_frame(frame: &[u8], cluster: ClusterId, to: NodeId) -> Result<(NodeId, &[u8]), Malformed> {
+    decode_frame_with(|bytes| CRC.checksum(bytes), frame, cluster, to)
+}
+
+/// [`decode_frame`] with a faster implementation of CRC-32 (IEEE).
+///
+/// # Errors
+/// The same.
+#[inline(always)]
+pub fn decode_frame_with(
+    crc32: impl FnOnce(&[u8]) -> u32,
+    frame: &[u8],
+    cluster: ClusterId,
+    to: NodeId,
+) -> Result<(NodeId, &[u8]), Malformed> {
     let (checked, checksum) = frame.split_last_chunk::<CHECKSUM_BYTES>().ok_or(Malformed::Content)?;
     // Rule frame.checksum: A frame with a wrong checksum is rejected.
-    if CRC.checksum(checked) != u32::from_le_bytes(*checksum) {
+    if crc32(checked) != u32::from_le_bytes(*checksum) {
         return Err(Malformed::Checksum);
     }
     let (header, body) = checked.split_at_checked(HEADER_BYTES).ok_or(Malformed::Content)?;

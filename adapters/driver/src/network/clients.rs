@@ -161,7 +161,7 @@ pub(super) fn read_frames(
 ) -> Result<usize, ConnectionError> {
     let mut rest = bytes;
     while let Some(frame) = frames::take_frame(&mut rest, limit)? {
-        deliver(codec::decode_frame(frame, HEADER.cluster, HEADER.to)?.1)?;
+        deliver(codec::decode_frame_with(crc32fast::hash, frame, HEADER.cluster, HEADER.to)?.1)?;
     }
     Ok(bytes.len() - rest.len())
 }

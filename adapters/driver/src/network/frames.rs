@@ -32,7 +32,7 @@ pub(crate) fn append_frame(
 ) -> Result<usize, String> {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; LENGTH_BYTES]);
-    let encoded = codec::encode_frame(bytes, header, encode);
+    let encoded = codec::encode_frame_with(crc32fast::hash, bytes, header, encode);
     let length = bytes.len() - start - LENGTH_BYTES;
     let cause = match (encoded, u32::try_from(length)) {
         (Ok(()), Ok(number)) if length <= limit => {
