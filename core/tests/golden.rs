@@ -210,7 +210,7 @@ fn record_bytes_are_stable() {
         &Record::PartialCheckpoint {
             term: TERM,
             vote: None,
-            snapshot: Some(SNAPSHOT),
+            snapshot: Batch::from_slice(&[SNAPSHOT]),
             snapshots_from,
             spans,
             entries,

@@ -142,6 +142,11 @@ static CRC: Crc<u32, CrcTable> = Crc::<u32, CrcTable>::new(&CRC_32_ISO_HDLC);
 
 static DIGEST: Crc<u64, CrcTable> = Crc::<u64, CrcTable>::new(&CRC_64_ECMA_182);
 
+#[cfg_attr(target_pointer_width = "32", inline(never))]
+fn crc32(bytes: &[u8]) -> u32 {
+    CRC.checksum(bytes)
+}
+
 /// The digest of earlier bytes, continued with `bytes`. That of no bytes is 0. CRC-64/ECMA-182 neither reflects
 /// nor inverts its state, so a digest is all that is needed to continue.
 pub(crate) fn continue_digest(earlier: u64, bytes: &[u8]) -> u64 {
@@ -294,14 +299,13 @@ pub fn encode_frame<B: Sink + AsRef<[u8]>>(
     header: FrameHeader,
     body: impl FnOnce(&mut B) -> Result<(), BufferFull>,
 ) -> Result<(), BufferFull> {
-    encode_frame_with(|bytes| CRC.checksum(bytes), buffer, header, body)
+    encode_frame_with(crc32, buffer, header, body)
 }
 
 /// [`encode_frame`] with a faster implementation of CRC-32 (IEEE).
 ///
 /// # Errors
 /// The same.
-#[inline(always)]
 pub fn encode_frame_with<B: Sink + AsRef<[u8]>>(
     crc32: impl FnOnce(&[u8]) -> u32,
     buffer: &mut B,
@@ -323,14 +327,13 @@ pub fn encode_frame_with<B: Sink + AsRef<[u8]>>(
 /// # Errors
 /// The frame is damaged, or it belongs to another version, cluster or recipient.
 pub fn decode_frame(frame: &[u8], cluster: ClusterId, to: NodeId) -> Result<(NodeId, &[u8]), Malformed> {
-    decode_frame_with(|bytes| CRC.checksum(bytes), frame, cluster, to)
+    decode_frame_with(crc32, frame, cluster, to)
 }
 
 /// [`decode_frame`] with a faster implementation of CRC-32 (IEEE).
 ///
 /// # Errors
 /// The same.
-#[inline(always)]
 pub fn decode_frame_with(
     crc32: impl FnOnce(&[u8]) -> u32,
     frame: &[u8],

@@ -284,7 +284,9 @@ fn encode_record<C: Serialize, S: Space>(
         Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
             if S::IS_ON_HEAP =>
         {
-            encode(&(4_u8, term, vote, snapshot, snapshots_from), sink)?;
+            encode(&(4_u8, term, vote), sink)?;
+            encode_batch(snapshot, sink)?;
+            encode(snapshots_from, sink)?;
             encode_batch(spans, sink)?;
             encode_batch(entries, sink)
         }
@@ -318,7 +320,8 @@ pub(super) fn decode_record<C: DeserializeOwned, S: Space>(
             Record::SnapshotChunk { snapshot, offset, bytes: decode(input)? }
         }
         4 if S::IS_ON_HEAP => {
-            let (term, vote, snapshot, snapshots_from) = decode(input)?;
+            let ((term, vote), snapshot, snapshots_from) =
+                (decode(input)?, decode_batch(input)?, decode(input)?);
             let (spans, entries) = (decode_batch(input)?, decode_batch(input)?);
             Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
         }

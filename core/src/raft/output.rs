@@ -223,7 +223,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 Record::PartialCheckpoint {
                     term,
                     vote,
-                    snapshot,
+                    snapshot: Batch::from_slice(self.snapshot.as_slice()),
                     snapshots_from: self.oldest_snapshot(),
                     spans: Batch::from_slice(self.log.spans()),
                     entries: self.log.entries(self.log.base().index, to),

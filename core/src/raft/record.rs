@@ -5,6 +5,8 @@ use crate::{Batch, Index, NodeId, SnapshotId, Term};
 
 /// A change to the persistent state (Raft, figure 2). Replaying all records in order restores this state.
 #[derive(Clone, Copy, Debug)]
+// A tag of its own takes less code on a chip than one in a niche.
+#[repr(u8)]
 pub enum Record<'a, C> {
     /// The term and the vote, always in a single record. With two records, a crash between them would allow a
     /// second vote in the same term.
@@ -50,8 +52,9 @@ pub enum Record<'a, C> {
         term: Term,
         /// The candidate that received this node's vote in this term.
         vote: Option<NodeId>,
-        /// The latest snapshot. It ends within the spans.
-        snapshot: Option<SnapshotId>,
+        /// The latest snapshot, if there is one. It ends within the spans. An `Option` would make all records
+        /// larger, also on a chip.
+        snapshot: Batch<'a, SnapshotId>,
         /// The end of the oldest snapshot that the node still sends.
         snapshots_from: Index,
         /// The older entries, which are committed. The first span only marks the entry before them.

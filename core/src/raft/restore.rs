@@ -133,7 +133,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             {
                 self.replay_hard_state(term, vote)?;
                 self.log.reset_to_spans(spans)?;
-                (self.snapshot, self.stored_commit.saved) = (snapshot, Index::default());
+                (self.snapshot, self.stored_commit.saved) = (snapshot.first(), Index::default());
                 if !self.log.contains(self.compacted()) {
                     return Err(Malformed::Content.into());
                 }

@@ -236,8 +236,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             .or_else(|| self.plan_change_outcome())
             .or_else(|| self.plan_query_reply())
             .or_else(|| self.plan_expired())
-            .or_else(|| self.plan_write_snapshot())
-            .or_else(|| if self.raft.is_log_on_disk() { self.plan_log_on_disk() } else { None })
+            .or_else(|| {
+                if self.raft.is_log_on_disk() { self.plan_log_on_disk() } else { self.plan_write_snapshot() }
+            })
     }
 
     fn build_output(&self, plan: ReplicatedPlan<A>) -> OutputOf<'_, Self> {
@@ -258,15 +259,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::RequestCompleted { ticket, outcome })
             }
             ReplicatedPlan::Notification(notification) => Output::Event(Event::Notification(notification)),
-            ReplicatedPlan::SnapshotLoaded => {
+            ReplicatedPlan::ReadEntries(first) if S::IS_ON_HEAP => {
+                Output::Event(Event::ReadEntries { first })
+            }
+            ReplicatedPlan::FillAbandoned(fill) if S::IS_ON_HEAP => Output::Event(Event::FillAbandoned(fill)),
+            // A chip plans neither of these two, and has no code for them.
+            ReplicatedPlan::SnapshotLoaded
+            | ReplicatedPlan::ReadEntries(_)
+            | ReplicatedPlan::FillAbandoned(_) => {
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
             }
             ReplicatedPlan::SnapshotRefused(refused) => Output::Event(Event::SnapshotRefused(refused)),
             ReplicatedPlan::WriteSnapshot => {
                 Output::Event(Event::WriteSnapshot { last_included: self.applied, snapshot: self.snapshot() })
             }
-            ReplicatedPlan::ReadEntries(first) => Output::Event(Event::ReadEntries { first }),
-            ReplicatedPlan::FillAbandoned(abandoned) => Output::Event(Event::FillAbandoned(abandoned)),
         }
     }
 }
@@ -480,8 +486,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::WriteSnapshot)
     }
 
-    /// Moves entries out of memory, or back.
+    /// Writes a snapshot, or moves entries out of memory, or back.
     fn plan_log_on_disk(&mut self) -> Option<ReplicatedPlan<A>> {
+        if let Some(plan) = self.plan_write_snapshot() {
+            return Some(plan);
+        }
         let (len, size_bytes) = self.raft.window_usage();
         let is_long = len >= self.limits.snapshot_entries || size_bytes >= self.limits.snapshot_bytes;
         if is_long && self.raft.evict_if_due(self.applied.index, self.is_log_nearly_full()) {
@@ -523,8 +532,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
             keeps_log &= !self.raft.exceeds_disk_limit(0);
         }
-        // Entries that can leave memory need no snapshot for that.
-        let is_full = self.is_log_nearly_full() && (!is_on_disk || self.raft.exceeds_disk_limit(1));
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
         let (freed_entries, freed_bytes) = self.raft.log_usage_to(self.applied.index);
@@ -536,7 +543,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         (self.applied.index > base || is_repeated && self.applied.index == base && base > Index::default())
             // Rule replicated.state.lost: A node without the state writes no snapshot.
             && !self.raft.lacks_state()
-            && (is_awaited || !(keeps_log || frees_too_little) || is_full)
+            && (is_awaited || !(keeps_log || frees_too_little)
+            // Entries that can leave memory need no snapshot for that.
+            || self.is_log_nearly_full() && (!is_on_disk || self.raft.exceeds_disk_limit(1)))
     }
 
     /// Returns true if the log has no space for the largest command.

@@ -161,7 +161,7 @@ impl ReplayedDisk {
             }
             Record::PartialCheckpoint { term, vote, snapshot, entries, .. } => {
                 entries.for_each(|entry| self.unsynced_entries.push_back(printer.hash_entry(entry)));
-                let base = snapshot.map_or(Position::ORIGIN, |of| of.last_included);
+                let base = snapshot.first().map_or(Position::ORIGIN, |of| of.last_included);
                 let after = record.entries().map_or(base.index, |(after, _)| after);
                 LogChange::PartialCheckpoint { term, vote, base, after, count: entries.len() }
             }
