@@ -446,7 +446,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
     /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
     /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a snapshot
-    /// instead of copying a long log, and ignores the call while it fills a follower.
+    /// instead of copying a long log, unless it fills a follower.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.

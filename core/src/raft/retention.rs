@@ -170,7 +170,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.log.spans().len() < spans {
             self.stage_checkpoint();
         }
-        self.log.base() == self.compacted() && self.log.size_bytes() <= self.config.record_bytes as u64
+        let mut sent = self.followers().filter_map(|follower| follower.snapshot);
+        // Rule raft.fill.checkpoint: No whole checkpoint replaces entries or a snapshot that a follower needs.
+        let is_unneeded = self.log.spans().len() <= 1 && sent.all(|(sent, _)| Some(sent) == self.snapshot);
+        is_unneeded && self.log.size_bytes() <= self.config.record_bytes as u64
     }
 
     /// Forgets the entries before the snapshot, except `trailing_bytes` and those of followers that it fills.

@@ -176,12 +176,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn checkpoint(&mut self, now: Instant) {
         self.advance_clock(now);
-        // Rule replicated.checkpoint.fill: A checkpoint does not end the fill of a follower.
-        if self.raft.is_log_on_disk() && self.raft.is_filling(false) {
-            return;
-        }
         if !self.raft.release_disk(now, false, self.can_compact()) {
-            self.is_snapshot_requested |= self.can_compact();
+            // A fill frees the log when it ends.
+            self.is_snapshot_requested |= self.can_compact() && !self.raft.is_filling(false);
             return;
         }
         // A checkpoint would delete the unfinished snapshot. Completing the snapshot writes a checkpoint as
