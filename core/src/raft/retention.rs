@@ -244,11 +244,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn check_fills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut().filter(|progress| progress.fill_timeouts > 0) {
-            if !progress.awaits_chunks::<S>()
-                && progress.matched >= self.log.base().index
-                && self.log.bytes_between(progress.matched, self.log.last().index)
-                    <= self.config.inflight_bytes
-            {
+            // A follower that is only close may still be slow, since it restores its state.
+            if !progress.awaits_chunks::<S>() && progress.matched >= self.commit_index {
                 progress.fill_timeouts = 0;
             }
         }
