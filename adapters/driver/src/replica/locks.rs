@@ -16,7 +16,7 @@ use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reas
 use quorate::lock_service::{Name, Reply, Ttl};
 use quorate::{EntryMeta, State};
 use serde::{Deserialize, Serialize};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::call::{Answer, Call, Fence, LockCall};
 use super::client::{Access, RETRY_DELAY};
@@ -134,7 +134,7 @@ impl<S: StateMachine> ClientHandle<S> {
                     if let Some(output) = guard.while_held(task(Arc::clone(&guard))).await {
                         return Ok(output);
                     }
-                    warn!(
+                    info!(
                         name,
                         token = guard.token(),
                         "a singleton was dropped, because its lease has ended"
