@@ -4,7 +4,7 @@ use super::history::node_index;
 use crate::checks::timeouts::RunningTime;
 use crate::{At, Availability, Check, Health, ensure};
 use quorate::raft::{Config, FollowerStatus, Role, Stall, Status};
-use quorate::{Application, Index, Instant, NodeId, Replicated, Space};
+use quorate::{Application, Index, Instant, NodeId, Replicated, Space, Term};
 use std::time::Duration;
 
 /// After this time no sample of an earlier fault counts: the longest election timeout, and the decay of the
@@ -84,6 +84,8 @@ pub(crate) struct TimingChecker {
     voters: Vec<NodeId>,
     /// The time since which these are the voters. `None` during a change.
     voters_since: Option<Instant>,
+    /// The last term whose leader had no pending change.
+    voters_term: Term,
     /// All nodes use pre-vote and check-quorum. Otherwise a faulty node may disturb the others.
     is_guarded: bool,
     /// The time in which a quiescent follower misses the node of its leader, if the group can quiesce.
@@ -119,18 +121,21 @@ impl TimingChecker {
         Self { liveness_timeout: Some(liveness_timeout), ..Self::default() }
     }
 
-    /// These are the voters now, or `None` while they change.
-    pub(crate) fn on_voters(&mut self, now: Instant, voters: Option<Vec<NodeId>>) {
-        match voters {
-            Some(voters) if voters == self.voters && self.voters_since.is_some() => {}
-            Some(voters) => {
-                if voters != self.voters {
-                    self.availability.iter_mut().for_each(|availability| availability.on_new_voters(now));
-                }
-                (self.voters, self.voters_since) = (voters, Some(now));
-            }
-            None => self.voters_since = None,
+    /// The leader of a term has these voters, and no change is pending.
+    pub(crate) fn on_voters(&mut self, now: Instant, term: Term, voters: Vec<NodeId>) {
+        let is_new_term = std::mem::replace(&mut self.voters_term, term) != term;
+        // A change that was pending until an election may have needed other nodes, even if it is reversed now.
+        if voters != self.voters || self.voters_since.is_none() && is_new_term {
+            self.availability.iter_mut().for_each(|availability| availability.on_new_voters(now));
         }
+        if voters != self.voters || self.voters_since.is_none() {
+            (self.voters, self.voters_since) = (voters, Some(now));
+        }
+    }
+
+    /// Some node has a pending change of the voters.
+    pub(crate) const fn on_voters_changing(&mut self) {
+        self.voters_since = None;
     }
 
     pub(crate) const fn on_transfer_requested(&mut self, now: Instant) {

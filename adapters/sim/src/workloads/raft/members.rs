@@ -412,11 +412,14 @@ impl Workload<Machine> for Operators {
             let is_stable =
                 !members.is_joint() && members == Configuration::of_members(&machine.applied_members());
             let voters = self.nodes.iter().copied().filter(|node| members.has_voter(*node));
-            self.timing.on_voters(at.now, is_stable.then(|| voters.collect()));
+            match is_stable {
+                true => self.timing.on_voters(at.now, status.term, voters.collect()),
+                false => self.timing.on_voters_changing(),
+            }
         }
         // A follower may hold a change that its leader has reversed in a later entry.
         if Configuration::of_members(machine.members()).is_joint() {
-            self.timing.on_voters(at.now, None);
+            self.timing.on_voters_changing();
         }
         self.timing.on_writes(at.now, machine.application().total);
         self.timing.after_step(at, Observation::of(machine))?;
