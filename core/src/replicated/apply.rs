@@ -148,7 +148,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
         if let OwnSession::Open(own) = self.own_session
-            && S::IS_ON_HEAP
             && self.own_in_flight() == 0
             && !self.sessions.contains(own)
         {
