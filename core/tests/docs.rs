@@ -47,8 +47,8 @@ fn documented_tests_and_fields_exist() {
                 && name.chars().all(|c| c == '_' || c.is_ascii_lowercase() || c.is_ascii_digit())
         });
         for name in names {
-            let (function, field) = (format!("fn {name}("), format!("{name}:"));
-            let there = |source: &String| source.contains(&function) || source.contains(&field);
+            let declarations = [format!("fn {name}("), format!("fn {name}<"), format!("{name}:")];
+            let there = |source: &String| declarations.iter().any(|text| source.contains(text));
             assert!(sources.iter().any(there), "{}: {name}", path.display());
             named += 1;
         }

@@ -183,6 +183,8 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     let careless = ready(machines.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
     let status = status_where(&careless, |status| status.id != id).await;
     assert!(status.to_string().contains("differs from that of a majority"), "{status}");
+    within(careless.ready()).await.expect("it has a copy");
+    old[0].command(OldCommand::Add(10)).await.expect("a majority runs");
     let stopped =
         tokio::time::timeout(10 * crate::nodes::TIMEOUT, careless.stopped()).await.expect("it differs again");
     assert!(stopped.is_err_and(|error| error.to_string().contains("without a new `VERSION`")));
