@@ -313,7 +313,8 @@ impl<C: Command, S: Space> Log<C, S> {
             return after;
         };
         let limit_bytes = (first.end_bytes - entry_size_bytes(&first.item)).saturating_add(bytes);
-        let count = front.iter().chain(back).take_while(|slot| slot.end_bytes <= limit_bytes).count();
+        let fits = |slot: &WindowSlot<_>| slot.end_bytes <= limit_bytes;
+        let count = front.partition_point(fits) + back.partition_point(fits);
         after.forward(count.max(1) as u64)
     }
 
