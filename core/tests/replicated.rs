@@ -37,6 +37,9 @@ struct Host {
     /// No snapshot that it begins to write ends.
     hangs_in_snapshots: bool,
     abandoned_fills: Vec<quorate::raft::AbandonedFill>,
+    partial_checkpoints: usize,
+    /// The first partial checkpoint and all later records wait for space.
+    is_almost_full: bool,
 }
 
 struct Cluster {
@@ -72,6 +75,8 @@ impl Cluster {
             stateless: Vec::new(),
             hangs_in_snapshots: false,
             abandoned_fills: Vec::new(),
+            partial_checkpoints: 0,
+            is_almost_full: false,
             records: Vec::new(),
             snapshots: Vec::new(),
             outcomes: BTreeMap::new(),
@@ -155,9 +160,11 @@ impl Cluster {
                         let (record, pending) = write.split();
                         match Node::record_kind(&record) {
                             RecordKind::Log | RecordKind::Entries { .. } => {}
-                            RecordKind::PartialCheckpoint(retained) => host
-                                .snapshots
-                                .retain(|(id, _)| id.last_included.index >= retained.snapshots_from),
+                            RecordKind::PartialCheckpoint(retained) => {
+                                host.partial_checkpoints += 1;
+                                host.snapshots
+                                    .retain(|(id, _)| id.last_included.index >= retained.snapshots_from)
+                            }
                             RecordKind::Checkpoint { snapshot } => {
                                 host.snapshots.retain(|(id, _)| Some(*id) == snapshot)
                             }
@@ -253,7 +260,7 @@ impl Cluster {
                     },
                 }
             }
-            match receipt {
+            match receipt.filter(|_| !host.is_almost_full || host.partial_checkpoints == 0) {
                 Some(receipt) => host.node.handle(now, Input::Saved(receipt)),
                 None => return,
             }
@@ -1294,6 +1301,19 @@ fn log_on_disk_is_bounded_while_no_snapshot_ends() {
             && (limit_bytes..limit_bytes * 9 / 8 + 2 * 32 * 20).contains(&bytes),
         "{bytes}"
     );
+}
+
+#[test]
+fn short_wait_for_a_snapshot_costs_no_eviction() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    cluster.hosts.iter_mut().for_each(|host| host.hangs_in_snapshots = true);
+    let leader = cluster.leader();
+    for (entries, checkpoints) in [(8, 0), (9, 1)] {
+        while cluster.node(leader).last_entry().index.get() < entries {
+            cluster.flood(leader, 1);
+        }
+        assert_eq!(cluster.hosts[leader as usize - 1].partial_checkpoints, checkpoints);
+    }
 }
 
 /// Lets a follower store the first chunk of a snapshot, and then cuts it off. Returns the leader and the follower.

@@ -492,9 +492,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Some(plan);
         }
         let (len, size_bytes) = self.raft.window_usage();
-        let is_long = len >= self.limits.snapshot_entries || size_bytes >= self.limits.snapshot_bytes;
-        if is_long && self.raft.evict_if_due(self.applied.index, self.is_log_nearly_full()) {
-            return self.plan_raft();
+        let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
+        if len >= entries || size_bytes >= bytes {
+            let is_full = self.is_log_nearly_full();
+            // A snapshot that is being written or put off soon frees the window, without a second checkpoint.
+            let may_wait = len < entries + entries / 2 && size_bytes < bytes + bytes / 2 && !is_full;
+            let waits = may_wait && (self.is_writing_snapshot || self.raft.is_log_needed(self.applied.index));
+            if !waits && self.raft.evict_if_due(self.applied.index, is_full) {
+                return self.plan_raft();
+            }
         }
         let read = self.raft.plan_read_entries(self.applied.index).map(ReplicatedPlan::ReadEntries);
         read.or_else(|| self.raft.take_abandoned_fill().map(ReplicatedPlan::FillAbandoned))
