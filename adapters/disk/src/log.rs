@@ -181,8 +181,8 @@ impl Log {
         })
     }
 
-    /// Reads the durable record with the entry at `index`, and the records of its group with entries that are
-    /// within about 1 MiB of it, in order. These may have entries that were replaced later.
+    /// Reads the durable record with the entry at `index`, and those of its group with entries around it,
+    /// in order: about 4 MiB, from about 16 MiB of the log at most. Some entries may have been replaced later.
     pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         self.records().read_entries(group, index)
     }

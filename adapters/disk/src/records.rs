@@ -9,6 +9,11 @@ use crate::options::Identity;
 use crate::retention::Retention;
 use crate::segment::{BatchRead, Segment};
 
+/// A read of entries ends when it has this many bytes: a leader has as many in flight to a follower.
+const READ_BYTES: usize = 4 << 20;
+/// It also ends after this many runs, which may be mostly of other groups, because writes wait for it.
+const MAX_READ_RUNS: usize = 16;
+
 /// The parts of a log that say where its records are.
 #[derive(Clone, Copy)]
 pub(crate) struct StoredRecords<'a> {
@@ -46,22 +51,26 @@ impl<'a> Records<'a> {
         Self { log, segment: None, next_segment, position: 0, batch: 0, body, body_offset: 0, ordinal: 0 }
     }
 
-    /// Reads the run with an entry, instead of all records.
+    /// Reads the run with an entry and some later ones, instead of all records.
     pub(crate) fn read_entries(mut self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
-        let mut records = Vec::new();
-        let Some(run) = self.log.retention.run_of(group, index) else { return Ok(records) };
-        self.next_segment = run.start.segment;
-        self.open_segment()?;
-        (self.position, self.batch) = (run.start.offset, run.start.batch);
-        while self.batch <= run.last_batch {
-            if !self.read_batch()? {
-                return Err(self.changed_since_open());
+        let mut records: Vec<Vec<u8>> = Vec::new();
+        for run in self.log.retention.runs_from(group, index).take(MAX_READ_RUNS) {
+            (self.segment, self.next_segment) = (None, run.start.segment);
+            self.open_segment()?;
+            (self.position, self.batch) = (run.start.offset, run.start.batch);
+            while self.batch <= run.last_batch {
+                if !self.read_batch()? {
+                    return Err(self.changed_since_open());
+                }
+                let mut rest = &self.body[self.body_offset..];
+                while let Some((record, left)) = split_record(rest) {
+                    let has_entries = record.header.group == group && record.header.first > 0;
+                    records.extend(has_entries.then(|| record.bytes.to_vec()));
+                    rest = left;
+                }
             }
-            let mut rest = &self.body[self.body_offset..];
-            while let Some((record, left)) = split_record(rest) {
-                let has_entries = record.header.group == group && record.header.first > 0;
-                records.extend(has_entries.then(|| record.bytes.to_vec()));
-                rest = left;
+            if records.iter().map(Vec::len).sum::<usize>() >= READ_BYTES {
+                break;
             }
         }
         Ok(records)

@@ -124,9 +124,10 @@ impl Retention {
         group_retention.and_then(|need| need.first_record).is_some_and(|from| from <= (batch, ordinal))
     }
 
-    /// The batches with an entry of a group.
-    pub(crate) fn run_of(&self, group: u64, index: u64) -> Option<&Run> {
-        self.groups.get(*self.positions.get(&group)?)?.runs.find(index)
+    /// The batches with the entries of a group from `index` on.
+    pub(crate) fn runs_from(&self, group: u64, index: u64) -> impl Iterator<Item = &Run> {
+        let group_retention = self.positions.get(&group).and_then(|at| self.groups.get(*at));
+        group_retention.into_iter().flat_map(move |need| need.runs.starting_at(index))
     }
 
     /// Number of needed records.

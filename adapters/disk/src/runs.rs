@@ -49,8 +49,9 @@ impl Runs {
         self.0.drain(..self.position_of(index).unwrap_or(0));
     }
 
-    pub(crate) fn find(&self, index: u64) -> Option<&Run> {
-        self.0.get(self.position_of(index)?)
+    /// The run with this entry, and the later ones.
+    pub(crate) fn starting_at(&self, index: u64) -> impl Iterator<Item = &Run> {
+        self.0.range(self.position_of(index).unwrap_or(self.0.len())..)
     }
 
     pub(crate) fn oldest_segment(&self) -> Option<u64> {

@@ -80,7 +80,7 @@ pub trait Storage: Send + 'static {
     ) -> Result<(), StorageError>;
 
     /// Reads the durable record with an entry: the last one whose entries begin with `index` or before it. It
-    /// may come with other records of the group that have entries, in order, and should with about 1 MiB of
+    /// may come with other records of the group that have entries, in order, and should with about 4 MiB of
     /// later ones. The result may be empty if no checkpoint retains the entry.
     ///
     /// # Errors

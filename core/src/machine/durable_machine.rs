@@ -246,7 +246,7 @@ pub enum SnapshotRequest<'e> {
         snapshot: SnapshotId,
     },
     /// Read the record with an [entry](RecordKind::Entries), and return [`SnapshotResult::Entries`]. The
-    /// driver should return the following records of the group as well, up to about 1 MiB.
+    /// driver should return the following records of the group as well, up to about 4 MiB.
     ReadEntries {
         /// The group whose log has the entry.
         group: GroupId,

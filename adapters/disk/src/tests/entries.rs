@@ -7,7 +7,7 @@ use quickcheck::quickcheck;
 use super::{open, record, records};
 use crate::log::Log;
 use crate::memory::{MemoryDisk, chooser};
-use crate::options::Retained;
+use crate::options::{Options, Retained};
 
 /// The record that each entry of a group is in, and the first entry that the group needs.
 #[derive(Default)]
@@ -72,7 +72,7 @@ fn partial_checkpoint_frees_only_older_segments_and_snapshots() {
     log.sync().unwrap();
     assert_eq!((count(".log"), count(".snapshot")), (6, 2));
     assert_eq!(records(&log), [b"checkpoint"], "a restart replays no retained entry");
-    assert_eq!(log.read_entries(0, 9).unwrap(), [[9; super::LONG], [10; super::LONG]]);
+    assert_eq!(log.read_entries(0, 9).unwrap()[..2], [[9; super::LONG], [10; super::LONG]]);
     assert!(log.read_entries(0, 8).unwrap().is_empty());
 }
 
@@ -88,4 +88,16 @@ fn tiny_group_is_asked_as_soon_as_it_alone_retains_two_segments() {
     log.checkpoint(0, b"checkpoint", None).unwrap();
     log.sync().unwrap();
     assert_eq!(log.checkpoint_candidates(), [1]);
+}
+
+#[test]
+fn read_of_entries_ends_at_4_mib_of_its_group_or_16_mib_of_the_log() {
+    let options = Options { segment_bytes: 8 << 20, max_record_bytes: 1 << 20, ..super::SMALL_OPTIONS };
+    let mut log = MemoryDisk::new().open_log(super::IDENTITY, options).unwrap().0;
+    for index in 1..=18 {
+        log.append_entries(0, index, &vec![0; 1 << 20]).unwrap();
+        log.append_entries(1, index, b"small").unwrap();
+        log.sync().unwrap();
+    }
+    assert_eq!([0, 1].map(|group| log.read_entries(group, 1).unwrap().len()), [4, 16]);
 }
