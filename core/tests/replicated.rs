@@ -1362,6 +1362,63 @@ fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
     }
 }
 
+/// More than 200 election timeouts.
+const FILL_TIME: Duration = Duration::from_secs(100);
+
+#[test]
+fn group_quiesces_only_after_the_fill_of_a_lost_follower() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    let (leader, follower) = begin_transfer(&mut cluster);
+    cluster.flood(leader, 300);
+    for (wait, is_quiescent) in [(Duration::from_secs(10), false), (FILL_TIME, true)] {
+        cluster.advance(wait);
+        assert_eq!(cluster.node(leader).quiescent_state(&|id| id.get() == follower).is_some(), is_quiescent);
+    }
+    let now = cluster.now;
+    cluster.node(leader).checkpoint(now);
+    cluster.drain(leader);
+    assert!(cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500));
+}
+
+#[test]
+fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
+    for (wait, reports) in [(Duration::ZERO, 1), (FILL_TIME, 0)] {
+        let mut cluster = Cluster::with(on_disk::<2000>);
+        let leader = cluster.leader();
+        leave_behind(&mut cluster, 20);
+        (cluster.partitioned, cluster.drop_chunks) = (Vec::new(), true);
+        cluster.advance(wait);
+        for _ in 0..5 {
+            cluster.advance(Duration::from_secs(1));
+            cluster.flood(leader, 200);
+        }
+        assert_eq!(cluster.hosts[leader as usize - 1].abandoned_fills.len(), reports);
+        (cluster.drop_chunks, cluster.chunks_with_checkpoints) = (false, Some(1));
+        cluster.advance(Duration::from_secs(1));
+        assert!(cluster.node(leader).statuses()[0].is_filling, "it has stored a chunk");
+    }
+}
+
+#[test]
+fn fill_ends_for_a_follower_that_always_has_entries_in_flight() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    let (leader, follower) = begin_transfer(&mut cluster);
+    cluster.partitioned.clear();
+    while cluster.hosts[follower as usize - 1].loaded_snapshots.is_empty() {
+        cluster.advance(Duration::from_millis(1));
+    }
+    for step in 0..1000 {
+        for lagging in [None, Some(NodeId::new(follower))] {
+            cluster.lagging = lagging;
+            cluster.flood(leader, 1);
+        }
+        cluster.advance(FILL_TIME / 1000);
+        assert!(step > 100 || cluster.node(leader).statuses()[0].is_filling, "it may still be slow");
+    }
+    assert!(!cluster.node(leader).statuses()[0].is_filling);
+    assert_eq!(cluster.hosts[follower as usize - 1].loaded_snapshots.len(), 1);
+}
+
 impl Cluster {
     fn node(&mut self, id: u64) -> &mut Node {
         &mut self.hosts[id as usize - 1].node

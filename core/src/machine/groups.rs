@@ -56,6 +56,8 @@ pub struct GroupStatus {
     pub has_diverged: bool,
     /// The application has lost its state, and this node waits for a copy.
     pub lacks_state: bool,
+    /// This node leads, and keeps its log on the disk for a follower that gets a copy of the state.
+    pub is_filling: bool,
     /// The reason why this node cannot commit in the group, as far as it knows.
     pub stall: Option<Stall>,
     /// The current election timeout.

@@ -391,7 +391,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (_, progress) in
             leader.progress.iter_mut().enumerate().filter(|(peer, _)| !active.contains(*peer))
         {
-            progress.on_silence::<S>();
+            progress.on_silence();
+        }
+        if S::IS_ON_HEAP {
+            leader.progress.iter_mut().for_each(Progress::count_fill_timeout);
         }
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;

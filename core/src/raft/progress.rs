@@ -51,9 +51,9 @@ pub(super) struct Progress {
     pub(super) append_due: bool,
     /// The follower has lost entries that it had acknowledged.
     pub(super) has_lost_entries: bool,
-    /// While a leader with a log on the disk fills the follower: the election timeouts for which the follower may
-    /// still be silent. Otherwise 0.
-    pub(super) fill_timeouts: u8,
+    /// The election timeouts for which a leader with a log on the disk still fills the follower, unless that makes
+    /// progress. At 0 the leader has given up, and only progress begins another fill.
+    pub(super) fill_timeouts: Option<u8>,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
     /// The follower has lost the state of its application.
@@ -107,7 +107,7 @@ impl Progress {
             heartbeat_due: true,
             append_due: true,
             has_lost_entries: false,
-            fill_timeouts: 0,
+            fill_timeouts: None,
             pending_read: None,
             refill: None,
         }
@@ -144,10 +144,7 @@ impl Progress {
     }
 
     /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives nothing else.
-    pub(super) fn on_silence<S: Space>(&mut self) {
-        if S::IS_ON_HEAP {
-            self.fill_timeouts = self.fill_timeouts.saturating_sub(1);
-        }
+    pub(super) fn on_silence(&mut self) {
         self.backlog.heartbeats = 0;
         if matches!(self.state, ProgressState::Replicate) {
             self.state = ProgressState::Probe { sent: true };

@@ -249,6 +249,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
         let was_replicating = matches!(progress.state, ProgressState::Replicate);
         let advanced = progress.on_matched(matched, leader.round);
+        if S::IS_ON_HEAP && progress.fill_timeouts.is_some() && advanced {
+            let missing_bytes = self.log.bytes_between(matched, self.log.last().index);
+            progress.on_fill_acknowledged(missing_bytes > self.config.inflight_bytes);
+        }
         if !was_replicating || progress.next <= self.log.last().index || leader.transfer != Transfer::Inactive
         {
             self.peers_due.insert(from);

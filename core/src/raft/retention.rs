@@ -9,9 +9,9 @@
 //! A *partial checkpoint* evicts committed entries: it has their spans and the window, and leaves the entries
 //! themselves in their records. So it copies little, and a restart replays only the window.
 //!
-//! A leader *fills* a follower from the first chunk of a snapshot until the follower has caught up. Meanwhile it
-//! keeps that snapshot and all entries that the follower lacks, up to the limit. `docs/decisions/log-on-disk.md`
-//! has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such a log.
+//! A leader *fills* a follower from the first chunk of a snapshot until the follower has caught up, or makes
+//! no progress. Meanwhile it keeps that snapshot and all entries that the follower lacks, up to the limit.
+//! `docs/decisions/log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such a log.
 
 use super::durable_machine::decode_record;
 use super::older::{MAX_SPANS, OlderEntries};
@@ -23,8 +23,8 @@ use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, Space};
 use core::fmt;
 
-/// Election timeouts for which a leader waits for a silent follower that it fills.
-const FILL_TIMEOUTS: u8 = 200;
+/// Election timeouts for which a leader fills a follower that makes no progress.
+pub(super) const FILL_TIMEOUTS: u8 = 200;
 /// Spans that a log has at most, if it keeps trailing ones for no certain follower.
 const TRAILING_SPANS: usize = 1 << 11;
 /// Trailing entries take this part of the limit at most. The log may exceed the limit by as much, while a
@@ -80,6 +80,22 @@ impl fmt::Display for AbandonedFill {
 }
 
 impl Progress {
+    const fn is_filled(&self) -> bool {
+        matches!(self.fill_timeouts, Some(1..))
+    }
+
+    pub(super) fn count_fill_timeout(&mut self) {
+        // Rule raft.fill.timeout: A fill ends without progress, also if the follower answers.
+        self.fill_timeouts = self.fill_timeouts.map(|left| left.saturating_sub(1));
+    }
+
+    /// The follower has stored entries. That counts as progress while it `is_far` behind. So a follower that is
+    /// close has the time to restore its state, and its fill ends although entries are always in flight.
+    pub(super) fn on_fill_acknowledged(&mut self, is_far: bool) {
+        let left = self.fill_timeouts.filter(|left| *left > 0);
+        self.fill_timeouts = left.map(|left| if is_far { FILL_TIMEOUTS } else { left });
+    }
+
     /// The entry after which the follower needs the log.
     const fn needs_log_after(&self) -> Index {
         match self.state {
@@ -198,8 +214,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (at, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
             let after = progress.needs_log_after();
             let missing_bytes = self.log.bytes_between(after, last);
-            let is_filled =
-                progress.fill_timeouts > 0 && after >= self.log.start() && member.role.is_member();
+            let is_filled = progress.is_filled() && after >= self.log.start() && member.role.is_member();
             // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
             // Rule raft.fill.kept: A leader keeps the snapshot and the entries of a follower that it fills.
@@ -211,7 +226,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 // A full list has a report of each peer already.
                 let _ =
                     retention.abandoned.push(AbandonedFill { node: member.id, missing_bytes, limit_bytes });
-                progress.fill_timeouts = 0;
+                progress.fill_timeouts = Some(0);
             }
             // Rule raft.fill.ended: No transfer goes on with a snapshot that the store deletes.
             if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
@@ -229,24 +244,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         sent.fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }
 
-    /// Notes that a follower gets a chunk, or has stored one.
-    pub(super) fn begin_fill(&mut self, to: usize) {
-        if self.is_log_on_disk()
-            && let RoleState::Leader(leader) = &mut self.state
-            && leader.active_peers().contains(to)
-            && let Some(progress) = leader.progress.get_mut(to)
-        {
-            progress.fill_timeouts = FILL_TIMEOUTS;
-        }
-    }
-
     /// On a leader's heartbeat: ends the fills of the followers that have caught up.
     pub(super) fn check_fills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        for progress in leader.progress.iter_mut().filter(|progress| progress.fill_timeouts > 0) {
-            // A follower that is only close may still be slow, since it restores its state.
+        for progress in leader.progress.iter_mut() {
             if !progress.awaits_chunks::<S>() && progress.matched >= self.commit_index {
-                progress.fill_timeouts = 0;
+                progress.fill_timeouts = None;
             }
         }
     }
@@ -254,7 +257,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node fills a follower, with a snapshot or also with the entries after it.
     pub(crate) fn is_filling(&self, only_with_snapshot: bool) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let mut filled = leader.progress.iter().filter(|progress| progress.fill_timeouts > 0);
+        let mut filled = leader.progress.iter().filter(|progress| progress.is_filled());
         filled.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
     }
 

@@ -13,6 +13,7 @@
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
 use super::progress::{Progress, ProgressState};
+use super::retention::FILL_TIMEOUTS;
 use super::role::RoleState;
 use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
@@ -421,6 +422,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
+        // The chunk of an earlier snapshot counts too, or a slow follower could miss each later one.
+        if self.retention.get().is_some()
+            && progress.transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
+        {
+            progress.fill_timeouts = Some(FILL_TIMEOUTS);
+        }
         if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
             && *current == snapshot
             && offset < snapshot.size_bytes
@@ -431,7 +438,6 @@ impl<C: Command, S: Space> Raft<C, S> {
             // A follower that stores the chunks of a snapshot makes progress.
             progress.backlog.heartbeats = 0;
             leader.chunk_reads_due.insert(from);
-            self.begin_fill(from);
         }
         self.on_round_reply(from, round);
     }
@@ -493,12 +499,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         let outgoing = self.outgoing.as_mut().filter(|outgoing| outgoing.to == to && !outgoing.is_sent)?;
         let RoleState::Leader(leader) = &mut self.state else { return None };
         leader.start_chunk_round(to);
-        let progress = leader.progress.get(to)?;
+        let progress = leader.progress.get_mut(to)?;
         outgoing.is_sent = true;
         let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
-        let plan = is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round });
-        self.begin_fill(to);
-        plan
+        if self.retention.get().is_some() && is_current {
+            progress.fill_timeouts.get_or_insert(FILL_TIMEOUTS);
+        }
+        is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })
     }
 
     /// The message with the outgoing chunk.

@@ -22,6 +22,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
             lacks_state: self.raft.lacks_state(),
+            is_filling: self.raft.is_filling(false),
             stall: self.stall().or(is_untried.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }
