@@ -100,7 +100,8 @@ impl DiskSpace {
     }
 
     /// The state that follows `previous`, and whether the node should replace its log by snapshots now.
-    pub(super) fn assess(&self, previous: DiskState) -> (DiskState, bool) {
+    /// That ends the fill of a follower, so a node that `is_filling` waits until its disk is almost full.
+    pub(super) fn assess(&self, previous: DiskState, is_filling: impl FnOnce() -> bool) -> (DiskState, bool) {
         let needed_bytes = self.needed_bytes();
         // The state ends with more space than it begins with, so that it does not alternate.
         let margin_bytes = if previous == DiskState::Ample { 0 } else { needed_bytes / 4 };
@@ -114,6 +115,28 @@ impl DiskSpace {
         // While there is space, a snapshot has to be worth its writes.
         let cost_bytes = if state == DiskState::Ample { self.state_bytes / 2 } else { 0 };
         let is_worthwhile = self.free_bytes / 2 < needed_bytes && freed_bytes > cost_bytes.max(MIN_LOG_BYTES);
+        let is_worthwhile = is_worthwhile && (state != DiskState::Ample || !is_filling());
         (state, is_worthwhile || state == DiskState::Full && previous != DiskState::Full)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fill_goes_on_until_the_disk_is_almost_full() {
+        let with_log = |old_log_bytes: u64| DiskSpace {
+            total_bytes: 6 << 30,
+            free_bytes: (4 << 30) - old_log_bytes,
+            snapshot_bytes: 2 << 30,
+            old_log_bytes,
+            state_bytes: 2 << 30,
+            largest_state_bytes: 2 << 30,
+            has_rejected_write: false,
+        };
+        assert_eq!(with_log(1500 << 20).assess(DiskState::Ample, || false), (DiskState::Ample, true));
+        assert_eq!(with_log(1500 << 20).assess(DiskState::Ample, || true), (DiskState::Ample, false));
+        assert_eq!(with_log(1900 << 20).assess(DiskState::Ample, || true), (DiskState::AlmostFull, true));
     }
 }

@@ -189,7 +189,9 @@ impl<M: DurableMachine> Cluster<M> {
         let Some((member, machine)) = self.running(now) else { return };
         match fact {
             Fact::DiskSpace(space) => {
-                let (state, frees_storage) = space.assess(member.node.disk);
+                let mut statuses = || machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
+                let is_filling = || statuses().iter().any(|group| group.is_filling);
+                let (state, frees_storage) = space.assess(member.node.disk, is_filling);
                 member.node.disk = state;
                 if frees_storage {
                     self.free_storage(now);
