@@ -1316,6 +1316,20 @@ fn short_wait_for_a_snapshot_costs_no_eviction() {
     }
 }
 
+#[test]
+fn eviction_that_waits_for_space_does_not_hold_up_the_snapshot() {
+    let mut cluster =
+        Cluster::with(|id| Settings { log_bytes: 100_000, snapshot_bytes: 100, ..settings(id) });
+    let (leader, follower, now) = (cluster.leader(), cluster.follower(), cluster.now);
+    cluster.hosts[follower as usize - 1].is_almost_full = true;
+    cluster.flood(leader, 10);
+    let host = &cluster.hosts[follower as usize - 1];
+    assert_eq!((host.partial_checkpoints, host.snapshot_writes), (1, 0));
+    cluster.node(follower).free_storage(now);
+    cluster.drain(follower);
+    assert_eq!(cluster.hosts[follower as usize - 1].snapshot_writes, 1);
+}
+
 /// Lets a follower store the first chunk of a snapshot, and then cuts it off. Returns the leader and the follower.
 fn begin_transfer(cluster: &mut Cluster) -> (u64, u64) {
     let (leader, follower) = (cluster.leader(), leave_behind(cluster, 20));

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::batch::{Batch, BatchFrame, FrameTarget, RetentionStart};
+use crate::batch::{Batch, BatchFrame, FrameTarget};
 use crate::error::Error;
 use crate::files::{Directory, RealDirectory};
 use crate::format::{RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader};
@@ -70,6 +70,8 @@ pub struct Log {
     pub(crate) incoming: IncomingSnapshots,
     /// Snapshots to delete after the next sync, because a checkpoint replaces them.
     pub(crate) obsolete_snapshots: BTreeSet<SnapshotId>,
+    /// The next sync writes a checkpoint that frees space.
+    pub(crate) frees_space: bool,
     pub(crate) poisoned: bool,
 }
 
@@ -100,14 +102,16 @@ impl Log {
     /// `encode` truncates the buffer.
     pub fn append_with(&mut self, group: u64, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
         self.check_not_poisoned()?;
-        self.append_record(RecordHeader { group, first: 0, retained: None }, encode)
+        self.append_record(RecordHeader { group, first: 0, retained: None }, Purpose::Append, encode)
     }
 
     /// Like [`append`](Self::append), for a record that replaces the entries of its group from the index
     /// `first` on. Indexes begin with 1.
     pub fn append_entries(&mut self, group: u64, first: u64, record: &[u8]) -> Result<(), Error> {
         self.check_not_poisoned()?;
-        self.append_record(RecordHeader { group, first, retained: None }, |buffer| buffer.extend(record))
+        self.append_record(RecordHeader { group, first, retained: None }, Purpose::Append, |buffer| {
+            buffer.extend(record)
+        })
     }
 
     /// Appends a checkpoint, which replaces all earlier records of its group, and all its snapshots except
@@ -132,14 +136,22 @@ impl Log {
     }
 
     /// Like [`checkpoint`](Self::checkpoint), but some entries and snapshots stay. [`records`](Self::records)
-    /// begins with the checkpoint, so only [`read_entries`](Self::read_entries) returns those entries.
+    /// begins with the checkpoint, so only [`read_entries`](Self::read_entries) returns those entries. On a
+    /// full disk it fails like [`append`](Self::append), unless it frees a segment or a snapshot of its group.
     pub fn partial_checkpoint(&mut self, group: u64, record: &[u8], retained: Retained) -> Result<(), Error> {
         self.check_not_poisoned()?;
         let header =
             RecordHeader { group, first: retained.entries.end, retained: Some(retained.entries.start) };
-        self.append_record(header, |buffer| buffer.extend(record))?;
         let snapshots = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
-        self.obsolete_snapshots.extend(snapshots.filter(|of| of.index < retained.snapshots_from));
+        let obsolete: Vec<_> = snapshots.filter(|of| of.index < retained.snapshots_from).collect();
+        let frees_space = retained.entries.is_empty()
+            || !obsolete.is_empty()
+            || self.retention.leaves_segment(group, retained.entries.start);
+        // Rule disk.reserve.frees: Only a checkpoint that frees space gets the reserved space.
+        let purpose = if frees_space { Purpose::Checkpoint } else { Purpose::Append };
+        self.append_record(header, purpose, |buffer| buffer.extend(record))?;
+        self.obsolete_snapshots.extend(obsolete);
+        self.frees_space |= frees_space;
         Ok(())
     }
 
@@ -240,6 +252,7 @@ impl Log {
     fn append_record(
         &mut self,
         header: RecordHeader,
+        purpose: Purpose,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), Error> {
         let (buffer, start) = self.batch.begin_record(self.tail.free_bytes(self.tail_end), header);
@@ -251,10 +264,7 @@ impl Log {
         let placed = if bytes > self.options.max_record_bytes as usize {
             Err(Error::RecordTooLong { bytes, limit: self.options.max_record_bytes })
         } else {
-            self.place_record(
-                start,
-                if header.is_checkpoint() { Purpose::Checkpoint } else { Purpose::Append },
-            )
+            self.place_record(start, purpose)
         };
         if placed.is_err() {
             self.batch.drop_record(start);
@@ -291,6 +301,9 @@ impl Log {
             self.batch.recycle(frame);
         }
         self.delete_obsolete_snapshots()?;
+        if std::mem::take(&mut self.frees_space) {
+            self.preallocated.on_checkpoint();
+        }
         self.high_water_mark.write(self.next_batch - 1)?;
         self.preallocated.on_sync();
         Ok(written)
@@ -324,7 +337,7 @@ impl Log {
         };
         self.next_batch += 1;
         self.retention.on_durable(&retention_starts, batch);
-        self.delete_obsolete_segments(base, &retention_starts)?;
+        self.delete_obsolete_segments(base)?;
         Ok(written)
     }
 
@@ -346,20 +359,13 @@ impl Log {
 
     /// Deletes the segments that a durable frame has made obsolete. A crash may leave some, and recovery
     /// deletes them.
-    fn delete_obsolete_segments(
-        &mut self,
-        base: u64,
-        retention_starts: &[RetentionStart],
-    ) -> Result<(), Error> {
+    fn delete_obsolete_segments(&mut self, base: u64) -> Result<(), Error> {
         let obsolete = self.base..base;
         // First, so that records can still be read if only some of the files are deleted.
         self.base = self.base.max(base);
         for number in obsolete {
             let name = names::segment(number);
             self.preallocated.recycle(&name).map_err(|source| Error::io(self.directory.path(), source))?;
-        }
-        if retention_starts.iter().any(|start| start.header.is_checkpoint()) {
-            self.preallocated.on_checkpoint();
         }
         Ok(())
     }

@@ -133,6 +133,7 @@ pub(crate) fn open(
         batch: Batch::new(options.max_batch_bytes()),
         incoming,
         obsolete_snapshots: BTreeSet::new(),
+        frees_space: false,
         poisoned: false,
     };
     Ok((log, recovered))

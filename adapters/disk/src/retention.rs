@@ -130,6 +130,12 @@ impl Retention {
         group_retention.into_iter().flat_map(move |need| need.runs.starting_at(index))
     }
 
+    /// Returns `true` if the entries of a group from `index` on are not in the oldest segment that it needs.
+    pub(crate) fn leaves_segment(&self, group: u64, index: u64) -> bool {
+        let oldest = self.positions.get(&group).and_then(|at| self.groups.get(*at)?.segment);
+        self.runs_from(group, index).next().map(|run| run.start.segment) > oldest
+    }
+
     /// Number of needed records.
     pub(crate) fn retained_records(&self) -> u64 {
         self.groups.iter().map(|group_retention| group_retention.records).sum()

@@ -110,6 +110,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.older.get().is_some()
     }
 
+    /// Returns true if the latest checkpoint is a partial one.
+    pub(crate) fn has_spans(&self) -> bool {
+        !self.log.spans().is_empty()
+    }
+
     /// The size of the entries in the log, trailing ones included, and the size that it keeps for a follower.
     pub(crate) fn disk_usage(&self) -> Option<(u64, u64)> {
         let limit_bytes = self.log.older.get()?.limit_bytes;

@@ -474,7 +474,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn plan_write_snapshot(&mut self) -> Option<ReplicatedPlan<A>> {
-        if self.is_writing_snapshot || !self.is_snapshot_due() || self.raft.is_checkpointing() {
+        if self.is_writing_snapshot || !self.is_snapshot_due() {
+            return None;
+        }
+        // A partial checkpoint deletes no later snapshot, and may wait for the space that a requested one frees.
+        if self.raft.is_checkpointing() && !(self.raft.has_spans() && self.is_snapshot_requested) {
             return None;
         }
         // Rule replicated.snapshot.decodes: A snapshot that cannot be read back does not replace the log.

@@ -5,6 +5,7 @@ use std::io::Write;
 use quickcheck::quickcheck;
 
 use super::{open, record, records};
+use crate::error::Error;
 use crate::log::Log;
 use crate::memory::{MemoryDisk, chooser};
 use crate::options::{Options, Retained};
@@ -100,4 +101,35 @@ fn read_of_entries_ends_at_4_mib_of_its_group_or_16_mib_of_the_log() {
         log.sync().unwrap();
     }
     assert_eq!([0, 1].map(|group| log.read_entries(group, 1).unwrap().len()), [4, 16]);
+}
+
+#[test]
+fn only_a_checkpoint_that_frees_space_takes_the_reserved_segment() {
+    let disk = MemoryDisk::new();
+    let mut log = open(&disk).unwrap().0;
+    disk.set_capacity(Some(disk.used_bytes()));
+    let mut next = 1;
+    while log.append_entries(0, next, &[0; super::LONG]).is_ok() {
+        log.sync().unwrap();
+        next += 1;
+    }
+    let retained = |first| Retained { entries: first..next, snapshots_from: 0 };
+    assert!(matches!(log.partial_checkpoint(0, &[1; super::LONG], retained(1)), Err(Error::DiskFull { .. })));
+    log.partial_checkpoint(0, &[2; super::LONG], retained(next - 1)).unwrap();
+    log.sync().unwrap();
+    log.append_entries(0, next, &[3; super::LONG]).unwrap();
+}
+
+#[test]
+fn checkpoint_that_frees_nothing_leaves_the_reserve_to_a_snapshot() {
+    let disk = MemoryDisk::new();
+    let mut log = open(&disk).unwrap().0;
+    log.append_entries(0, 1, b"entry").unwrap();
+    log.sync().unwrap();
+    assert!(log.preallocated.release_reserve());
+    for (first, has_reserve) in [(1, false), (2, true)] {
+        log.partial_checkpoint(0, b"checkpoint", Retained { entries: first..2, snapshots_from: 0 }).unwrap();
+        log.sync().unwrap();
+        assert_eq!(disk.file_names().contains(&crate::names::RESERVE.into()), has_reserve);
+    }
 }
