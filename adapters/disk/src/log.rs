@@ -363,11 +363,7 @@ impl Log {
         let obsolete = self.base..base;
         // First, so that records can still be read if only some of the files are deleted.
         self.base = self.base.max(base);
-        for number in obsolete {
-            let name = names::segment(number);
-            self.preallocated.recycle(&name).map_err(|source| Error::io(self.directory.path(), source))?;
-        }
-        Ok(())
+        self.preallocated.recycle(obsolete).map_err(|source| Error::io(self.directory.path(), source))
     }
 
     /// Deletes the snapshots that durable checkpoints have replaced.

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -71,6 +72,8 @@ enum Reserve {
 struct AllocationState {
     /// The preallocated segments. A background allocation may exceed [`MAX_READY_SEGMENTS`].
     ready: VecDeque<ReadySegment>,
+    /// The segments to delete in the background. Recovery deletes those that are left.
+    obsolete: Vec<u64>,
     next_number: u64,
     /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint is
     /// longer than the whole log before it, until all have the maximum size.
@@ -111,6 +114,7 @@ impl Preallocation {
         let reserve = if reserved || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
         let state = AllocationState {
             ready,
+            obsolete: Vec::new(),
             next_number,
             next_bytes,
             reserve,
@@ -185,8 +189,16 @@ impl Preallocation {
         Ok(allocated)
     }
 
-    /// Reuses an obsolete segment as a preallocated one, or deletes it.
-    pub(crate) fn recycle(&self, name: &str) -> io::Result<()> {
+    /// Reuses or deletes a few obsolete segments. The others are deleted in the background after the sync,
+    /// because each takes milliseconds.
+    pub(crate) fn recycle(&self, mut numbers: Range<u64>) -> io::Result<()> {
+        let mut first = numbers.by_ref().take(MAX_READY_SEGMENTS);
+        first.try_for_each(|number| self.recycle_segment(&names::segment(number)))?;
+        self.lock().obsolete.extend(numbers);
+        Ok(())
+    }
+
+    fn recycle_segment(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
         let bytes = self.directory.file_bytes(name)?;
         // Prefers segments of the maximum size.
@@ -221,21 +233,21 @@ impl Preallocation {
         }
     }
 
-    /// Allocates missing segments and the reserve in the background.
+    /// Deletes obsolete segments, and allocates missing ones and the reserve, in the background.
     pub(crate) fn refill(self: &Arc<Self>) {
         let mut state = self.lock();
         let enough = state.ready.len() >= MIN_READY_SEGMENTS && state.reserve != Reserve::Missing;
-        if state.is_allocating
-            || enough
-            || state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL)
-        {
+        let is_full = state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL);
+        if state.is_allocating || (enough || is_full) && state.obsolete.is_empty() {
             return;
         }
         state.is_allocating = true;
         drop(state);
         let (preallocated, progress) = (Arc::clone(self), Arc::clone(&self.progress));
         let job = move || {
+            preallocated.delete_obsolete();
             preallocated.allocate_missing();
+            preallocated.delete_obsolete();
             drop(preallocated);
             progress.finish();
         };
@@ -301,6 +313,12 @@ impl Preallocation {
         while state.is_allocating {
             state = self.progress.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
+    }
+
+    fn delete_obsolete(&self) {
+        let obsolete = std::mem::take(&mut self.lock().obsolete);
+        // A file that stays is deleted when the log is opened.
+        obsolete.into_iter().for_each(|number| _ = self.directory.remove(&names::segment(number)));
     }
 
     fn allocate_missing(&self) {

@@ -133,3 +133,14 @@ fn checkpoint_that_frees_nothing_leaves_the_reserve_to_a_snapshot() {
         assert_eq!(disk.file_names().contains(&crate::names::RESERVE.into()), has_reserve);
     }
 }
+
+#[test]
+fn all_segments_of_a_long_log_are_deleted_after_a_checkpoint() {
+    let disk = MemoryDisk::new();
+    let mut log = open(&disk).unwrap().0;
+    (1..=40).for_each(|index| log.append_entries(0, index, &[0; super::LONG]).unwrap());
+    log.sync().unwrap();
+    log.partial_checkpoint(0, b"checkpoint", Retained { entries: 40..41, snapshots_from: 0 }).unwrap();
+    log.sync().unwrap();
+    assert_eq!(disk.file_names().iter().filter(|name| name.ends_with(".log")).count(), 1);
+}
