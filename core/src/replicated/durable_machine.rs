@@ -42,7 +42,8 @@ pub struct Settings<S: Space> {
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
     /// The size of the entries that a leader keeps on the disk for a follower, from the first chunk of a snapshot
-    /// until that follower has caught up. The log of any node may take a quarter more, and two windows.
+    /// until that follower has caught up. The entries of any node may take a quarter more, and two windows. What
+    /// the store adds to them, such as padding, does not count.
     ///
     /// Memory then holds only the tail of the log: entries leave it at `snapshot_entries` or `snapshot_bytes`,
     /// and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A snapshot then waits for a

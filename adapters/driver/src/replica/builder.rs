@@ -223,8 +223,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// The bytes of the log that a leader keeps on its disk for a node that it fills with a copy of the state.
     /// If that node lacks more, it gets another copy, and the leader logs an error. The default is 8 GiB.
     ///
-    /// Each node keeps up to an eighth of it for nodes that were away, and needs up to five quarters. It keeps
-    /// less if its disk is almost full. Memory holds only the last 64 MiB.
+    /// Each node keeps up to an eighth of it for nodes that were away, and up to five quarters in all. These
+    /// are the bytes of the entries: each sync also takes up to 4 KiB of padding, which is most of a log of rare,
+    /// small commands. A node keeps less if its disk is almost full. Memory holds only the last 64 MiB.
     pub const fn log_on_disk(mut self, bytes: u64) -> Self {
         self.log_bytes = bytes;
         self

@@ -263,8 +263,8 @@ pub(crate) struct ServeArgs {
     pub(crate) election_timeout: Option<Duration>,
     /// Size of the log that a leader keeps on disk for a node that it fills with a copy of the data.
     ///
-    /// A node that lacks more gets another copy. The log takes up to a quarter more, and less if the disk is
-    /// almost full.
+    /// A node that lacks more gets another copy. Each group gets an equal share. The log takes up to a quarter
+    /// more, plus up to 4 KiB for each sync, and less if the disk is almost full.
     #[arg(long, default_value_t = quorate_front::LOG_BYTES >> 20, value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
     pub(crate) log_on_disk: u64,
     /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later
