@@ -1380,14 +1380,13 @@ fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
 const FILL_TIME: Duration = Duration::from_secs(100);
 
 #[test]
-fn group_quiesces_only_after_the_fill_of_a_lost_follower() {
+fn quiescent_group_holds_no_log_for_a_lost_follower() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     let (leader, follower) = begin_transfer(&mut cluster);
     cluster.flood(leader, 300);
-    for (wait, is_quiescent) in [(Duration::from_secs(10), false), (FILL_TIME, true)] {
-        cluster.advance(wait);
-        assert_eq!(cluster.node(leader).quiescent_state(&|id| id.get() == follower).is_some(), is_quiescent);
-    }
+    cluster.advance(Duration::from_secs(10));
+    assert!(cluster.node(leader).quiescent_state(&|id| id.get() == follower).is_some());
+    cluster.node(leader).shrink_to_fit();
     let now = cluster.now;
     cluster.node(leader).checkpoint(now);
     cluster.drain(leader);

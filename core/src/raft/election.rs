@@ -394,7 +394,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress.on_silence();
         }
         if S::IS_ON_HEAP {
-            leader.progress.iter_mut().for_each(Progress::count_fill_timeout);
+            leader.progress.iter_mut().for_each(|progress| progress.fill.on_timeout());
         }
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;

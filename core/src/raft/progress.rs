@@ -3,6 +3,7 @@
 use super::Raft;
 use super::message::Round;
 use super::refill::Refill;
+use super::retention::Fill;
 use super::role::RoleState;
 use super::stall::Backlog;
 use crate::{Command, Index, NodeId, SnapshotId, Space};
@@ -51,9 +52,7 @@ pub(super) struct Progress {
     pub(super) append_due: bool,
     /// The follower has lost entries that it had acknowledged.
     pub(super) has_lost_entries: bool,
-    /// The election timeouts for which a leader with a log on the disk still fills the follower, unless that makes
-    /// progress. At 0 the leader has given up, and only progress begins another fill.
-    pub(super) fill_timeouts: Option<u8>,
+    pub(super) fill: Fill,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
     /// The follower has lost the state of its application.
@@ -107,7 +106,7 @@ impl Progress {
             heartbeat_due: true,
             append_due: true,
             has_lost_entries: false,
-            fill_timeouts: None,
+            fill: Fill::NONE,
             pending_read: None,
             refill: None,
         }

@@ -4,6 +4,7 @@ use super::config::RESERVE_DIVISOR;
 use super::message::{Content, Entry, Round};
 use super::output::MessagePlan;
 use super::progress::ProgressState;
+use super::retention::Fill;
 use super::role::{Follower, RoleState, Transfer};
 use super::{CommitPropagation, Raft, Reason, log};
 use crate::command::{checked_copy, checked_size_bytes};
@@ -249,9 +250,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
         let was_replicating = matches!(progress.state, ProgressState::Replicate);
         let advanced = progress.on_matched(matched, leader.round);
-        if S::IS_ON_HEAP && progress.fill_timeouts.is_some() && advanced {
+        if S::IS_ON_HEAP && progress.fill != Fill::NONE && advanced {
             let missing_bytes = self.log.bytes_between(matched, self.log.last().index);
-            progress.on_fill_acknowledged(missing_bytes > self.config.inflight_bytes);
+            progress.fill.on_acknowledged(missing_bytes > self.config.inflight_bytes);
         }
         if !was_replicating || progress.next <= self.log.last().index || leader.transfer != Transfer::Inactive
         {

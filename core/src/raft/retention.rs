@@ -24,7 +24,7 @@ use crate::{Command, Index, Instant, NodeId, Position, Space};
 use core::fmt;
 
 /// Election timeouts for which a leader fills a follower that makes no progress.
-pub(super) const FILL_TIMEOUTS: u8 = 200;
+const FILL_TIMEOUTS: u8 = 200;
 /// Spans that a log has at most, if it keeps trailing ones for no certain follower.
 const TRAILING_SPANS: usize = 1 << 11;
 /// Trailing entries take this part of the limit at most. The log may exceed the limit by as much, while a
@@ -79,23 +79,41 @@ impl fmt::Display for AbandonedFill {
     }
 }
 
-impl Progress {
-    const fn is_filled(&self) -> bool {
-        matches!(self.fill_timeouts, Some(1..))
+/// The fill of a follower, and the election timeouts that it has left. An enum would cost a chip some code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fill(u8);
+
+impl Fill {
+    pub(super) const NONE: Self = Self(0);
+    /// Only progress begins another fill.
+    const GIVEN_UP: Self = Self(1);
+    pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + FILL_TIMEOUTS);
+
+    const fn is_active(self) -> bool {
+        self.0 > Self::GIVEN_UP.0
     }
 
-    pub(super) fn count_fill_timeout(&mut self) {
+    pub(super) fn give_up(&mut self) {
+        self.0 = self.0.min(Self::GIVEN_UP.0);
+    }
+
+    pub(super) fn on_timeout(&mut self) {
         // Rule raft.fill.timeout: A fill ends without progress, also if the follower answers.
-        self.fill_timeouts = self.fill_timeouts.map(|left| left.saturating_sub(1));
+        self.0 -= u8::from(self.is_active());
     }
 
     /// The follower has stored entries. That counts as progress while it `is_far` behind. So a follower that is
     /// close has the time to restore its state, and its fill ends although entries are always in flight.
-    pub(super) fn on_fill_acknowledged(&mut self, is_far: bool) {
-        let left = self.fill_timeouts.filter(|left| *left > 0);
-        self.fill_timeouts = left.map(|left| if is_far { FILL_TIMEOUTS } else { left });
+    pub(super) const fn on_acknowledged(&mut self, is_far: bool) {
+        if !self.is_active() {
+            *self = Self::NONE;
+        } else if is_far {
+            *self = Self::RENEWED;
+        }
     }
+}
 
+impl Progress {
     /// The entry after which the follower needs the log.
     const fn needs_log_after(&self) -> Index {
         match self.state {
@@ -219,7 +237,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (at, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
             let after = progress.needs_log_after();
             let missing_bytes = self.log.bytes_between(after, last);
-            let is_filled = progress.is_filled() && after >= self.log.start() && member.role.is_member();
+            let is_filled = progress.fill.is_active() && after >= self.log.start() && member.role.is_member();
             // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
             // Rule raft.fill.kept: A leader keeps the snapshot and the entries of a follower that it fills.
@@ -231,7 +249,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 // A full list has a report of each peer already.
                 let _ =
                     retention.abandoned.push(AbandonedFill { node: member.id, missing_bytes, limit_bytes });
-                progress.fill_timeouts = Some(0);
+                progress.fill.give_up();
             }
             // Rule raft.fill.ended: No transfer goes on with a snapshot that the store deletes.
             if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
@@ -254,7 +272,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
             if !progress.awaits_chunks::<S>() && progress.matched >= self.commit_index {
-                progress.fill_timeouts = None;
+                progress.fill = Fill::NONE;
             }
         }
     }
@@ -262,7 +280,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node fills a follower, with a snapshot or also with the entries after it.
     pub(crate) fn is_filling(&self, only_with_snapshot: bool) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let mut filled = leader.progress.iter().filter(|progress| progress.is_filled());
+        let mut filled = leader.progress.iter().filter(|progress| progress.fill.is_active());
         filled.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
     }
 

@@ -13,7 +13,7 @@
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
 use super::progress::{Progress, ProgressState};
-use super::retention::FILL_TIMEOUTS;
+use super::retention::Fill;
 use super::role::RoleState;
 use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
@@ -426,7 +426,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.retention.get().is_some()
             && progress.transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
         {
-            progress.fill_timeouts = Some(FILL_TIMEOUTS);
+            progress.fill = Fill::RENEWED;
         }
         if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
             && *current == snapshot
@@ -502,8 +502,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let progress = leader.progress.get_mut(to)?;
         outgoing.is_sent = true;
         let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
-        if self.retention.get().is_some() && is_current {
-            progress.fill_timeouts.get_or_insert(FILL_TIMEOUTS);
+        if self.retention.get().is_some() && is_current && progress.fill == Fill::NONE {
+            progress.fill = Fill::RENEWED;
         }
         is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })
     }

@@ -41,8 +41,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && self.expired.is_none()
             && !self.is_snapshot_loaded
             && !self.is_writing_snapshot
-            // Rule quiesce.fill: A leader that fills a follower does not quiesce, so that the fill can time out.
-            && !self.raft.is_filling(false)
             // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes from the log.
             && self.application.deadline().is_none();
         // Rule quiesce.snapshot: A node quiesces only after the snapshot that is due.
