@@ -4,6 +4,7 @@ use super::host::{Loss, Skew};
 use super::{Cluster, Path, SECOND};
 use crate::checks::state::Checkable;
 use crate::{Check, ensure};
+use quorate::Index;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {
@@ -109,6 +110,11 @@ impl<S: Checkable> Cluster<S> {
 
     fn restart_with(&self, at: usize, release: u8) {
         self.host(at).release = release.min(S::VERSION);
+        // A cluster begins with the latest version that all its founders can run.
+        if self.history.borrow().last() == Index::default() {
+            let releases = (0..self.hosts.len()).map(|at| self.host(at).release);
+            self.allow_version(releases.min().expect("there are hosts"));
+        }
         self.trace.borrow_mut().fault(Some(at), || format!("restart with release {release}"));
         self.crash(at, false, None);
     }
