@@ -51,9 +51,16 @@ fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_air() {
 
 #[test]
 fn idle_follower_listens_for_less_than_two_percent_of_the_time() {
-    for (loss, seed) in [(0.0, 1), (0.2, 1), (0.2, 2)] {
-        let figures = figures::measure::<3>(loss, Some(Duration::from_millis(400)), seed).expect("a leader");
-        assert!(figures.receiver < SECOND / 50 && figures.failover < 10 * SECOND, "{figures:?}");
+    for loss in [0.0, 0.2] {
+        let receiver = |seed| {
+            let figures =
+                figures::measure::<3>(loss, Some(Duration::from_millis(400)), seed).expect("a leader");
+            assert!(figures.failover < 10 * SECOND, "{figures:?}");
+            figures.receiver
+        };
+        // A single run can be lucky.
+        let mean = (1..=20).map(receiver).sum::<Duration>() / 20;
+        assert!(mean < SECOND / 50, "{mean:?} at a loss of {loss}");
     }
 }
 

@@ -43,9 +43,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         let index = progress.matched;
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
-        // Rule raft.timeout.far: A follower that is farther away than the quorum gets its own round trip.
-        let round_trip_micros = self.timing.round_trip_micros.max(progress.round_trip_micros);
-        Some(MessagePlan::Heartbeat { matched, round: leader.round, round_trip_micros })
+        let (round, own_micros) = (leader.round, progress.round_trip_micros);
+        // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round trip.
+        let is_far = self.timeout_micros_for(own_micros, 0) > self.timeout_micros_for(0, 0);
+        // The others get equal heartbeats, which a radio sends as one frame.
+        let round_trip_micros = self.timing.round_trip_micros.max(if is_far { own_micros } else { 0 });
+        Some(MessagePlan::Heartbeat { matched, round, round_trip_micros })
     }
 
     #[cold]
