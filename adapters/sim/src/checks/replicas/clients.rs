@@ -38,14 +38,7 @@ impl<S: Checkable> Cluster<S> {
             20 => self.use_handle(Handle::clone(&node)).await?,
             0..11 => drop(self.command(at, &node).await?),
             11..15 => drop(self.read(at, &node).await?),
-            15 => {
-                let seen = self.history.borrow().acknowledged;
-                if let Ok(index) = self.in_time(at, "ReadAtLeast", node.read_at_least(seen, look)).await? {
-                    ensure(index.clone()? >= seen, "a read sees its index", || {
-                        format!("{index:?} before {seen}")
-                    })?;
-                }
-            }
+            15 => self.read_at_least(at, &node).await?,
             16 => drop(self.in_time(at, "Stale", node.read_stale(look)).await?.ok().transpose()?),
             17 => {
                 let last = self.history.borrow().last();
@@ -64,6 +57,24 @@ impl<S: Checkable> Cluster<S> {
             }
         }
         self.history.borrow_mut().open_requests -= 1;
+        Ok(())
+    }
+
+    async fn read_at_least(&self, at: usize, node: &Node<S>) -> Check {
+        let seen = self.history.borrow().acknowledged;
+        let Ok(index) = self.in_time(at, "ReadAtLeast", node.read_at_least(seen, look)).await? else {
+            return Ok(());
+        };
+        ensure(index.clone()? >= seen, "a read sees its index", || format!("{index:?} before {seen}"))
+    }
+
+    /// Reads again and again on a node whose state is about to be replaced.
+    pub(super) async fn read_while_state_is_lost(self: Rc<Self>, at: usize, node: Node<S>) -> Check {
+        for _ in 0..20 {
+            let (this, node) = (Rc::clone(&self), node.clone());
+            self.spawn(async move { this.read_at_least(at, &node).await });
+            self.tasks.sleep(self.below(1_000)).await;
+        }
         Ok(())
     }
 

@@ -125,7 +125,7 @@ impl<S: Checkable> Cluster<S> {
         *hung_until = until.max(*hung_until);
     }
 
-    fn cut(&self, is_cut: &dyn Fn(usize, usize) -> bool, until: u64) {
+    pub(super) fn cut(&self, is_cut: &dyn Fn(usize, usize) -> bool, until: u64) {
         for from in 0..self.hosts.len() {
             let mut host = self.host(from);
             let links = host.cut_until.iter_mut().enumerate().filter(|(to, _)| is_cut(from, *to));
@@ -194,6 +194,7 @@ impl<S: Checkable> Cluster<S> {
         self.host(at).loss = Some(if way < 2 { Loss::Identity(member) } else { Loss::State(last) });
         if let Some(node) = self.node(at).filter(|_| way == 0 && self.below(2) == 0) {
             drop(self.send_commands(at, 3));
+            self.spawn(Rc::clone(self).read_while_state_is_lost(at, node.clone()));
             self.tasks.sleep(self.below(3_000)).await;
             return node.node().report(Fact::Damage);
         } else if way == 0 {

@@ -175,6 +175,21 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
+    /// A node that was paused passes on a command which its client has completed elsewhere, before a further one.
+    pub(super) async fn try_late_attempt(&self) -> Check {
+        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        for at in 0..self.hosts.len() {
+            let until = self.now() + 8 * SECOND;
+            self.host(at).paused_until = until;
+            for _ in 0..2 {
+                drop(self.send_command(&client).await?);
+            }
+            self.tasks.sleep_until(until).await;
+            self.heal().await?;
+        }
+        Ok(())
+    }
+
     /// A client gets old events if any node has them.
     async fn try_old_watch(&self, client: &Handle<S>) -> Check {
         let mut earliest = None;

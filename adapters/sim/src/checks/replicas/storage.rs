@@ -17,6 +17,8 @@ pub(super) struct Watch {
     pub(super) has_unsynced: AtomicBool,
     /// Entries were read since this was last reset.
     pub(super) has_read_entries: AtomicBool,
+    /// The first read of entries fails, and has to be repeated.
+    has_failed_read: AtomicBool,
     /// The snapshots of the application of which chunks were written.
     pub(super) received: Mutex<HashSet<SnapshotId>>,
 }
@@ -56,6 +58,9 @@ impl Storage for WatchedStorage {
     }
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        if !self.1.has_failed_read.swap(true, Ordering::Relaxed) {
+            return Err(StorageError::transient("no descriptor is free"));
+        }
         self.1.has_read_entries.store(true, Ordering::Relaxed);
         self.0.read_entries(group, index)
     }

@@ -41,7 +41,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(18) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(21) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -56,6 +56,8 @@ impl<S: Checkable> Cluster<S> {
             13 | 14 => self.try_isolation().await?,
             12 => self.try_locks().await?,
             15 | 16 => self.try_fill().await?,
+            17 | 18 => self.try_replaced_entries().await?,
+            19 => self.try_late_attempt().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
@@ -297,6 +299,24 @@ impl<S: Checkable> Cluster<S> {
         ensure(received.len() <= 1, "a transfer does not begin again within the limit", || {
             format!("{received:?}")
         })
+    }
+
+    /// The disk of a deposed leader has entries that were replaced. It replays that part of its log from the disk.
+    async fn try_replaced_entries(self: &Rc<Self>) -> Check {
+        let Some(at) = self.leader().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let (other, count) = ((at + 1) % self.hosts.len(), self.settings.snapshot_entries);
+        let (returns_at, crashes_at) = (self.now() + 3 * SECOND, self.now() + 8 * SECOND);
+        (0..self.hosts.len()).for_each(|any| self.hang(any, Queue::Snapshot, crashes_at));
+        self.cut(&|from, to| (from == at) != (to == at), returns_at);
+        self.send_commands(at, count)?;
+        self.tasks.sleep_until(returns_at - SECOND).await;
+        for _ in 0..4 {
+            self.send_commands(other, count)?;
+            self.tasks.sleep(SECOND).await;
+        }
+        self.tasks.sleep_until(crashes_at - 1).await;
+        self.crash(at, true, None);
+        Ok(())
     }
 
     /// A shutdown gives up on a job that hangs, and says so.

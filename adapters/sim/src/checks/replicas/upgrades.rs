@@ -26,6 +26,10 @@ impl<S: Checkable> Cluster<S> {
                     if node.finish_upgrade().await.is_ok() {
                         (before < release).then(|| self.reach(Path::Upgraded));
                         self.check_in_force(release)?;
+                        // The next leader may not have heard of the upgrade.
+                        if let Some(leader) = self.leader().filter(|_| before < release && !self.is_calm()) {
+                            self.crash(leader, false, None);
+                        }
                     }
                 }
                 _ if release < S::VERSION => self.restart_with(at, release + 1 + self.below(2) as u8),
