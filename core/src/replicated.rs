@@ -158,6 +158,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     own_acknowledged: Sequence,
     /// Queries up to this read may be answered once this entry is applied.
     readable: (ReadTicket, Index),
+    /// The same for the latest read that Raft has confirmed.
+    confirmed: (ReadTicket, Index),
     expired: Option<Ticket>,
     pending_change: Option<PendingChange>,
 

@@ -43,7 +43,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn contradicts_commit(&self, entry: Position) -> bool {
         let known = self.known_commit();
         if entry.index > known {
-            // LockOptions never decrease along a log.
+            // Terms never decrease along a log.
             return self.log.term_at(known).is_some_and(|term| entry.term < term);
         }
         self.log.term_at(entry.index).map_or(entry.term > self.log.base().term, |term| term != entry.term)

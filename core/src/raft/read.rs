@@ -38,12 +38,11 @@ impl Reads {
     /// Creates an empty list. The first number depends on the incarnation, so that a delayed reply from
     /// before a restart does not confirm a new read.
     pub(super) const fn new(incarnation: u64) -> Self {
-        // Returns true if any read waits for its read index.
         let last_requested = incarnation >> 1;
         Self { last_requested, last_confirmed: last_requested, in_flight: None, ready: None }
     }
 
-    /// Returns true if no read is unconfirmed or unreported.
+    /// Returns true if any read waits for its read index.
     pub(super) const fn has_unconfirmed(&self) -> bool {
         self.last_requested > self.last_confirmed
     }

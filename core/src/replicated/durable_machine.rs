@@ -140,6 +140,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             own_acknowledged: Default::default(),
             pending_queries: Default::default(),
             readable: Default::default(),
+            confirmed: Default::default(),
             expired: None,
             pending_change: None,
             leader_route: Default::default(),

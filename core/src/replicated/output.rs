@@ -287,7 +287,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             match plan {
                 RaftPlan::Event(EventPlan::Committed { to, .. }) => self.commit_index = to,
                 RaftPlan::Event(EventPlan::Readable { through, read_index }) => {
-                    self.readable = (through, read_index.max(self.readable.1));
+                    self.confirmed = (through, read_index.max(self.confirmed.1));
                 }
                 RaftPlan::Save(_) | RaftPlan::Send { .. } | RaftPlan::Event(_) => {
                     return Some(ReplicatedPlan::Raft(plan));
@@ -437,10 +437,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The reply to the oldest query, once the state includes its read index.
     fn plan_query_reply(&mut self) -> Option<ReplicatedPlan<A>> {
-        let (through, from) = self.readable;
-        let first = self.pending_queries.get(0).filter(|first| first.read_ticket <= through)?;
+        let first = self.pending_queries.get(0).filter(|first| first.read_ticket <= self.confirmed.0)?;
+        // Rule read.steady: Later reads do not raise the index for which a query waits.
+        if first.read_ticket > self.readable.0 {
+            self.readable = self.confirmed;
+        }
         // Rule read.applied: A query is answered only after the state reaches its read index.
-        if from > self.applied.index {
+        if self.readable.1 > self.applied.index {
             return None;
         }
         let (ticket, reply) =
