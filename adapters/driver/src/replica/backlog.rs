@@ -314,6 +314,11 @@ impl<S: StateMachine> Backlog<S> {
         self.size_bytes < self.max_bytes
     }
 
+    /// The number of steps that no job has taken.
+    pub(super) fn len(&self) -> usize {
+        self.steps.len()
+    }
+
     pub(super) fn waiting_commands(&self) -> usize {
         self.commands.len()
     }

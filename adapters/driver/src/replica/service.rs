@@ -87,6 +87,8 @@ pub struct StateService<S: StateMachine> {
     comparisons: Comparisons,
     /// The time since which the log is full, and waits for a snapshot.
     full_since: Option<Instant>,
+    /// A committed entry that has had no room in the backlog, and the time since which it waits.
+    overflow: Option<(Index, Instant)>,
     is_stalled: bool,
     /// The node waits for a copy of the state.
     is_lost: bool,
@@ -154,6 +156,7 @@ impl<S: StateMachine> StateService<S> {
             local: Local::default(),
             comparisons: Comparisons::new(timeout),
             full_since: None,
+            overflow: None,
             is_stalled: false,
             is_lost: false,
             has_ended: false,
@@ -211,8 +214,15 @@ impl<S: StateMachine> StateService<S> {
     fn submit(&mut self, queue: usize, machine: &mut Cluster<Log>) {
         // A request that waits here for a leader surely has no effect if none comes.
         let is_open = self.is_open();
+        let overflowing = machine.machine().filter(|_| self.overflow.is_some());
+        let in_log =
+            overflowing.map_or(0, |log| log.status().commit.get().saturating_sub(log.applied().get()));
+        // Rule replica.overload.others: The entries of other nodes take the time of the application too.
+        let is_behind =
+            (self.backlog.len() as u64 + in_log) / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace as u64;
         while let Some(submission) = self.queued[queue].pop_front() {
-            let is_paced = self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
+            let is_paced =
+                is_behind || self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
             let submitted = match &submission {
                 _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
                 _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
@@ -294,7 +304,8 @@ impl<S: StateMachine> StateService<S> {
 
     /// The time for which the application has kept the node waiting.
     fn lag(&self) -> Duration {
-        let since = self.backlog.due_since().into_iter().chain(self.full_since).min();
+        let waits = [self.backlog.due_since(), self.full_since, self.overflow.map(|(_, since)| since)];
+        let since = waits.into_iter().flatten().min();
         since.map_or(Duration::ZERO, |since| self.now.since(since))
     }
 
@@ -346,6 +357,15 @@ impl<S: StateMachine> StateService<S> {
     /// Returns true if the log has a leader, and the application keeps up with it.
     fn is_open(&self) -> bool {
         self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room()
+    }
+
+    /// Notes the entries that wait in the log, where they may take gigabytes.
+    fn note_overflow(&mut self, log: &Log) {
+        let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
+        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for it.
+        let is_full = !self.backlog.has_room();
+        let latest = is_full.then(|| (log.status().commit, self.now));
+        self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
     }
 
     fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
@@ -502,6 +522,7 @@ impl<S: StateMachine> Service for StateService<S> {
         if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
             self.update_report(machine.status(), conditions);
         }
+        machine.machine().into_iter().for_each(|log| self.note_overflow(log));
         let is_full =
             conditions.is_writing_snapshot() && machine.machine().is_some_and(Log::is_log_nearly_full);
         (self.body, self.full_since) = (None, self.full_since.or(Some(self.now)).filter(|_| is_full));
@@ -597,7 +618,7 @@ impl<S: StateMachine> Service for StateService<S> {
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
         (self.member, self.body, self.local.deadline, self.leader) = (None, None, None, None);
-        (self.delivered, self.pending_commands, self.facts) = Default::default();
+        (self.delivered, self.pending_commands, self.facts, self.overflow) = Default::default();
         (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);
         if is_final {
             self.fail_queued(&error);
