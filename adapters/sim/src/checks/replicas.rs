@@ -14,6 +14,7 @@
 mod clients;
 mod executor;
 mod host;
+mod laggards;
 mod locks;
 mod nemesis;
 mod network;

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 const HEALING_MICROS: u64 = 60 * SECOND;
 /// A node that has handed over refuses to lead for a while.
-const RESIGNATION_MICROS: u64 = 3 * SECOND;
+pub(super) const RESIGNATION_MICROS: u64 = 3 * SECOND;
 /// What an entry counts at least in the backlog of a node.
 const ENTRY_BYTES: usize = 128;
 
@@ -41,7 +41,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(21) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(23) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -58,6 +58,8 @@ impl<S: Checkable> Cluster<S> {
             15 | 16 => self.try_fill().await?,
             17 | 18 => self.try_replaced_entries().await?,
             19 => self.try_late_attempt().await?,
+            20 => self.try_steady_reads().await?,
+            21 => self.try_long_backlog().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
@@ -396,7 +398,7 @@ fn all_succeed(answers: &Answers, count: usize, invariant: &'static str) -> Chec
     check_answers(answers, count, invariant, |_| true)
 }
 
-fn none_in_doubt(answers: &Answers, count: usize, invariant: &'static str) -> Check {
+pub(super) fn none_in_doubt(answers: &Answers, count: usize, invariant: &'static str) -> Check {
     check_answers(answers, count, invariant, Error::may_have_taken_effect)
 }
 
