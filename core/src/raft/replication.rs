@@ -368,6 +368,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             && progress.awaits_commit()
             && progress.sent_commit < commit;
         let probe_due = matches!(progress.state, ProgressState::Probe { sent: false });
+        // Rule raft.probe.entries: A probe waits for its entries from the disk. A full log would accept an empty one.
+        if S::IS_ON_HEAP && probe_due && may_send_entries && last_sent == after {
+            return None;
+        }
         if last_sent == after && !progress.append_due && !commit_notice_due && !probe_due {
             return None;
         }
