@@ -1367,12 +1367,32 @@ fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
         cluster.flood(leader, 50);
         assert_eq!(cluster.hosts[leader as usize - 1].abandoned_fills, []);
         let now = cluster.now;
-        is_full.then(|| cluster.node(leader).free_storage(now));
+        cluster.node(leader).set_lacks_space(is_full);
+        cluster.node(leader).free_storage(now);
         cluster.flood(leader, if is_full { 1 } else { 200 });
         let [fill] = cluster.hosts[leader as usize - 1].abandoned_fills[..] else { panic!("one report") };
         assert!(fill.node.get() == follower && fill.to_string().contains(advice), "{fill}");
         assert!(cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500));
         cluster.assert_refilled(20);
+    }
+}
+
+fn durable_on_disk(id: u64) -> Settings<Space> {
+    Settings { is_state_durable: true, ..on_disk::<100_000>(id) }
+}
+
+#[test]
+fn follower_that_applies_nothing_leaves_the_last_space_on_its_disk() {
+    for lacks_space in [false, true] {
+        let mut cluster = Cluster::with(durable_on_disk);
+        let (leader, follower) = (cluster.leader(), cluster.follower());
+        cluster.node(follower).lose_state();
+        cluster.node(follower).set_lacks_space(lacks_space);
+        cluster.drop_chunks = true;
+        cluster.flood(leader, 100);
+        cluster.advance(Duration::from_secs(3));
+        assert_eq!(cluster.node(follower).last_entry().index.get() <= 32, lacks_space);
+        cluster.assert_refilled(0);
     }
 }
 

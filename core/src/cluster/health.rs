@@ -100,7 +100,7 @@ impl DiskSpace {
     }
 
     /// The state that follows `previous`, and whether the node should replace its log by snapshots now.
-    /// That ends the fill of a follower, so a node that `is_filling` waits until its disk is almost full.
+    /// A node that `is_filling` a follower keeps its log anyway, until its disk is almost full.
     pub(super) fn assess(&self, previous: DiskState, is_filling: impl FnOnce() -> bool) -> (DiskState, bool) {
         let needed_bytes = self.needed_bytes();
         // The state ends with more space than it begins with, so that it does not alternate.

@@ -1,7 +1,7 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
 use super::admission::{Session, Standing};
-use super::health::Digest;
+use super::health::{Digest, DiskState};
 use super::joiner::Joiner;
 use super::member::Member;
 use super::message::{Greeting, Message, Sender};
@@ -193,6 +193,10 @@ impl<M: DurableMachine> Cluster<M> {
                 let is_filling = || statuses().iter().any(|group| group.is_filling);
                 let (state, frees_storage) = space.assess(member.node.disk, is_filling);
                 member.node.disk = state;
+                machine
+                    .as_groups()
+                    .into_iter()
+                    .for_each(|groups| groups.set_lacks_space(state != DiskState::Ample));
                 if frees_storage {
                     self.free_storage(now);
                 }

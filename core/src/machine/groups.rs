@@ -29,6 +29,10 @@ pub trait Groups {
     /// [`Fact::LostState`](crate::cluster::Fact::LostState). The default ignores that.
     fn lose_state(&mut self) {}
 
+    /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no more
+    /// unapplied ones than fit into memory. The default ignores that.
+    fn set_lacks_space(&mut self, _lacks_space: bool) {}
+
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
     /// take over for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);

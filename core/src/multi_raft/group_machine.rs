@@ -74,6 +74,9 @@ pub trait GroupMachine: SplitPoll {
 
     /// Releases unused memory before a group is quiescent, possibly for a long time.
     fn shrink_to_fit(&mut self) {}
+
+    /// Takes the report of [`Groups::set_lacks_space`].
+    fn on_disk_state(&mut self, _lacks_space: bool) {}
 }
 
 impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
@@ -177,6 +180,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         Some(self.group_status())
     }
 
+    fn on_disk_state(&mut self, lacks_space: bool) {
+        self.set_lacks_space(lacks_space);
+    }
+
     fn shrink_to_fit(&mut self) {
         self.shrink_to_fit();
     }
@@ -207,6 +214,10 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
                 self.wake_and_queue(at);
             }
         }
+    }
+
+    fn set_lacks_space(&mut self, lacks_space: bool) {
+        self.groups.iter_mut().for_each(|group| group.machine.on_disk_state(lacks_space));
     }
 
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {

@@ -34,7 +34,7 @@ const MARGIN_DIVISOR: u64 = 8;
 /// The state of a log on the disk, besides its entries.
 #[derive(Debug)]
 pub(super) struct Retention<S: Space> {
-    /// The disk is almost full, and the next snapshot leaves nothing behind.
+    /// The disk is almost full, so the log keeps nothing that it can do without.
     lacks_space: bool,
     evicted_at: Instant,
     /// Fills that are not reported yet.
@@ -161,8 +161,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// `is_full`, it evicts all committed ones. Returns whether a checkpoint is due.
     pub(crate) fn evict_if_due(&mut self, applied: Index, is_full: bool) -> bool {
         let Some(retention) = self.retention.get() else { return false };
+        // Rule raft.evict.space: Entries that no snapshot could free do not take the last space on the disk.
+        let may_pass = is_full && !retention.lacks_space;
         // Rule raft.evict.committed: Only entries that are committed and durable leave memory.
-        let to = if is_full { self.commit_index.min(self.log.durable()) } else { applied };
+        let to = if may_pass { self.commit_index.min(self.log.durable()) } else { applied };
         let (base, last) = (self.log.base().index, self.log.last().index);
         // The checkpoint copies the rest. But a full window may hold up the commit of that rest.
         let is_worthwhile = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last)
@@ -194,18 +196,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.compact.incoming: A follower's own snapshot does not end the transfer of a later one.
         self.incoming.take_if(|incoming| incoming.id.last_included.index <= to.index);
         self.release_entries(trailing_bytes);
-        self.retention.get_mut().into_iter().for_each(|retention| retention.lacks_space = false);
     }
 
-    /// Gives up the trailing entries, and if the disk `lacks_space` also those for followers. Returns true if
+    #[cfg(feature = "alloc")]
+    pub(crate) fn set_lacks_space(&mut self, lacks_space: bool) {
+        self.retention.get_mut().into_iter().for_each(|retention| retention.lacks_space = lacks_space);
+    }
+
+    /// Gives up the trailing entries, and if the disk lacks space also those for followers. Returns true if
     /// the store can free all earlier records after a checkpoint that copies no more than a record takes.
-    pub(crate) fn release_disk(&mut self, now: Instant, lacks_space: bool, awaits_snapshot: bool) -> bool {
+    pub(crate) fn release_disk(&mut self, now: Instant) -> bool {
         self.advance_clock(now);
-        let Some(retention) = self.retention.get_mut() else { return true };
-        retention.lacks_space |= lacks_space;
+        if !self.is_log_on_disk() {
+            return true;
+        }
         let spans = self.log.spans().len();
         self.release_entries(0);
-        self.retention.get_mut().into_iter().for_each(|retention| retention.lacks_space &= awaits_snapshot);
         if self.log.spans().len() < spans {
             self.stage_checkpoint();
         }

@@ -178,7 +178,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn checkpoint(&mut self, now: Instant) {
         self.advance_clock(now);
-        if !self.raft.release_disk(now, false, self.can_compact()) {
+        if !self.raft.release_disk(now) {
             // A fill frees the log when it ends.
             self.is_snapshot_requested |= self.can_compact() && !self.raft.is_filling(false);
             return;
@@ -193,8 +193,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn free_storage(&mut self, now: Instant) {
         self.advance_clock(now);
-        self.raft.release_disk(now, true, self.can_compact());
         if self.can_compact() {
+            self.raft.release_disk(now);
             self.is_snapshot_requested = true;
         } else {
             // A transfer has to give way to a lack of space.

@@ -47,6 +47,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
+    fn set_lacks_space(&mut self, lacks_space: bool) {
+        self.raft.set_lacks_space(lacks_space);
+    }
+
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
         match to {
             Some(to) => _ = self.raft_at(now).transfer_leadership(now, to),

@@ -112,7 +112,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         environment.hit(Fault::CheckpointRequested);
         environment.trace.fault(Some(index), || "storage is short".into());
         let now = environment.read_clock(index);
-        match environment.rng.below(3) {
+        let way = environment.rng.below(3);
+        machine.as_groups().into_iter().for_each(|groups| groups.set_lacks_space(way == 2));
+        match way {
             0 => machine.checkpoint(now),
             1 => machine.checkpoint_group(now, GroupId::new(environment.rng.below(MAX_GROUPS))),
             _ => machine.free_storage(now),

@@ -277,9 +277,13 @@ impl<S: Checkable> Cluster<S> {
         let term = || node.node().inspect(|log| log.status().term);
         let (before, returns_at) = (term().await.ok(), self.now() + 3 * SECOND);
         self.crash(at, false, Some(returns_at));
-        self.send_commands(leader, 3)?;
-        self.tasks.sleep(2 * SECOND).await;
-        node.node().free_storage();
+        // The log keeps the entries between its last two snapshots.
+        for _ in 0..2 {
+            self.send_commands(leader, 3)?;
+            self.tasks.sleep(SECOND).await;
+            node.node().free_storage();
+            self.tasks.sleep(SECOND / 4).await;
+        }
         self.tasks.sleep_until(returns_at + 1).await;
         let (storage, micros) =
             (Arc::clone(&self.host(at).process.storage), self.choose(&[SECOND / 4, SECOND]));
