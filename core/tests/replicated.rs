@@ -1396,6 +1396,23 @@ fn follower_that_applies_nothing_leaves_the_last_space_on_its_disk() {
     }
 }
 
+#[test]
+fn snapshot_during_a_transfer_makes_no_second_copy() {
+    let mut cluster = Cluster::with(durable_on_disk);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.add(leader, 20);
+    cluster.node(follower).lose_state();
+    cluster.drop_chunks = true;
+    cluster.advance(Duration::from_secs(1));
+    cluster.flood(leader, 3);
+    let (before, now) = (cluster.hosts[leader as usize - 1].snapshot_writes, cluster.now);
+    cluster.node(leader).free_storage(now);
+    cluster.assert_refilled(20);
+    let host = &cluster.hosts[leader as usize - 1];
+    assert!(host.snapshot_writes > before);
+    assert_eq!(host.snapshot_writes - host.stateless.len(), 1);
+}
+
 /// More than 200 election timeouts.
 const FILL_TIME: Duration = Duration::from_secs(100);
 

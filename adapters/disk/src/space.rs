@@ -16,6 +16,8 @@ pub struct DiskSpace {
     pub free_bytes: u64,
     /// Size of all complete snapshots.
     pub snapshot_bytes: u64,
+    /// Size of the largest of them.
+    pub largest_snapshot_bytes: u64,
     /// Size of all segments but the newest. They are deleted when each group has written a new snapshot.
     pub old_log_bytes: u64,
 }
@@ -40,10 +42,10 @@ impl DiskSpace {
         FileSystemBytes { total, mut free }: FileSystemBytes,
         files: Vec<(FileName, u64)>,
     ) -> Self {
-        let (mut snapshot_bytes, mut old_log_bytes, mut newest) = (0, 0, (0, 0));
+        let (mut snapshots, mut old_log_bytes, mut newest) = (Vec::new(), 0, (0, 0));
         for (name, len) in files {
             match name {
-                FileName::Snapshot(_) => snapshot_bytes += len,
+                FileName::Snapshot(_) => snapshots.push(len),
                 FileName::Segment(number) => {
                     let segment = (number, len);
                     old_log_bytes += segment.min(newest).1;
@@ -57,7 +59,13 @@ impl DiskSpace {
                 | FileName::Other => {}
             }
         }
-        Self { total_bytes: total, free_bytes: free, snapshot_bytes, old_log_bytes }
+        Self {
+            total_bytes: total,
+            free_bytes: free,
+            snapshot_bytes: snapshots.iter().sum(),
+            largest_snapshot_bytes: snapshots.into_iter().max().unwrap_or(0),
+            old_log_bytes,
+        }
     }
 }
 

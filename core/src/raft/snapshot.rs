@@ -191,16 +191,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::IS_ON_HEAP && self.withholds_snapshot
     }
 
-    /// Returns true if this node leads, and a member that answers has to start from a snapshot.
+    /// Returns true if this node leads, and a member that answers has to start from the next snapshot.
     pub fn is_snapshot_needed(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
         let is_behind = |at: usize| {
             leader.progress.get(at).is_some_and(|peer| {
-                let has_earlier = self.is_log_on_disk()
-                    && peer.transfer::<S>().is_some_and(|(sent, _)| Some(sent) != self.snapshot);
+                // Rule raft.fill.copy: A log on the disk keeps the copy that a follower receives, which needs no other.
+                let has_copy = self.is_log_on_disk() && peer.transfer::<S>().is_some();
                 !peer.has_lost_entries
-                    && !has_earlier
+                    && !has_copy
                     && (self.needs_snapshot(at, peer) || peer.lacks_state::<S>())
             })
         };

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, DiskState, Fact, Loss, Problem};
+use quorate::cluster::{self, Cluster, DiskSpace, DiskState, Fact, Loss, Problem};
 use quorate::codec::Malformed;
 use quorate::groups::Stall;
 use quorate::replicated::{self, Failure, Ticket};
@@ -596,6 +596,13 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn on_body(&mut self, body: StoredBody) {
         self.body = Some(body);
+    }
+
+    /// The snapshots after a copy of a state on disk lack that state. A follower needs the room to restore its copy.
+    fn on_disk_space(&mut self, _: &Cluster<Log>, space: &mut DiskSpace) {
+        if S::IS_DURABLE && self.report.status.is_leader {
+            space.largest_state_bytes = 0;
+        }
     }
 
     fn on_shutdown(&mut self) {

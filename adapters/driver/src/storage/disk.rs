@@ -313,15 +313,20 @@ impl Storage for DiskStorage {
     }
 
     fn space(&mut self) -> Option<DiskSpace> {
-        let quorate_disk::DiskSpace { total_bytes, free_bytes, snapshot_bytes, old_log_bytes } =
-            self.directory.space().ok()?;
+        let quorate_disk::DiskSpace {
+            total_bytes,
+            free_bytes,
+            snapshot_bytes,
+            largest_snapshot_bytes,
+            old_log_bytes,
+        } = self.directory.space().ok()?;
         Some(DiskSpace {
             total_bytes,
             free_bytes,
             snapshot_bytes,
             old_log_bytes,
             state_bytes: snapshot_bytes,
-            largest_state_bytes: snapshot_bytes,
+            largest_state_bytes: largest_snapshot_bytes,
             has_rejected_write: false,
         })
     }
