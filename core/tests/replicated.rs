@@ -1413,6 +1413,24 @@ fn snapshot_during_a_transfer_makes_no_second_copy() {
     assert_eq!(host.snapshot_writes - host.stateless.len(), 1);
 }
 
+#[test]
+fn refill_keeps_its_copy_through_a_pause() {
+    for pause_millis in (100..2000).step_by(100) {
+        let mut cluster = Cluster::with(durable_on_disk);
+        let (leader, follower) = (cluster.leader(), cluster.follower());
+        cluster.flood(leader, 20);
+        cluster.node(follower).lose_state();
+        cluster.chunks_with_checkpoints = Some(1);
+        cluster.advance(Duration::from_secs(1));
+        cluster.flood(leader, 100);
+        (cluster.partitioned, cluster.chunks_with_checkpoints) = (vec![NodeId::new(follower)], None);
+        cluster.advance(Duration::from_millis(pause_millis));
+        cluster.assert_refilled(0);
+        let host = &cluster.hosts[leader as usize - 1];
+        assert_eq!(host.snapshot_writes - host.stateless.len(), 1, "after {pause_millis} ms");
+    }
+}
+
 /// More than 200 election timeouts.
 const FILL_TIME: Duration = Duration::from_secs(100);
 

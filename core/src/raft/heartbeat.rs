@@ -94,6 +94,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
         progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
         progress.sync_micros = sync_micros;
+        if S::IS_ON_HEAP {
+            progress.expire_refill(self.now);
+        }
         self.on_round_reply(from, round);
     }
 }

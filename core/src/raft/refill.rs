@@ -44,6 +44,11 @@ impl Progress {
         !matches!(self.state, ProgressState::Replicate) || self.lacks_state::<S>()
     }
 
+    /// Forgets a request for a snapshot that the follower has not repeated.
+    pub(super) fn expire_refill(&mut self, now: Instant) {
+        self.refill.take_if(|refill| refill.expires_at <= now);
+    }
+
     /// Ends a transfer. The next one begins with the latest snapshot.
     pub(super) fn end_transfer(&mut self) {
         if matches!(self.state, ProgressState::Snapshot { .. }) {
@@ -150,8 +155,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// On a leader's heartbeat: forgets the requests that have ended, and hands over if it lacks the state.
     pub(super) fn check_refills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        for progress in leader.progress.iter_mut() {
-            progress.refill.take_if(|refill| refill.expires_at <= self.now);
+        // Rule raft.refill.silent: During a fill, only an answer without the request ends that.
+        for progress in leader.progress.iter_mut().filter(|progress| !progress.fill.is_active()) {
+            progress.expire_refill(self.now);
         }
         if !self.lacks_state() {
             return;

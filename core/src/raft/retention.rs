@@ -89,7 +89,7 @@ impl Fill {
     const GIVEN_UP: Self = Self(1);
     pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + FILL_TIMEOUTS);
 
-    const fn is_active(self) -> bool {
+    pub(super) const fn is_active(self) -> bool {
         self.0 > Self::GIVEN_UP.0
     }
 
