@@ -536,10 +536,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
         // is space.
         let mut keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
+        let (freed_entries, freed_bytes) = self.raft.log_usage_to(self.applied.index);
         if is_on_disk {
             keeps_log &= len < S::WINDOW && size_bytes < self.raft.config().window_bytes;
-            // Thesis 5.1.2: a large state is written when the log has become as large.
-            keeps_log |= size_bytes < last_size && bytes < last_size || self.raft.is_filling(true);
+            // Thesis 5.1.2: a large state is written when that frees as much of the log.
+            keeps_log |= freed_bytes < last_size && bytes < last_size || self.raft.is_filling(true);
             keeps_log |= len < entries
                 && size_bytes < self.raft.disk_usage().map_or(0, |usage| usage.1 / SNAPSHOTS_PER_LIMIT);
             // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
@@ -547,7 +548,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
-        let (freed_entries, freed_bytes) = self.raft.log_usage_to(self.applied.index);
         let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
         // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no
         // later entry may commit without the follower that needs it.
