@@ -22,6 +22,9 @@ use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survi
 use crate::storage::body;
 use crate::{Runtime, random_seed};
 
+/// A recovery may apply gigabytes, which are too many for one transaction.
+const ENTRIES_PER_COMMIT: u64 = 64;
+
 const FORMAT: u32 = 1;
 /// More than all sessions, keys and locks take.
 const MAX_HEAD_BYTES: u64 = 64 << 20;
@@ -134,6 +137,9 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
             node.apply_log(group, &mut log, |delivery| {
                 if let (Delivery::Entry(entry), Ok(())) = (delivery, &applied) {
                     applied = open.apply(&entry).map(|_| drop(open.take_events()));
+                    if applied.is_ok() && entry.meta.index.get() % ENTRIES_PER_COMMIT == 0 {
+                        applied = open.commit().map(drop);
+                    }
                 }
             })?;
             applied.and_then(|()| open.sync())?;
