@@ -38,6 +38,8 @@ struct JournalFile {
     size_bytes: usize,
     unwritten: Vec<Record>,
     is_synced: bool,
+    /// The directory was synced after the file got its name.
+    is_name_synced: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -75,8 +77,15 @@ impl Journal {
         file.sync_all()?;
         fs::rename(new, path)?;
         let (size_bytes, unwritten) = (bytes.len(), Vec::new());
-        self.file = Some(JournalFile { path: path.into(), file, size_bytes, unwritten, is_synced: true });
-        path.parent().map_or(Ok(()), quorate_disk::sync_directory)
+        self.file = Some(JournalFile {
+            path: path.into(),
+            file,
+            size_bytes,
+            unwritten,
+            is_synced: true,
+            is_name_synced: false,
+        });
+        self.sync()
     }
 
     pub(super) fn reply(&self, index: Index) -> Option<&Bytes> {
@@ -123,8 +132,15 @@ impl Journal {
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
-        let Some(file) = self.file.as_mut().filter(|file| !file.is_synced) else { return Ok(()) };
-        file.file.sync_data().map(|()| file.is_synced = true)
+        let Some(file) = &mut self.file else { return Ok(()) };
+        if !file.is_synced {
+            file.file.sync_data()?;
+        }
+        if !file.is_name_synced {
+            file.path.parent().map_or(Ok(()), quorate_disk::sync_directory)?;
+        }
+        (file.is_synced, file.is_name_synced) = (true, true);
+        Ok(())
     }
 
     /// Returns a function that encodes the journal as it is now.
