@@ -161,7 +161,7 @@ impl Log {
     /// plus the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a checkpoint or the log
     /// has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
-        let segment_capacity = self.options.segment_bytes - SEGMENT_HEADER_BYTES;
+        let segment_capacity = self.options.usual_segment_bytes() - SEGMENT_HEADER_BYTES;
         self.retention.checkpoint_candidates(
             self.tail.header.number,
             segment_capacity,

@@ -7,16 +7,19 @@ use crate::format::{
 
 /// Batches up to this size take one write and one sync.
 const USUAL_BATCH_BYTES: u64 = 1 << 20;
+/// The usual segment is this many times as long as the first one.
+const MAX_GROWTH: u64 = 8;
 
 /// Sizes and limits of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Maximum size of a segment file in bytes.
     ///
-    /// Segments are preallocated, and reused when no group needs their records. The log keeps two to four
-    /// preallocated segments.
+    /// Segments are preallocated, and reused when no group needs their records. The log keeps one for the next
+    /// records, room for a checkpoint, and further obsolete ones up to four times this size in all.
     pub segment_bytes: u64,
-    /// Size of the first segment in bytes. Each further one is twice as long, up to `segment_bytes`.
+    /// Size of the first segment in bytes. Each further one is twice as long, up to eight times this size.
+    /// Only a record that needs it gets a longer one.
     ///
     /// So a new log takes seven times this size, and a busy one seldom begins a segment.
     pub first_segment_bytes: u64,
@@ -52,6 +55,12 @@ impl Options {
     /// Size of the first segment, which has space for a header and a batch at least.
     pub(crate) fn first_segment_bytes(&self) -> u64 {
         self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + SECTOR_BYTES).min(self.segment_bytes)
+    }
+
+    /// Size at which segments stop growing. The zeros of a new one take the disk from the log, and shorter ones
+    /// are reused sooner.
+    pub(crate) fn usual_segment_bytes(&self) -> u64 {
+        self.first_segment_bytes().saturating_mul(MAX_GROWTH).min(self.segment_bytes)
     }
 
     /// Length of a batch that contains only the longest record.

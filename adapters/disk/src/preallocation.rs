@@ -15,11 +15,8 @@ use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Preallocated segments to maintain. The last one is reserved for a checkpoint, which frees space on a full
-/// disk.
-const MIN_READY_SEGMENTS: usize = 2;
-/// Preallocated segments to keep. Obsolete segments are reused up to this number, which saves writing zeros.
-const MAX_READY_SEGMENTS: usize = 4;
+/// Obsolete segments are reused, which saves writing zeros. They take as much as this many of the maximum size.
+const MAX_READY_SEGMENTS: u64 = 4;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -48,6 +45,9 @@ pub(crate) struct Preallocation {
     directory: Arc<dyn Directory>,
     snapshots: Arc<SnapshotIndex>,
     first_segment_bytes: u64,
+    usual_segment_bytes: u64,
+    /// So many of these and the reserve make room for the longest record.
+    checkpoint_segments: usize,
     /// Maximum size of a segment.
     segment_bytes: u64,
     reserve_bytes: u64,
@@ -70,13 +70,13 @@ enum Reserve {
 }
 
 struct AllocationState {
-    /// The preallocated segments. A background allocation may exceed [`MAX_READY_SEGMENTS`].
+    /// The preallocated segments. A background allocation may exceed their limit.
     ready: VecDeque<ReadySegment>,
     /// The segments to delete in the background. Recovery deletes those that are left.
     obsolete: Vec<u64>,
     next_number: u64,
     /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint is
-    /// longer than the whole log before it, until all have the maximum size.
+    /// longer than the whole log before it, until all have the usual size.
     next_bytes: u64,
     reserve: Reserve,
     /// `true` while a thread allocates files.
@@ -103,9 +103,9 @@ impl Preallocation {
             let name = names::preallocated(*number);
             let io = |source| Error::io(&directory.path().join(&name), source);
             let bytes = directory.file_bytes(&name).map_err(io)?;
-            if bytes <= segment_bytes && ready.len() < MAX_READY_SEGMENTS {
+            if has_room(&ready, bytes, segment_bytes) {
                 ready.push_back(ReadySegment { name, bytes });
-                next_bytes = next_bytes.max(2 * bytes).min(segment_bytes);
+                next_bytes = next_bytes.max(2 * bytes).min(options.usual_segment_bytes());
             } else {
                 directory.remove(&name).map_err(io)?;
             }
@@ -127,6 +127,10 @@ impl Preallocation {
             directory,
             snapshots,
             first_segment_bytes: options.first_segment_bytes(),
+            usual_segment_bytes: options.usual_segment_bytes(),
+            checkpoint_segments: u64::from(options.max_record_bytes)
+                .saturating_sub(reserve_bytes)
+                .div_ceil(options.usual_segment_bytes()) as usize,
             segment_bytes,
             reserve_bytes,
             progress: Arc::new(AllocationProgress { state: state.into(), changed: Condvar::new() }),
@@ -139,15 +143,11 @@ impl Preallocation {
         purpose: Purpose,
         min_bytes: u64,
     ) -> Result<PreallocatedSegment, Error> {
-        let keep = match purpose {
-            Purpose::Append => 1,
-            Purpose::Checkpoint => 0,
-        };
         let mut state = self.lock();
-        // Bounded by `MIN_READY_SEGMENTS`: each iteration waits for an allocation, or creates a segment.
+        // Bounded by the reserved segments: each iteration waits for an allocation, or creates a segment.
         let allocated = loop {
             let fitting = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
-            if state.ready.len() > keep
+            if (purpose == Purpose::Checkpoint || self.has_spare(&state))
                 && let Some(at) = fitting
             {
                 let file = self.directory.open_direct(&state.ready[at].name);
@@ -192,7 +192,9 @@ impl Preallocation {
     /// Reuses or deletes a few obsolete segments. The others are deleted in the background after the sync,
     /// because each takes milliseconds.
     pub(crate) fn recycle(&self, mut numbers: Range<u64>) -> io::Result<()> {
-        let mut first = numbers.by_ref().take(MAX_READY_SEGMENTS);
+        let mut first = numbers
+            .by_ref()
+            .take((MAX_READY_SEGMENTS * (self.segment_bytes / self.usual_segment_bytes)) as usize);
         first.try_for_each(|number| self.recycle_segment(&names::segment(number)))?;
         self.lock().obsolete.extend(numbers);
         Ok(())
@@ -201,9 +203,8 @@ impl Preallocation {
     fn recycle_segment(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
         let bytes = self.directory.file_bytes(name)?;
-        // Prefers segments of the maximum size.
-        let limit = if bytes < self.segment_bytes { MIN_READY_SEGMENTS } else { MAX_READY_SEGMENTS };
-        if state.ready.len() >= limit || bytes > self.segment_bytes {
+        let is_wanted = bytes >= self.usual_segment_bytes || !self.has_spare(&state);
+        if !is_wanted || !has_room(&state.ready, bytes, self.segment_bytes) {
             return self.directory.remove(name);
         }
         let preallocated = names::preallocated(state.next_number);
@@ -236,7 +237,7 @@ impl Preallocation {
     /// Deletes obsolete segments, and allocates missing ones and the reserve, in the background.
     pub(crate) fn refill(self: &Arc<Self>) {
         let mut state = self.lock();
-        let enough = state.ready.len() >= MIN_READY_SEGMENTS && state.reserve != Reserve::Missing;
+        let enough = self.has_spare(&state) && state.reserve != Reserve::Missing;
         let is_full = state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL);
         if state.is_allocating || (enough || is_full) && state.obsolete.is_empty() {
             return;
@@ -266,7 +267,7 @@ impl Preallocation {
         state.full_since = Some(self.directory.now());
         let mut released =
             was_available && self.reserve_bytes > 0 && self.directory.remove(names::RESERVE).is_ok();
-        while state.ready.len() > MIN_READY_SEGMENTS
+        while state.ready.len() > self.reserved_segments(&state) + 1
             && let Some(surplus) = state.ready.pop_front()
         {
             released |= self.directory.remove(&surplus.name).is_ok();
@@ -315,6 +316,18 @@ impl Preallocation {
         }
     }
 
+    /// The preallocated segments that are reserved for a checkpoint, which frees space on a full disk. While
+    /// segments grow, one is longer than the whole log.
+    fn reserved_segments(&self, state: &AllocationState) -> usize {
+        let grown = state.ready.iter().filter(|segment| segment.bytes >= self.usual_segment_bytes);
+        grown.count().min(self.checkpoint_segments).max(1)
+    }
+
+    /// Returns `true` if a further segment is ready for any record.
+    fn has_spare(&self, state: &AllocationState) -> bool {
+        state.ready.len() > self.reserved_segments(state)
+    }
+
     fn delete_obsolete(&self) {
         let obsolete = std::mem::take(&mut self.lock().obsolete);
         // A file that stays is deleted when the log is opened.
@@ -322,8 +335,8 @@ impl Preallocation {
     }
 
     fn allocate_missing(&self) {
-        // Bounded by `MIN_READY_SEGMENTS` and the segments that are used meanwhile.
-        while self.lock().ready.len() < MIN_READY_SEGMENTS {
+        // Bounded by the reserved segments and those that are used meanwhile.
+        while !self.has_spare(&self.lock()) {
             if self.allocate_segment(Purpose::Append, 0).is_err() {
                 return;
             }
@@ -356,7 +369,7 @@ impl Preallocation {
         self.create_zeroed_file(&name, bytes)?;
         let mut state = self.lock();
         state.ready.push_back(ReadySegment { name, bytes });
-        state.next_bytes = (2 * bytes).min(self.segment_bytes);
+        state.next_bytes = (2 * bytes).min(self.usual_segment_bytes);
         drop(state);
         self.progress.changed.notify_all();
         Ok(())
@@ -406,6 +419,12 @@ impl Preallocation {
     fn lock(&self) -> MutexGuard<'_, AllocationState> {
         self.progress.lock()
     }
+}
+
+/// Returns `true` if a further segment of `bytes` may be kept for reuse.
+fn has_room(ready: &VecDeque<ReadySegment>, bytes: u64, segment_bytes: u64) -> bool {
+    let ready_bytes: u64 = ready.iter().map(|segment| segment.bytes).sum();
+    bytes <= segment_bytes && (ready_bytes + bytes).div_ceil(MAX_READY_SEGMENTS) <= segment_bytes
 }
 
 impl AllocationProgress {

@@ -150,6 +150,25 @@ fn checkpoint_of_the_whole_log_fits_on_a_full_disk_while_segments_grow() {
 }
 
 #[test]
+fn checkpoint_that_is_longer_than_the_usual_segment_fits_on_a_full_disk() {
+    let disk = MemoryDisk::new();
+    let options = Options { segment_bytes: 200_000, max_record_bytes: 160_000, ..GROWING_OPTIONS };
+    let (mut log, _) = disk.open_log(IDENTITY, options).unwrap();
+    for number in 0..100 {
+        log.append(0, &record(number)).unwrap();
+        log.sync().unwrap();
+    }
+    disk.set_capacity(Some(disk.used_bytes()));
+    while log.append(0, &[1; 200]).is_ok() {
+        log.sync().unwrap();
+    }
+    let all = vec![7; 160_000];
+    log.checkpoint(0, &all, None).unwrap();
+    log.sync().unwrap();
+    assert_eq!(records(&log), [all]);
+}
+
+#[test]
 fn checkpoint_takes_the_place_of_smaller_preallocated_segments_on_a_full_disk() {
     for capacity in (96_000..320_000).step_by(16_000) {
         let disk = MemoryDisk::new();

@@ -85,7 +85,7 @@ impl DiskStorage {
     }
 
     /// Options for a machine whose largest log has this many bytes in memory. A checkpoint may have all of it
-    /// in one record. Segments grow up to that size, so a new directory takes 44 MiB.
+    /// in one record. A segment may have that size, so a new directory takes 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
         const FRAMING_BYTES: u64 = 16 << 20;
