@@ -391,7 +391,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Err(Reason::Busy);
         }
         // Rule replicated.command.decodes: The log holds a command as other nodes decode it, or not at all.
-        if let Some(command) = command {
+        if let Some(command) = command.filter(|_| A::CHECKS_COMMANDS) {
             *command = codec::round_trip(command).map_err(Reason::Encoding)?;
         }
         Ok(())

@@ -113,7 +113,11 @@ impl<const N: usize> Sink for heapless::Vec<u8, N> {
 #[cfg(feature = "alloc")]
 impl Sink for alloc::vec::Vec<u8> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
-        self.extend_from_slice(bytes);
+        match bytes {
+            // Most tags and numbers have one byte, for which a copy would be a call.
+            [byte] => self.push(*byte),
+            _ => self.extend_from_slice(bytes),
+        }
         Ok(())
     }
 }
@@ -162,10 +166,12 @@ struct SinkFlavor<'k>(&'k mut dyn Sink);
 impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
     type Output = ();
 
+    #[cfg_attr(feature = "alloc", inline)]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
         self.try_extend(&[byte])
     }
 
+    #[cfg_attr(feature = "alloc", inline)]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         self.0.put(bytes).map_err(|BufferFull| postcard::Error::SerializeBufferFull)
     }

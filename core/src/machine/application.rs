@@ -117,6 +117,10 @@ pub trait Application: Debug + Default + 'static {
     /// tests its encoding itself.
     const CHECKS_SNAPSHOTS: bool = true;
 
+    /// Whether a node [decodes](crate::codec::round_trip) each command before the log gets it. Turn it off only if
+    /// every value decodes to itself: otherwise a node may store a log that it cannot read.
+    const CHECKS_COMMANDS: bool = true;
+
     /// Whether clients on any node wait for notifications. Followers then learn at once that an entry with one
     /// is committed, and otherwise within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;

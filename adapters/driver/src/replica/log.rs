@@ -238,6 +238,8 @@ impl Feed {
 
 impl Application for Feed {
     const CHECKS_SNAPSHOTS: bool = false;
+    /// The command of the application was checked when it was [encoded](Encoded::new).
+    const CHECKS_COMMANDS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
     const IS_STAMPED: bool = true;
 
