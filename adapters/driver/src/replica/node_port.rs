@@ -63,7 +63,20 @@ impl<S: StateMachine> NodePort<S> {
         command: Encoded,
         request: impl Fn(Encoded, Reply<Result<T, Error>>) -> RequestKind<S>,
     ) -> Result<T, Error> {
-        let version = command.version;
+        if command.version <= 1 {
+            return self.ask(|reply| request(command, reply)).await;
+        }
+        // The future of each command would otherwise have the size of this one.
+        Box::pin(self.upgrade_for(command, request)).await
+    }
+
+    async fn upgrade_for<T: Send + 'static>(
+        &self,
+        command: Encoded,
+        request: impl Fn(Encoded, Reply<Result<T, Error>>) -> RequestKind<S>,
+    ) -> Result<T, Error> {
+        let (version, deadline) =
+            (command.version, self.node.now().after(self.shared.timeout.saturating_mul(2)));
         match self.ask(|reply| request(command.clone(), reply)).await {
             Err(error) if error.kind() == ErrorKind::Outdated => {}
             result => return result,
@@ -71,9 +84,14 @@ impl<S: StateMachine> NodePort<S> {
         // The command has had no effect, whatever becomes of the upgrade.
         let refused =
             |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
-        self.operate(Operation::Upgrade(version)).await.map_err(refused)?;
-        self.within_timeout(self.status_where(|status| status.version >= version)).await?;
-        self.ask(|reply| request(command, reply)).await
+        let upgrade = async {
+            self.operate(Operation::Upgrade(version)).await?;
+            self.status_where(|status| status.version >= version).await
+        };
+        let tasks = self.node.tasks();
+        tasks.until(deadline, upgrade).await.unwrap_or_else(|| Err(self.unavailable())).map_err(refused)?;
+        let result = tasks.until(deadline, self.ask(|reply| request(command, reply))).await;
+        result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
     }
 
     pub(super) async fn stopped(&self) -> Error {
