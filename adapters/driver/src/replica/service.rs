@@ -515,6 +515,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
+        assert!(self.pending_commands <= self.pending.len(), "only pending commands are counted");
         self.history.scanned = 0;
         let raft = machine.machine().map(Log::status);
         let leader = raft.and_then(|raft| raft.leader);

@@ -11,6 +11,7 @@
 //!  host: sockets, timer, jobs    slow, hung, failing, or cut off by a crash
 //! ```
 
+mod aimed;
 mod clients;
 mod executor;
 mod host;
@@ -63,6 +64,8 @@ struct Site {
     trace: RefCell<Trace>,
     /// The number of segments that were sent.
     segments: Cell<u32>,
+    /// So many connections of clients are reset when the answers to their requests arrive.
+    lost_answers: Cell<u32>,
     faults_hit: RefCell<Coverage>,
     paths: RefCell<Coverage>,
     /// Set at the first violation, or after the last trial.
@@ -143,6 +146,7 @@ pub(super) fn run<S: Checkable>(
         hosts: (0..nodes).map(|at| Host::new(scratch.path().join(format!("n{at}")), nodes).into()).collect(),
         trace: RefCell::default(),
         segments: Cell::new(0),
+        lost_answers: Cell::new(0),
         faults_hit: Coverage::of(Fault::NAMES).into(),
         paths: Coverage::of(Path::NAMES).into(),
         end: RefCell::default(),

@@ -55,7 +55,7 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
-    fn on_granted(&self, name: &'static str, max_holders: usize, guard: &Arc<LockGuard>) -> Check {
+    pub(super) fn on_granted(&self, name: &'static str, max_holders: usize, guard: &Arc<LockGuard>) -> Check {
         self.reach(Path::Granted);
         let history = &mut *self.history.borrow_mut();
         history.grants.retain(|grant| grant.guard.upgrade().is_some_and(|it| !it.remaining().is_zero()));

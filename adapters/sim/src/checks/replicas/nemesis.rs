@@ -44,7 +44,7 @@ impl<S: Checkable> Cluster<S> {
         let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
         if has_lease && matches!(kind, Pause | MinorityPartition) {
             // Only its clock can tell this leader that it has a successor.
-            self.cut(&|from, to| (from == at) != (to == at), self.calm_at.min(until + 50_000));
+            self.isolate(at, self.calm_at.min(until + 50_000));
             self.spawn(Rc::clone(&self).read_after_successor(at));
         }
         match kind {
@@ -133,6 +133,10 @@ impl<S: Checkable> Cluster<S> {
         }
     }
 
+    pub(super) fn isolate(&self, at: usize, until: u64) {
+        self.cut(&|from, to| (from == at) != (to == at), until);
+    }
+
     async fn fill_disk(&self, at: usize, until: u64) {
         let (used, full_until) =
             (self.hosts[at].borrow().disk.used_bytes(), self.hosts[at].borrow().full_until);
@@ -140,6 +144,9 @@ impl<S: Checkable> Cluster<S> {
             self.host(at).full_until = until + 1;
             self.host(at).disk.set_capacity(Some(used + self.below(64 << 10)));
             self.tasks.sleep_until(until).await;
+            if self.below(2) == 0 && !self.is_calm() {
+                self.crash(at, false, None);
+            }
             let host = self.host(at);
             host.process
                 .crash

@@ -25,7 +25,11 @@ pub(super) struct Socket {
     incoming: Rc<RefCell<Pipe>>,
     outgoing: Rc<RefCell<Pipe>>,
     window_bytes: usize,
-    opens_at: u64,
+    /// The writes so far, and the bytes that the last attempt has left to its caller.
+    pub(super) writes: u64,
+    pub(super) unsent_bytes: usize,
+    /// Zero at the end that has accepted it.
+    pub(super) opens_at: u64,
     fails_at: Option<(u64, ErrorKind)>,
     /// The times for which the task is woken: that of the opening or the failure, and that of a segment.
     armed: (u64, u64),
@@ -70,7 +74,19 @@ impl Socket {
         let opens_at = site.arrival(arrives_at, there, here);
         let end = |(here, there), (incoming, outgoing), opens_at| {
             let (site, fails_at, armed) = (Rc::clone(site), None, (0, 0));
-            Self { site, here, there, incoming, outgoing, window_bytes, opens_at, fails_at, armed }
+            Self {
+                site,
+                here,
+                there,
+                incoming,
+                outgoing,
+                window_bytes,
+                writes: 0,
+                unsent_bytes: 0,
+                opens_at,
+                fails_at,
+                armed,
+            }
         };
         let (forth, back) = (Rc::default(), Rc::default());
         let mut socket = end((here, there), (Rc::clone(&back), Rc::clone(&forth)), opens_at);
@@ -108,6 +124,7 @@ impl Socket {
     }
 
     pub(super) fn poll_write(&mut self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.unsent_bytes = bytes.len();
         ready!(self.poll_open(context))?;
         let (site, now) = (Rc::clone(&self.site), self.site.now());
         let room = self.window_bytes - self.outgoing.borrow().size_bytes;
@@ -139,6 +156,7 @@ impl Socket {
             Some(_) => drop(self.poll_open(context)),
             None => self.send(arrives_at, bytes[..len].to_vec()),
         }
+        (self.writes, self.unsent_bytes) = (self.writes + 1, bytes.len() - len);
         Poll::Ready(Ok(len))
     }
 

@@ -301,7 +301,9 @@ impl<S: Checkable> Cluster<S> {
         }
         let storage = Arc::clone(&host.process.storage);
         // The log has segments in reserve, so a disk would seldom be full enough.
-        storage.is_full.store(now < host.full_until && self.below(2) == 0, Ordering::Relaxed);
+        let is_full = now < host.full_until && self.below(4) > 0;
+        *storage.room.lock().expect("no panic holds it") = is_full.then(|| self.choose(&[0, 0, 1, 2]));
+        storage.has_started.store(true, Ordering::Relaxed);
         drop(host);
         let pass_on = probe::with_host(self, at, || task.run_and_hold());
         let is_synced = !storage.has_unsynced.load(Ordering::Relaxed);

@@ -152,9 +152,29 @@ impl<S: Checkable> Cluster<S> {
     /// Each node still has the replies from the time of the faults.
     pub(super) async fn try_keys(&self) -> Check {
         for (command, seen) in self.keyed.take().iter().rev().take(60) {
-            self.repeat(&Handle::clone(&*self.running(self.any_host())?), command, *seen).await?;
+            let handle = Handle::clone(&*self.running(self.any_host())?);
+            self.repeat(&handle, command, *seen).await?;
+            if self.below(8) == 0 && self.history.borrow().indexes.contains_key(&command.0) {
+                self.try_similar_command(&handle, command).await?;
+            }
         }
         Ok(())
+    }
+
+    /// The key of a command is refused for one that differs in a single bit.
+    async fn try_similar_command(&self, handle: &Handle<S>, command: &(u64, S::Command)) -> Check {
+        let encode =
+            |command: &(u64, S::Command)| postcard::to_extend(command, Vec::new()).unwrap_or_default();
+        let mut bytes = encode(command);
+        let at = self.choose(&[0, bytes.len() - 1, self.below(bytes.len() as u64) as usize]);
+        bytes[at] ^= 1;
+        // A type may refuse such bytes in any way, or reorder them. The run goes on alike then.
+        let decoded = std::panic::catch_unwind(|| postcard::from_bytes(&bytes).ok()).ok().flatten();
+        let similar = decoded.filter(|it| encode(it) == bytes).unwrap_or((command.0 ^ 1, command.1.clone()));
+        let result = handle.command_with_key(command.0.to_string(), similar).await;
+        ensure(result.is_err(), "a key stands for one command", || {
+            format!("byte {at} of command {}", command.0)
+        })
     }
 
     /// A client leaves a node that only its peers cannot reach.
@@ -208,7 +228,7 @@ impl<S: Checkable> Cluster<S> {
         }
     }
 
-    fn patient_client(&self) -> Option<Handle<S>> {
+    pub(super) fn patient_client(&self) -> Option<Handle<S>> {
         self.clients.first()?.borrow().clone().filter(|_| self.settings.client_timeout_micros > SECOND)
     }
 

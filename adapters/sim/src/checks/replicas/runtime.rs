@@ -3,6 +3,7 @@
 use super::network::{Listener, Socket, address_of};
 use super::{Cluster, Fault, Path};
 use crate::checks::state::Checkable;
+use crate::ensure;
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{self, StateMachine};
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
@@ -12,7 +13,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 pub(super) enum Simulated {}
@@ -117,7 +118,13 @@ impl<S: Checkable> Io for SimulatedIo<S> {
         context: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        socket.poll_read(context, into)
+        let (read, lost_answers) = (ready!(socket.poll_read(context, into)), &self.cluster.lost_answers);
+        // The first write is the hello.
+        if self.is_client && socket.writes > 1 && lost_answers.get() > 0 {
+            lost_answers.set(lost_answers.get() - 1);
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(read)
     }
 
     fn poll_write(
@@ -126,6 +133,14 @@ impl<S: Checkable> Io for SimulatedIo<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        let is_to_peer = !self.is_client && socket.opens_at > 0;
+        if is_to_peer && socket.unsent_bytes >= self.cluster.settings.outgoing_bytes {
+            self.cluster.expect(ensure(
+                bytes.len() <= socket.unsent_bytes,
+                "a full buffer does not grow",
+                || format!("n{} has {} bytes for n{}", self.at + 1, bytes.len(), socket.there + 1),
+            ));
+        }
         socket.poll_write(context, bytes)
     }
 

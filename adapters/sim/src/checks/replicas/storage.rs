@@ -11,25 +11,34 @@ pub(super) struct WatchedStorage(pub(super) DiskStorage, pub(super) Arc<Watch>);
 
 #[derive(Default)]
 pub(super) struct Watch {
-    /// No record fits.
-    pub(super) is_full: AtomicBool,
+    /// Only so many records fit, if the disk is full.
+    pub(super) room: Mutex<Option<u64>>,
+    /// The node has started, so it can repeat what fails.
+    pub(super) has_started: AtomicBool,
     /// A record was written, and neither a sync nor a failure has followed.
     pub(super) has_unsynced: AtomicBool,
     /// Entries were read since this was last reset.
     pub(super) has_read_entries: AtomicBool,
-    /// The first read of entries fails, and has to be repeated.
-    has_failed_read: AtomicBool,
+    /// The calls that have failed once.
+    failed: Mutex<HashSet<&'static str>>,
     /// The snapshots of the application of which chunks were written.
     pub(super) received: Mutex<HashSet<SnapshotId>>,
 }
 
 impl WatchedStorage {
+    /// A shortage of descriptors would seldom hit these rare calls.
+    fn fail_once(&self, call: &'static str) -> Result<(), StorageError> {
+        let fails = self.1.has_started.load(Ordering::Relaxed)
+            && self.1.failed.lock().expect("no panic holds it").insert(call);
+        if fails { Err(StorageError::transient("no descriptor is free")) } else { Ok(()) }
+    }
+
     fn write(
         &mut self,
         write: impl FnOnce(&mut DiskStorage) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        if self.1.is_full.load(Ordering::Relaxed) {
-            return Err(StorageError::full("the disk is full"));
+        if let Some(room) = &mut *self.1.room.lock().expect("no panic holds it") {
+            *room = room.checked_sub(1).ok_or_else(|| StorageError::full("the disk is full"))?;
         }
         let written = write(&mut self.0);
         if !written.as_ref().is_err_and(|error| error.is_full() || error.is_transient()) {
@@ -58,9 +67,7 @@ impl Storage for WatchedStorage {
     }
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        if !self.1.has_failed_read.swap(true, Ordering::Relaxed) {
-            return Err(StorageError::transient("no descriptor is free"));
-        }
+        self.fail_once("read_entries")?;
         self.1.has_read_entries.store(true, Ordering::Relaxed);
         self.0.read_entries(group, index)
     }
@@ -119,6 +126,7 @@ impl Storage for WatchedStorage {
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.fail_once("reset")?;
         self.0.reset(file)
     }
 }

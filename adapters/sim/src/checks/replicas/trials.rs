@@ -41,7 +41,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(23) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(29) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -60,6 +60,7 @@ impl<S: Checkable> Cluster<S> {
             19 => self.try_late_attempt().await?,
             20 => self.try_steady_reads().await?,
             21 => self.try_long_backlog().await?,
+            22..28 => self.try_aimed_fault().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
@@ -313,7 +314,7 @@ impl<S: Checkable> Cluster<S> {
         let (other, count) = ((at + 1) % self.hosts.len(), self.settings.snapshot_entries);
         let (returns_at, crashes_at) = (self.now() + 3 * SECOND, self.now() + 8 * SECOND);
         (0..self.hosts.len()).for_each(|any| self.hang(any, Queue::Snapshot, crashes_at));
-        self.cut(&|from, to| (from == at) != (to == at), returns_at);
+        self.isolate(at, returns_at);
         self.send_commands(at, count)?;
         self.tasks.sleep_until(returns_at - SECOND).await;
         for _ in 0..4 {
