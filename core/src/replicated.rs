@@ -173,6 +173,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
+    /// No tick has followed the last command, which may have set a deadline that is due at once.
+    ends_with_command: bool,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
     is_writing_snapshot: bool,
     /// A snapshot is due although the log is short, because storage is almost full.
@@ -426,8 +428,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let may_tick = self.clock.is_running() && self.raft.accepts_command(ENVELOPE_BYTES);
         let due = self.application.deadline().filter(|_| may_tick)?;
         let latest = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
+        // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
+        let is_new = self.ends_with_command && self.applied.index == self.raft.last_entry().index;
         // The log already has an entry at or after the deadline.
-        Some(if due <= self.last_stamp { latest } else { due.min(latest) })
+        Some(if due <= self.last_stamp && !is_new { latest } else { due.min(latest) })
     }
 
     /// Commands of the node's own session whose replies it has not received yet.

@@ -148,6 +148,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             delivery: Delivery::Progressing { since: now },
             pending_flush: None,
             last_stamp: Timestamp::default(),
+            ends_with_command: false,
             is_writing_snapshot: false,
             is_snapshot_requested: false,
             is_state_durable: settings.is_state_durable,

@@ -357,13 +357,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Appends an operation to the leader's log. Returns whether there was space.
     pub(super) fn propose(&mut self, mut operation: LogOperation<A::Command>) -> bool {
+        let is_command = !matches!(operation, LogOperation::Tick);
         if A::IS_STAMPED {
             operation.stamp(&self.application);
         }
         let time = self.clock.stamp(self.now).max(self.last_stamp);
         let proposed = self.raft.propose(self.now, StampedOperation { time, operation }).is_ok();
         if proposed {
-            self.last_stamp = time;
+            (self.last_stamp, self.ends_with_command) = (time, is_command);
         }
         proposed
     }

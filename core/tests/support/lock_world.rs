@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0xbb250e850ab30504), (2, 0xe90e385114be222d), (3, 0x071e68da02d8f211)];
+    [(1, 0x71139a684accbf72), (2, 0xe90e385114be222d), (3, 0x4ed7bf29b003e0f2)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {

@@ -76,7 +76,7 @@ impl State for Digest {
         self.hash = Rng::new(self.hash ^ self.migrated ^ u64::from(*number)).next();
         self.commands += 1;
         if self.hash.is_multiple_of(4) {
-            self.alarm = Some(entry.time.after(Duration::from_millis(self.hash % 700)));
+            self.alarm = Some(entry.time.after(Duration::from_millis((self.hash % 900).saturating_sub(200))));
         }
         self.hash
     }

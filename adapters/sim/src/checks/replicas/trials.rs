@@ -362,18 +362,23 @@ impl<S: Checkable> Cluster<S> {
         let due = || {
             let history = self.history.borrow();
             let (_, last) = history.entries.last_key_value()?;
-            last.deadline.filter(|due| {
-                *due > last.meta.time && due.as_micros() < last.meta.time.as_micros() + 2 * SECOND
-            })
+            let due = last.deadline.filter(|due| last.command.is_some() || *due > last.meta.time)?;
+            let micros = due.as_micros().saturating_sub(last.meta.time.as_micros());
+            (micros < 2 * SECOND).then_some((last.meta.index, due, micros))
         };
-        for _ in 0..8 {
+        for _ in 0..16 {
             drop(self.command(0, &self.running(0)?).await?);
-            let Some(due) = due() else { continue };
-            self.tasks.sleep(3 * SECOND).await;
+            let Some((index, due, micros)) = due() else { continue };
+            self.tasks.sleep(micros * 3 / 2 + SECOND / 2).await;
             self.reach(Path::DeadlineServed);
-            let is_served =
-                self.history.borrow().entries.values().next_back().is_some_and(|last| last.meta.time >= due);
-            return ensure(is_served, "a deadline of the application gets an entry", || format!("{due:?}"));
+            let is_served = self
+                .history
+                .borrow()
+                .entries
+                .values()
+                .next_back()
+                .is_some_and(|last| last.meta.index > index && last.meta.time >= due);
+            ensure(is_served, "a deadline of the application gets an entry", || format!("{due:?}"))?;
         }
         Ok(())
     }
