@@ -71,6 +71,10 @@ impl<S: Service> Node<S> {
         if !self.phase.has_machine() {
             return;
         }
+        if !matches!(reason, StopReason::Shutdown) {
+            // The program may exit as soon as a request fails.
+            reason.log(&self.name());
+        }
         // Rule node.shutdown: Queued writes become durable before a node shuts down, and after no failure.
         self.outputs.store.finish_with(Task::Close, matches!(reason, StopReason::Shutdown));
         self.outputs.network.close_all();
@@ -92,6 +96,7 @@ impl<S: Service> Node<S> {
 
     pub(super) fn poll_stopped(&mut self) -> Option<StopReason> {
         let Phase::Closing { reason, .. } = &self.phase else { return None };
+        let is_logged = !matches!(reason, StopReason::Shutdown);
         let reason = match (self.outputs.store.is_closed(), self.outputs.service.is_idle(), reason) {
             // Rule node.stop.storage: Storage is closed before the node reports that it has stopped.
             (true, true, reason) => reason.clone(),
@@ -105,7 +110,9 @@ impl<S: Service> Node<S> {
             ),
             (.., reason) => reason.clone(),
         };
-        reason.log(&self.name());
+        if !is_logged {
+            reason.log(&self.name());
+        }
         self.phase = Phase::Stopped(reason.clone());
         Some(reason)
     }
