@@ -205,7 +205,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// one. **Reads can be stale unless the clock of this machine runs within `max_drift_percent` of the true
     /// time**, also while the machine is suspended or migrated. 10 covers the corrections of NTP.
     ///
-    /// It takes effect once a majority has it. Before a node restarts without it, or with a shorter
+    /// The leader and a majority need it. Before a node restarts without it, or with a shorter
     /// [`election_timeout`](Self::election_timeout), it has to be down for the former timeout.
     pub const fn lease_reads(mut self, max_drift_percent: u8) -> Self {
         self.lease_drift_percent = Some(max_drift_percent);
