@@ -123,7 +123,7 @@ impl<S: StateMachine> Handle<S> {
         self.look(RequestKind::LocalRead, |seen| read(seen.state)).await
     }
 
-    /// Calls a function with the state of this node now and after further commands, until it returns a value.
+    /// Calls a function with the state of this node now and after further entries, until it returns a value.
     /// It may miss a state that does not last. Dropping the future drops the function.
     ///
     /// # Errors
@@ -213,10 +213,16 @@ impl<S: StateMachine> Handle<S> {
     /// for 3 s.
     ///
     /// # Errors
-    /// Some member is down or runs an earlier release, or no majority has answered in time.
+    /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
         let version = self.port.shared.version;
-        if self.status().version < version {
+        let status = self.status();
+        if status.version >= version && status.members.iter().any(|member| member.version > version) {
+            return Err(Error::new(
+                ErrorKind::Outdated,
+                "other members run a later release: upgrade this node first",
+            ));
+        } else if status.version < version {
             // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
             self.port.node.tasks().sleep(UPGRADE_DELAY).await;
             self.port.operate(Operation::Upgrade(version)).await?;

@@ -86,6 +86,8 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
     }
     let refused = new[0].command(NewCommand::Double).await.expect_err("one node is old");
     assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::Outdated, false), "{refused}");
+    status_where(&old[2], |status| status.members.iter().any(|member| member.version == 2)).await;
+    assert_eq!(old[2].finish_upgrade().await.map_err(|error| error.kind()), Err(ErrorKind::Outdated));
     for _ in 0..30 {
         new[1].command(NewCommand::Add(1)).await.expect("all know it");
     }
