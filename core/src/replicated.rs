@@ -404,6 +404,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Removes the oldest request that has exceeded its timeout. Its outcome is unknown.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn expire_requests(&mut self) {
         let micros =
             self.now.as_micros().checked_sub(crate::time::duration_to_micros(self.limits.request_timeout));

@@ -78,7 +78,8 @@ impl Reads {
     fn confirm(&mut self, through: u64, index: Index) {
         self.in_flight = None;
         self.last_confirmed = through;
-        self.ready = Some((through, self.ready.map_or(index, |(_, earlier)| earlier.max(index))));
+        // The index of a later read covers all writes that an earlier one has to see.
+        self.ready = Some((through, index));
     }
 
     pub(super) fn take_ready(&mut self) -> Option<(ReadTicket, Index)> {

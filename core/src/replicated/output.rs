@@ -287,7 +287,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             match plan {
                 RaftPlan::Event(EventPlan::Committed { to, .. }) => self.commit_index = to,
                 RaftPlan::Event(EventPlan::Readable { through, read_index }) => {
-                    self.confirmed = (through, read_index.max(self.confirmed.1));
+                    self.confirmed = (through, read_index);
                 }
                 RaftPlan::Save(_) | RaftPlan::Send { .. } | RaftPlan::Event(_) => {
                     return Some(ReplicatedPlan::Raft(plan));
