@@ -1382,6 +1382,21 @@ fn durable_on_disk(id: u64) -> Settings<Space> {
 }
 
 #[test]
+fn slow_follower_on_a_full_disk_does_not_copy_its_window_for_each_entry() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.hosts.iter_mut().for_each(|host| host.hangs_in_snapshots = true);
+    cluster.node(follower).set_lacks_space(true);
+    cluster.node(follower).pace();
+    cluster.flood(leader, 60);
+    for _ in 0..8 {
+        cluster.node(follower).pace();
+        cluster.advance(Duration::from_secs(1));
+    }
+    assert!(cluster.hosts[follower as usize - 1].partial_checkpoints <= 1);
+}
+
+#[test]
 fn follower_that_applies_nothing_leaves_the_last_space_on_its_disk() {
     for lacks_space in [false, true] {
         let mut cluster = Cluster::with(durable_on_disk);

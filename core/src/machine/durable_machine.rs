@@ -455,7 +455,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     }
 
     /// Frees storage that is almost full: replaces the log by a snapshot, or by a checkpoint if nothing was applied
-    /// since the last snapshot.
+    /// since the last snapshot. Entries for a follower that is being filled stay, unless `Groups::set_lacks_space`
+    /// was called.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
     }

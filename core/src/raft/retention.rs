@@ -158,17 +158,20 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Evicts the entries that the application has `applied` if that is worth a checkpoint. If the window
-    /// `is_full`, it evicts all committed ones. Returns whether a checkpoint is due.
+    /// `is_full`, it evicts all committed ones, unless the disk lacks space. Returns whether a checkpoint is due.
     pub(crate) fn evict_if_due(&mut self, applied: Index, is_full: bool) -> bool {
         let Some(retention) = self.retention.get() else { return false };
         // Rule raft.evict.space: Entries that no snapshot could free do not take the last space on the disk.
         let may_pass = is_full && !retention.lacks_space;
         // Rule raft.evict.committed: Only entries that are committed and durable leave memory.
-        let to = if may_pass { self.commit_index.min(self.log.durable()) } else { applied };
+        let committed = self.commit_index.min(self.log.durable());
+        let to = if may_pass { committed } else { applied };
         let (base, last) = (self.log.base().index, self.log.last().index);
         // The checkpoint copies the rest. But a full window may hold up the commit of that rest.
         let is_worthwhile = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last)
-            || is_full && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
+            || is_full
+                && to >= committed
+                && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
         if to <= base || !is_worthwhile || self.is_checkpointing() || self.exceeds_disk_limit(1) {
             return false;
         }
