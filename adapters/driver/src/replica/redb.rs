@@ -302,8 +302,8 @@ impl<T: RedbState> StateMachine for Redb<T> {
         // Bounded by the snapshot.
         while let path @ [_, ..] = &*read_block(from)? {
             write.put(path, Some(&read_block(from)?))?;
-            // A transaction keeps the numbers of all its pages in memory.
-            if write.unsynced_bytes.get() >= 16 * MAX_UNSYNCED_BYTES {
+            // A larger sync would hold up the logs on the same disk.
+            if write.unsynced_bytes.get() >= MAX_UNSYNCED_BYTES {
                 state.store(write, true)?;
                 write = state.begin()?;
             }
