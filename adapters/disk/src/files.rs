@@ -131,6 +131,7 @@ impl RealDirectory {
 
     fn open_file(&self, name: &str) -> io::Result<RealFile> {
         let file = OpenOptions::new().read(true).write(self.handle.is_some()).open(self.path.join(name))?;
+        system::keep_contents(&file);
         let length_bytes = file.metadata()?.len().into();
         Ok(RealFile { file, direct: None, length_bytes, usage: Arc::clone(&self.usage) })
     }
@@ -188,7 +189,7 @@ impl Directory for RealDirectory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let bytes = self.file_bytes(name)?;
-        fs::remove_file(self.path.join(name))?;
+        system::remove_file(&self.path.join(name), bytes)?;
         self.usage.release(bytes);
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::io::Errno;
@@ -11,6 +11,10 @@ use crate::space::FileSystemBytes;
 
 /// Error codes for too many open files, in this process and in all.
 pub(crate) const OUT_OF_DESCRIPTORS: &[i32] = &[Errno::MFILE.raw_os_error(), Errno::NFILE.raw_os_error()];
+
+/// A larger file is freed in steps. At once, 2 GB held up all syncs on ext4 with `discard` for two seconds.
+const LARGE_FILE_BYTES: u64 = 128 << 20;
+const FREE_STEP_BYTES: u64 = 16 << 20;
 
 /// Options for a file that only its owner can read, if they create it.
 pub(crate) fn private_file() -> OpenOptions {
@@ -30,6 +34,32 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     File::open(path)
 }
 
+/// Keeps the bytes of a file while it is open, also if it is [removed](remove_file).
+pub(crate) fn keep_contents(file: &File) {
+    // A file system without locks refuses the exclusive one too.
+    let _ = file.try_lock_shared();
+}
+
+/// Removes a file of this size. Another thread frees the blocks of a large one, once nobody reads it.
+pub(crate) fn remove_file(path: &Path, bytes: u64) -> io::Result<()> {
+    let large = (bytes > LARGE_FILE_BYTES).then(|| OpenOptions::new().write(true).open(path));
+    std::fs::remove_file(path)?;
+    if let Some(Ok(file)) = large {
+        // After any failure, closing the file frees the rest.
+        let _ = std::thread::Builder::new().name("quorate-disk".into()).spawn(move || shrink(&file));
+    }
+    Ok(())
+}
+
+fn shrink(file: &File) -> io::Result<()> {
+    file.lock()?;
+    // A copy of the directory may have a hard link to it.
+    let bytes = file.metadata().map(|metadata| if metadata.nlink() == 0 { metadata.len() } else { 0 })?;
+    (0..bytes / FREE_STEP_BYTES)
+        .rev()
+        .try_for_each(|steps| file.set_len(steps * FREE_STEP_BYTES).and_then(|()| file.sync_all()))
+}
+
 pub(crate) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     file.read_at(buffer, offset)
 }
@@ -46,4 +76,31 @@ pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
     }
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     Ok(FileSystemBytes { total: bytes(found.f_blocks), free: bytes(found.f_bavail) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::{Directory, RealDirectory};
+    use std::time::Duration;
+
+    #[test]
+    fn large_file_shrinks_only_without_readers_and_links() -> io::Result<()> {
+        let (root, bytes) = (tempfile::tempdir()?, 2 * LARGE_FILE_BYTES);
+        let directory = RealDirectory::open(root.path(), u64::MAX).expect("it is empty");
+        directory.create("large")?.write_at(&[7], bytes - 1)?;
+        let observer = File::options().write(true).open(root.path().join("large"))?;
+        shrink(&observer).and_then(|()| observer.unlock())?;
+        let reader = directory.open("large")?;
+        directory.remove("large")?;
+        let is_empty_soon = |_| {
+            std::thread::sleep(Duration::from_millis(10));
+            observer.metadata().is_ok_and(|metadata| metadata.len() == 0)
+        };
+        assert!(!(0..20).any(is_empty_soon));
+        assert_eq!(reader.read_at(&mut [0], bytes - 1)?, 1);
+        drop(reader);
+        assert!((0..30_000).any(is_empty_soon));
+        Ok(())
+    }
 }

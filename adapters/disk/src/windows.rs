@@ -27,6 +27,13 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
+/// An open file keeps its bytes anyway.
+pub(crate) const fn keep_contents(_: &File) {}
+
+pub(crate) fn remove_file(path: &Path, _bytes: u64) -> io::Result<()> {
+    std::fs::remove_file(path)
+}
+
 pub(crate) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     file.seek_read(buffer, offset)
 }
