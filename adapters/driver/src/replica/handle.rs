@@ -104,11 +104,16 @@ impl<S: StateMachine> Handle<S> {
         index: Index,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let has_entry = |applied: &mut Option<Index>| applied.is_none_or(|at| at >= index).then_some(Ok(()));
-        self.port.within_timeout(self.port.published.applied.until(has_entry)).await?;
         // Rule replica.read.index: A node may have lost its state since it has reached the index.
         let read = move |seen: Seen<'_, S>| (seen.index >= index).then(|| read(seen.state));
-        self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+        let (applied, has_entry) =
+            (&self.port.published.applied, |at: &Option<Index>| at.is_none_or(|at| at >= index));
+        let value = async {
+            applied.until(|at| has_entry(at).then_some(())).await;
+            self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+        };
+        // Without a wait, the deadline of the node is enough, which saves a timer.
+        if applied.read(has_entry) { value.await } else { self.port.within_timeout(value).await }
     }
 
     /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
