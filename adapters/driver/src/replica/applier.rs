@@ -253,6 +253,7 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<Outcome<S>, StateError> {
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
         (self.open, self.replies_hash) = (None, None);
+        info!("restoring the state from a snapshot: this node counts as far behind until that has ended");
         match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
             Ok(restored) => self.open = restored?,
             Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
