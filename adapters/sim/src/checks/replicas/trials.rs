@@ -122,6 +122,9 @@ impl<S: Checkable> Cluster<S> {
         {
             return Ok(Some(format!("n{} has more than two connections to and from each peer", at + 1)));
         }
+        if let Some(at) = nodes.iter().position(|node| node.status().members.iter().any(|it| !it.is_live)) {
+            return Ok(Some(format!("n{} does not hear all members", at + 1)));
+        }
         // Each node has one watcher.
         let open = self.history.borrow().open_requests.saturating_sub(nodes.len());
         Ok((open > 0 || !(0..nodes.len()).all(|at| self.sees_all(at)))
