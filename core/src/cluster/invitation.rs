@@ -61,6 +61,11 @@ impl Controller {
     pub(super) fn decide(&self, node: &Node, peer: &Peer) -> Option<Result<Command, Rejection>> {
         let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
         let previous = request.previous.map(|(_, id)| id);
+        let mut joining = self.table().members().filter(|row| row.joining.is_some());
+        // Rule cluster.join.stale: The last request of a dead process does not displace its successor, which a peer hears.
+        if previous.is_none() && joining.any(|row| node.heard_at(row.id).any(|at| at == peer.address)) {
+            return None;
+        }
         let is_replaced_here = self.table().members().any(|row| row.node.address == peer.address);
         let is_elsewhere = |id| !is_replaced_here && node.heard_at(id).any(|at| at != peer.address);
         let is_duplicate = |id: &NodeId| peer.relation == Relation::Duplicate || is_elsewhere(*id);
