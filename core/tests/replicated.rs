@@ -1382,6 +1382,23 @@ fn durable_on_disk(id: u64) -> Settings<Space> {
 }
 
 #[test]
+fn snapshot_of_a_follower_that_is_behind_does_not_copy_its_window() {
+    let mut cluster = Cluster::with(|id| Settings {
+        raft: quorate::raft::Config { append_bytes: 100, record_bytes: 100, ..settings(id).raft },
+        snapshot_entries: 24,
+        ..on_disk::<100_000_000>(id)
+    });
+    let (leader, follower, now) = (cluster.leader(), cluster.follower(), cluster.now);
+    cluster.node(follower).pace();
+    cluster.flood(leader, 18);
+    cluster.node(follower).free_storage(now);
+    cluster.drain(follower);
+    let host = &cluster.hosts[follower as usize - 1];
+    let checkpoint_bytes = host.records.last().expect("it has a checkpoint").len();
+    assert!(host.snapshot_writes == 1 && checkpoint_bytes < 100, "{checkpoint_bytes}");
+}
+
+#[test]
 fn slow_follower_on_a_full_disk_does_not_copy_its_window_for_each_entry() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     let (leader, follower) = (cluster.leader(), cluster.follower());

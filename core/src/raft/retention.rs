@@ -157,20 +157,35 @@ impl<C: Command, S: Space> Raft<C, S> {
         })
     }
 
-    /// Evicts the entries that the application has `applied` if that is worth a checkpoint. If the window
-    /// `is_full`, it evicts all committed ones, unless the disk lacks space. Returns whether a checkpoint is due.
+    /// The entry up to which a checkpoint evicts. Committed entries that are not `applied` go too if the window
+    /// `is_full`, or if they are many: reading them back costs less than copying them.
+    fn eviction_end(&self, applied: Index, is_full: bool) -> Index {
+        let waiting_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
+        // Rule raft.evict.behind: The checkpoints of a node that catches up do not copy its window.
+        let is_behind = waiting_bytes > self.config.record_bytes as u64;
+        // Rule raft.evict.space: Entries that no snapshot could free do not take the last space on the disk.
+        let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
+        if (is_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(1) {
+            self.evictable()
+        } else {
+            applied
+        }
+    }
+
+    fn evictable(&self) -> Index {
+        // Rule raft.evict.committed: Only entries that are committed and durable leave memory.
+        self.commit_index.min(self.log.durable())
+    }
+
+    /// Evicts entries if that is worth a checkpoint. Returns whether one is due.
     pub(crate) fn evict_if_due(&mut self, applied: Index, is_full: bool) -> bool {
         let Some(retention) = self.retention.get() else { return false };
-        // Rule raft.evict.space: Entries that no snapshot could free do not take the last space on the disk.
-        let may_pass = is_full && !retention.lacks_space;
-        // Rule raft.evict.committed: Only entries that are committed and durable leave memory.
-        let committed = self.commit_index.min(self.log.durable());
-        let to = if may_pass { committed } else { applied };
+        let to = self.eviction_end(applied, is_full);
         let (base, last) = (self.log.base().index, self.log.last().index);
         // The checkpoint copies the rest. But a full window may hold up the commit of that rest.
         let is_worthwhile = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last)
             || is_full
-                && to >= committed
+                && to >= self.evictable()
                 && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
         if to <= base || !is_worthwhile || self.is_checkpointing() || self.exceeds_disk_limit(1) {
             return false;
@@ -195,7 +210,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.compact(to.max(self.log.base()), self.trailing_limits());
         // A short rest stays in the checkpoint, so that an idle group can free its records without a snapshot.
         let is_long = self.log.size_bytes() > self.config.append_bytes as u64;
-        self.evict(if is_long { applied } else { to.index });
+        self.evict(if is_long { self.eviction_end(applied, false) } else { to.index });
         // Rule raft.compact.incoming: A follower's own snapshot does not end the transfer of a later one.
         self.incoming.take_if(|incoming| incoming.id.last_included.index <= to.index);
         self.release_entries(trailing_bytes);

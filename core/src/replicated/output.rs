@@ -543,7 +543,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             // Thesis 5.1.2: a large state is written when that frees as much of the log.
             keeps_log |= freed_bytes < last_size && bytes < last_size || self.raft.is_filling(true);
             keeps_log |= len < entries
-                && size_bytes < self.raft.disk_usage().map_or(0, |usage| usage.1 / SNAPSHOTS_PER_LIMIT);
+                && freed_bytes < self.raft.disk_usage().map_or(0, |usage| usage.1 / SNAPSHOTS_PER_LIMIT);
             // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
             keeps_log &= !self.raft.exceeds_disk_limit(0);
         }
