@@ -330,8 +330,10 @@ impl Preallocation {
 
     fn delete_obsolete(&self) {
         let obsolete = std::mem::take(&mut self.lock().obsolete);
-        // A file that stays is deleted when the log is opened.
-        obsolete.into_iter().for_each(|number| _ = self.directory.remove(&names::segment(number)));
+        for number in obsolete {
+            // One sync that frees all of them would hold up the log. A file that stays is deleted when that is opened.
+            let _ = self.directory.remove(&names::segment(number)).and_then(|()| self.directory.sync());
+        }
     }
 
     fn allocate_missing(&self) {
