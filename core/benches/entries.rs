@@ -22,7 +22,7 @@ use std::sync::Arc;
 type TwoCallerCluster = Cluster<Arc<[u8]>, Heap<3, 32_769>>;
 
 /// Instructions per entry on `heap` for each of [`BATCH_SIZES`], on x86-64 with glibc.
-const RECORDED_INSTRUCTIONS: [u64; 3] = [5_858, 1_152, 990];
+const RECORDED_INSTRUCTIONS: [u64; 3] = [5_772, 1_145, 984];
 
 fn replicate(space: &str, batch_size: u64, count: u64) {
     match space {

@@ -510,9 +510,11 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn assert_invariants(&self) {
-        let (base, last) = (self.compacted().index, self.log.last().index);
+        let (base, last) = (self.log.base().index, self.log.last().index);
         assert!(
-            base <= self.last_applied || self.pending_load.is_some(),
+            base <= self.last_applied
+                || self.pending_load.is_some()
+                || self.compacted().index <= self.last_applied,
             "a snapshot covers only applied entries"
         );
         assert!(self.last_applied <= self.commit_index, "only committed entries are applied");

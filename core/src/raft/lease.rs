@@ -85,6 +85,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// A follower has answered a heartbeat.
+    #[cold]
     pub(super) fn on_promise(&mut self, from: usize, round: Round, promise_micros: u32) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(lease) = leader.lease.get_mut() else { return };

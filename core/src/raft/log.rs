@@ -148,6 +148,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// The term of the entry at `index`, including the base.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.last.index {
             return Some(self.last.term);
@@ -267,6 +268,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// The entries after `after`, up to `to`.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn entries(&self, after: Index, to: Index) -> Batch<'_, Entry<C>> {
         if let Some(older) = self.older.get().filter(|_| self.is_evicted(after.next())) {
             return Batch::from_window(older.loaded(after, to));
@@ -319,6 +321,7 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Total size of the entries after `after`, up to `to`.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn bytes_between(&self, after: Index, to: Index) -> u64 {
         if after >= to {
             return 0;
@@ -327,15 +330,13 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Total size of all entries up to `index`.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn end_bytes(&self, index: Index) -> u64 {
         if index >= self.last.index {
             return self.last_end_bytes;
         }
-        let evicted = self.older.get().filter(|_| self.is_evicted(index));
-        if let Some(end_bytes) = evicted.and_then(|older| older.end_bytes(index)) {
-            return end_bytes;
-        }
-        self.slot(index).map_or(self.base_end_bytes, |slot| slot.end_bytes)
+        let in_memory = self.slot(index).map(|slot| slot.end_bytes);
+        in_memory.or_else(|| self.older.get()?.end_bytes(index)).unwrap_or(self.base_end_bytes)
     }
 
     fn slot(&self, index: Index) -> Option<&WindowSlot<Entry<C>>> {

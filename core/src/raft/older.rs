@@ -139,6 +139,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         self.spans.first().map(|span| span.last.index)
     }
 
+    #[cold]
+    #[inline(never)]
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         let span = self.spans.get(self.position_of(index))?;
         (index >= self.start()?).then_some(span.last.term)
@@ -152,6 +154,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
     }
 
     /// Total size of all entries up to `index`. Within a span, it is an estimate.
+    #[cold]
+    #[inline(never)]
     pub(super) fn end_bytes(&self, index: Index) -> Option<u64> {
         let at = self.position_of(index);
         let (before, span) = (self.spans.get(at.saturating_sub(1))?, self.spans.get(at)?);
@@ -171,6 +175,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
     }
 
     /// The entries after `after`, up to `to`, as far as one page has them.
+    #[cold]
+    #[inline(never)]
     pub(super) fn loaded(&self, after: Index, to: Index) -> (&Slots<C>, &Slots<C>) {
         let has_next = |page: &&Page<C, S>| page.after <= after && after < page.last();
         let Some(page) = self.pages.iter().find(has_next) else { return (&[], &[]) };
