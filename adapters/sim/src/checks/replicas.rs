@@ -138,20 +138,7 @@ pub(super) fn run<S: Checkable>(
         window_bytes: rng.choose(&[small_bytes, 64 << 20]),
         log_bytes: rng.choose(&[1, small_bytes as u64, 32 * small_bytes as u64, 8 << 30]),
     };
-    let site = Rc::new(Site {
-        tasks: Executor::default(),
-        rng: rng.into(),
-        calm_at: (faults.duration + faults.outage).as_micros() as u64,
-        faults,
-        hosts: (0..nodes).map(|at| Host::new(scratch.path().join(format!("n{at}")), nodes).into()).collect(),
-        trace: RefCell::default(),
-        segments: Cell::new(0),
-        lost_answers: Cell::new(0),
-        faults_hit: Coverage::of(Fault::NAMES).into(),
-        paths: Coverage::of(Path::NAMES).into(),
-        end: RefCell::default(),
-    });
-    site.trace.borrow_mut().recorder = is_recorded.then(Box::default);
+    let site = Site::new(rng, faults, nodes, &scratch, is_recorded);
     let nodes = (0..nodes).map(|_| RefCell::default()).collect();
     let (history, clients) =
         (RefCell::default(), (0..settings.programs).map(|_| RefCell::default()).collect());
@@ -206,6 +193,26 @@ impl<S: Checkable> Deref for Cluster<S> {
 }
 
 impl Site {
+    fn new(rng: SimRng, faults: Faults, nodes: usize, scratch: &Scratch, is_recorded: bool) -> Rc<Self> {
+        let site = Rc::new(Self {
+            tasks: Executor::default(),
+            rng: rng.into(),
+            calm_at: (faults.duration + faults.outage).as_micros() as u64,
+            faults,
+            hosts: (0..nodes)
+                .map(|at| Host::new(scratch.path().join(format!("n{at}")), nodes).into())
+                .collect(),
+            trace: RefCell::default(),
+            segments: Cell::new(0),
+            lost_answers: Cell::new(0),
+            faults_hit: Coverage::of(Fault::NAMES).into(),
+            paths: Coverage::of(Path::NAMES).into(),
+            end: RefCell::default(),
+        });
+        site.trace.borrow_mut().recorder = is_recorded.then(Box::default);
+        site
+    }
+
     /// Each step polls one task.
     fn run(&self, mut forks: &[(u64, u64)], max_steps: u64) -> Check {
         for step in 1..max_steps {

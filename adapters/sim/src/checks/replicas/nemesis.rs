@@ -2,7 +2,7 @@
 
 use super::host::{Delay, Fuse, Loss, StateFiles};
 use super::network::address_of;
-use super::{Cluster, Fault, SECOND};
+use super::{Cluster, Fault, SECOND, Site};
 use crate::checks::state::Checkable;
 use crate::world::nemesis::partition;
 use crate::{Check, ProcessFault, ensure};
@@ -14,8 +14,13 @@ use std::rc::Rc;
 /// A shutdown waits for releases, for answers, and four times for the disk.
 pub(super) const SHUTDOWN_MICROS: u64 = 31 * SECOND;
 
-impl<S: Checkable> Cluster<S> {
-    pub(super) async fn cause_faults(self: Rc<Self>) -> Check {
+impl Site {
+    /// Draws faults, each with its host and its end, and runs `cause` for them.
+    pub(super) async fn schedule_faults<F: Future<Output = Check> + 'static>(
+        self: &Rc<Self>,
+        leader: impl Fn() -> Option<usize>,
+        cause: impl Fn(ProcessFault, usize, u64) -> F,
+    ) -> Check {
         let mut outage = Some(self.faults.outage.as_micros() as u64).filter(|micros| *micros > 0);
         // Bounded by the time of the faults.
         loop {
@@ -27,26 +32,17 @@ impl<S: Checkable> Cluster<S> {
             let span = outage.or(self.faults.span.map(|span| self.delay(span)));
             let span =
                 span.unwrap_or_else(|| 20_000 + self.below(self.choose(&[300_000, SECOND, 4 * SECOND])));
-            let at = self.leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
+            let at = leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
             let (kind, until) = (self.choose(&self.faults.processes), self.calm_at.min(self.now() + span));
             self.trace.borrow_mut().fault(Some(at), || format!("{kind:?} until {until} us"));
-            self.spawn(Rc::clone(&self).cause(kind, at, until));
+            self.spawn(cause(kind, at, until));
         }
     }
 
-    pub(super) fn leader(&self) -> Option<usize> {
-        (0..self.hosts.len()).find(|at| self.node(*at).is_some_and(|node| node.status().is_leader))
-    }
-
-    async fn cause(self: Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+    /// Causes a fault that needs no knowledge of the program.
+    pub(super) async fn cause_on_host(&self, kind: ProcessFault, at: usize, until: u64) {
         use ProcessFault::*;
         let (all, delay) = (0..self.hosts.len(), |most| Delay { micros: self.below(most), until });
-        let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
-        if has_lease && matches!(kind, Pause | MinorityPartition) {
-            // Only its clock can tell this leader that it has a successor.
-            self.isolate(at, self.calm_at.min(until + 50_000));
-            self.spawn(Rc::clone(&self).read_after_successor(at));
-        }
         match kind {
             Crash => self.crash_soon(at, until),
             RestartStorm => {
@@ -99,13 +95,8 @@ impl<S: Checkable> Cluster<S> {
             ApplicationFailure => self.host(at).process.fuse = Some(Fuse::Failure(self.below(30))),
             SnapshotHang => self.hang(at, Queue::Snapshot, until),
             Shortage => self.host(at).short_until = until,
-            FullDisk => self.fill_disk(at, until).await,
-            Shutdown => drop(self.shut_down(at).await?),
-            DataLoss | Removal if !self.may_lose_data() => {}
-            DataLoss => self.lose_data(at, until).await,
-            Removal => self.remove(at).await,
+            FullDisk | Shutdown | DataLoss | Removal => {}
         }
-        Ok(())
     }
 
     /// At once, or in the midst of a job.
@@ -135,6 +126,36 @@ impl<S: Checkable> Cluster<S> {
 
     pub(super) fn isolate(&self, at: usize, until: u64) {
         self.cut(&|from, to| (from == at) != (to == at), until);
+    }
+}
+
+impl<S: Checkable> Cluster<S> {
+    pub(super) async fn cause_faults(self: Rc<Self>) -> Check {
+        self.schedule_faults(|| self.leader(), |kind, at, until| Rc::clone(&self).cause(kind, at, until))
+            .await
+    }
+
+    pub(super) fn leader(&self) -> Option<usize> {
+        (0..self.hosts.len()).find(|at| self.node(*at).is_some_and(|node| node.status().is_leader))
+    }
+
+    async fn cause(self: Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+        use ProcessFault::*;
+        let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
+        if has_lease && matches!(kind, Pause | MinorityPartition) {
+            // Only its clock can tell this leader that it has a successor.
+            self.isolate(at, self.calm_at.min(until + 50_000));
+            self.spawn(Rc::clone(&self).read_after_successor(at));
+        }
+        match kind {
+            FullDisk => self.fill_disk(at, until).await,
+            Shutdown => drop(self.shut_down(at).await?),
+            DataLoss | Removal if !self.may_lose_data() => {}
+            DataLoss => self.lose_data(at, until).await,
+            Removal => self.remove(at).await,
+            _ => self.cause_on_host(kind, at, until).await,
+        }
+        Ok(())
     }
 
     async fn fill_disk(&self, at: usize, until: u64) {

@@ -77,8 +77,8 @@ pub(super) struct Probe<S> {
 thread_local!(static HOST: RefCell<Option<(Rc<dyn Any>, usize)>> = const { RefCell::new(None) });
 
 /// Runs a job of a host.
-pub(super) fn with_host<S: Checkable, T>(cluster: &Rc<Cluster<S>>, at: usize, job: impl FnOnce() -> T) -> T {
-    HOST.set(Some((Rc::clone(cluster) as _, at)));
+pub(super) fn with_host<T>(cluster: Rc<dyn Any>, at: usize, job: impl FnOnce() -> T) -> T {
+    HOST.set(Some((cluster, at)));
     let result = job();
     HOST.take();
     result

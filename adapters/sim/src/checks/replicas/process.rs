@@ -6,7 +6,7 @@ use super::probe::{self, Probe, wall_time};
 use super::programs::Look;
 use super::runtime::{self, Simulated, SimulatedIo};
 use super::storage::WatchedStorage;
-use super::{Cluster, Fault, Path, SECOND};
+use super::{Cluster, Fault, Path, SECOND, Settings, Site};
 use crate::checks::state::Checkable;
 use crate::world::clock::SkewedClock;
 use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
@@ -15,6 +15,8 @@ use quorate_disk::Options;
 use quorate_disk::memory::InjectedFault;
 use quorate_driver::replica::{Builder, Error, Replica, StateService};
 use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
+use std::any::Any;
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -32,7 +34,7 @@ pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
 
 /// The task of a driver.
 struct Runner<S: Checkable> {
-    driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo<S>>,
+    driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo>,
     /// The next reading of its clock, if that was made before a pause.
     late_reading: Arc<Mutex<Option<u64>>>,
     /// The earliest time of the next turn, and the one for which the task is woken.
@@ -63,7 +65,7 @@ impl<S: Checkable> Cluster<S> {
                     self.check_stop(at, &node.node().stopped().await, has_work)?;
                 }
             }
-            let restart_at = self.clean_up(at);
+            let restart_at = self.clean_up(at, &self.nodes[at]);
             self.tasks.sleep_until(restart_at).await;
         }
     }
@@ -100,12 +102,7 @@ impl<S: Checkable> Cluster<S> {
             (Poll::Ready(Ok(node)), Some(launch)) => {
                 self.nodes[at].replace(Some(node));
                 self.host(at).process.listener = Some(Listener::default());
-                let driver = launch.driver(SimulatedIo {
-                    cluster: Rc::clone(self),
-                    at,
-                    is_client: false,
-                    timer: (0, 0),
-                });
+                let driver = launch.driver(self.io(at, false));
                 Ok(Some(Runner { driver, late_reading, next_turn: (0, 0), turns: (0, now) }))
             }
             (failed, _) => {
@@ -115,6 +112,12 @@ impl<S: Checkable> Cluster<S> {
                 Ok(None)
             }
         }
+    }
+
+    pub(super) fn io(self: &Rc<Self>, at: usize, is_client: bool) -> SimulatedIo {
+        let (site, cluster) = (Rc::clone(&self.site), Rc::clone(self));
+        let Settings { window_bytes, outgoing_bytes, .. } = self.settings;
+        SimulatedIo { site, cluster, window_bytes, outgoing_bytes, at, is_client, timer: (0, 0) }
     }
 
     /// As a program does it, but with small segments and queues.
@@ -229,12 +232,14 @@ impl<S: Checkable> Cluster<S> {
         self.reach(path);
         Ok(())
     }
+}
 
+impl Site {
     /// Drops all that the process had, and leaves the disks as they were at its end. Returns the time of the
     /// next start.
-    fn clean_up(&self, at: usize) -> u64 {
+    pub(super) fn clean_up<N>(&self, at: usize, node: &RefCell<Option<N>>) -> u64 {
         self.tasks.abort(|owner| owner == Some(at));
-        drop(self.nodes[at].take());
+        drop(node.take());
         let process = std::mem::take(&mut self.host(at).process);
         let Crash { disk, state, restart_at } = process.crash.expect("each end counts as a crash");
         drop(process.listener);
@@ -246,7 +251,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Runs a job as a thread would: some time after it was handed over, and with its result some time later.
-    pub(super) fn begin_job(self: &Rc<Self>, at: usize, task: Task) {
+    pub(super) fn begin_job(self: &Rc<Self>, cluster: Rc<dyn Any>, at: usize, task: Task) {
         let (this, queue) = (Rc::clone(self), task.queue);
         let is_alone = self.host(at).process.jobs.insert(queue);
         self.expect(ensure(is_alone, "a node has one job of a class at a time", || format!("{queue:?}")));
@@ -257,7 +262,7 @@ impl<S: Checkable> Cluster<S> {
             this.tasks.sleep(this.delay(usual) + slow).await;
             this.until_free(at, queue).await;
             let calls = this.host(at).process.calls;
-            let Some(pass_on) = this.run_job(at, task) else { return };
+            let Some(pass_on) = this.run_job(cluster, at, task) else { return };
             let calls = this.host(at).process.calls - calls;
             let late = match is_of_disk {
                 true => this.delay(this.faults.disk.receipt_delay),
@@ -280,7 +285,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Returns `None` if the process has crashed.
-    fn run_job(self: &Rc<Self>, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
+    fn run_job(&self, cluster: Rc<dyn Any>, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
         let (queue, now, mut host) = (task.queue, self.now(), self.host(at));
         host.process.waker.as_ref()?;
         host.process.lacked_state = host.process.open_state.strong_count() == 0;
@@ -305,7 +310,7 @@ impl<S: Checkable> Cluster<S> {
         *storage.room.lock().expect("no panic holds it") = is_full.then(|| self.choose(&[0, 0, 1, 2]));
         storage.has_started.store(true, Ordering::Relaxed);
         drop(host);
-        let pass_on = probe::with_host(self, at, || task.run_and_hold());
+        let pass_on = probe::with_host(cluster, at, || task.run_and_hold());
         let is_synced = !storage.has_unsynced.load(Ordering::Relaxed);
         self.expect(ensure(is_synced, "a job syncs what it has written", || format!("n{}", at + 1)));
         if storage.has_read_entries.swap(false, Ordering::Relaxed) {

@@ -3,7 +3,7 @@
 use super::clients::{Answer, is_passing, look};
 use super::network::address_of;
 use super::probe::{Probe, keys_of};
-use super::runtime::{self, Simulated, SimulatedIo};
+use super::runtime::{self, Simulated};
 use super::{Cluster, Path, SECOND};
 use crate::checks::state::Checkable;
 use crate::{BrokenInvariant, Check, ensure};
@@ -44,12 +44,7 @@ impl<S: Checkable> Cluster<S> {
             let (time, seed) = (self.tasks.clock(), self.rng.borrow_mut().next_u64());
             let clock = Clock::new(move || Instant::from_micros(time()));
             let (_, launch) = runtime::start::<Remote, _>(clock, seed, std::pin::Pin::new(&mut connect));
-            let io = SimulatedIo {
-                cluster: Rc::clone(&self),
-                at: self.any_host(),
-                is_client: true,
-                timer: (0, 0),
-            };
+            let io = self.io(self.any_host(), true);
             let mut driver: Driver<Remote, _> = launch.expect("a client starts").driver(io);
             let life = async {
                 let Ok(client) = connect.await else { return Ok(()) };

@@ -1,8 +1,7 @@
 //! The simulated world as a runtime: what `quorate-tokio` is for a real one.
 
 use super::network::{Listener, Socket, address_of};
-use super::{Cluster, Fault, Path};
-use crate::checks::state::Checkable;
+use super::{Fault, Path, Site};
 use crate::ensure;
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{self, StateMachine};
@@ -74,8 +73,13 @@ impl Runtime for Simulated {
     }
 }
 
-pub(super) struct SimulatedIo<S: Checkable> {
-    pub(super) cluster: Rc<Cluster<S>>,
+pub(super) struct SimulatedIo {
+    pub(super) site: Rc<Site>,
+    /// The cluster, for a probe that a job calls.
+    pub(super) cluster: Rc<dyn Any>,
+    /// The bytes that a connection holds, and those that the node may buffer for it.
+    pub(super) window_bytes: usize,
+    pub(super) outgoing_bytes: usize,
     pub(super) at: usize,
     /// It shares only the network of its host.
     pub(super) is_client: bool,
@@ -83,22 +87,22 @@ pub(super) struct SimulatedIo<S: Checkable> {
     pub(super) timer: (u64, u64),
 }
 
-impl<S: Checkable> SimulatedIo<S> {
+impl SimulatedIo {
     fn check_descriptors(&self) -> io::Result<()> {
-        let is_short = self.cluster.now() < self.cluster.host(self.at).short_until;
+        let is_short = self.site.now() < self.site.host(self.at).short_until;
         if is_short { Err(out_of_descriptors()) } else { Ok(()) }
     }
 }
 
-impl<S: Checkable> Io for SimulatedIo<S> {
+impl Io for SimulatedIo {
     type Socket = Socket;
 
     fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
-        let (descriptors, mut host) = (self.check_descriptors(), self.cluster.host(self.at));
+        let (descriptors, mut host) = (self.check_descriptors(), self.site.host(self.at));
         let Some(Listener(waiting)) = host.process.listener.as_mut().filter(|_| !self.is_client) else {
             return Poll::Pending;
         };
-        let Some(first) = waiting.iter().position(|(at, _)| *at <= self.cluster.now()) else {
+        let Some(first) = waiting.iter().position(|(at, _)| *at <= self.site.now()) else {
             return Poll::Pending;
         };
         descriptors?;
@@ -109,7 +113,7 @@ impl<S: Checkable> Io for SimulatedIo<S> {
 
     fn connect(&mut self, address: SocketAddr) -> io::Result<Socket> {
         self.check_descriptors()?;
-        Ok(Socket::connect(&self.cluster, self.at, address, self.cluster.settings.window_bytes))
+        Ok(Socket::connect(&self.site, self.at, address, self.window_bytes))
     }
 
     fn poll_read(
@@ -118,7 +122,7 @@ impl<S: Checkable> Io for SimulatedIo<S> {
         context: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let (read, lost_answers) = (ready!(socket.poll_read(context, into)), &self.cluster.lost_answers);
+        let (read, lost_answers) = (ready!(socket.poll_read(context, into)), &self.site.lost_answers);
         // The first write is the hello.
         if self.is_client && socket.writes > 1 && lost_answers.get() > 0 {
             lost_answers.set(lost_answers.get() - 1);
@@ -134,8 +138,8 @@ impl<S: Checkable> Io for SimulatedIo<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let is_to_peer = !self.is_client && socket.opens_at > 0;
-        if is_to_peer && socket.unsent_bytes >= self.cluster.settings.outgoing_bytes {
-            self.cluster.expect(ensure(
+        if is_to_peer && socket.unsent_bytes >= self.outgoing_bytes {
+            self.site.expect(ensure(
                 bytes.len() <= socket.unsent_bytes,
                 "a full buffer does not grow",
                 || format!("n{} has {} bytes for n{}", self.at + 1, bytes.len(), socket.there + 1),
@@ -145,7 +149,7 @@ impl<S: Checkable> Io for SimulatedIo<S> {
     }
 
     fn set_timer(&mut self, delay: Duration) {
-        let site = &self.cluster;
+        let site = &self.site;
         let late = if site.is_calm() { 0 } else { site.below(site.faults.max_wake_delay_micros) };
         if late > 0 {
             site.hit(Fault::WokenLate);
@@ -155,15 +159,15 @@ impl<S: Checkable> Io for SimulatedIo<S> {
     }
 
     fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.cluster.tasks.poll_time(self.timer.0, &mut self.timer.1, context)
+        self.site.tasks.poll_time(self.timer.0, &mut self.timer.1, context)
     }
 
     fn run(&mut self, task: Task) -> Result<(), Task> {
-        if self.check_descriptors().is_err() && self.cluster.below(4) == 0 {
-            self.cluster.reach(Path::ThreadRefused);
+        if self.check_descriptors().is_err() && self.site.below(4) == 0 {
+            self.site.reach(Path::ThreadRefused);
             return Err(task);
         }
-        self.cluster.begin_job(self.at, task);
+        self.site.begin_job(Rc::clone(&self.cluster), self.at, task);
         Ok(())
     }
 }
