@@ -117,6 +117,18 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
+    /// The same system, in which `survivor` decides alone wherever its only fellow voter is `lost`. Each majority
+    /// of two voters has both, so the new quorums intersect the old ones.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {
+        let reduce = |voters: NodeSet| {
+            // Rule raft.quorum.pair: Only one of exactly two voters has all committed entries.
+            let is_pair = voters.len() == 2 && voters.contains(survivor);
+            if is_pair { voters.difference(lost) } else { voters }
+        };
+        Self::joint(reduce(self.voters), reduce(self.old_voters))
+    }
+
     /// Returns true if a node is a voter.
     pub const fn has_voter(&self, peer_index: usize) -> bool {
         self.all_voters().contains(peer_index)

@@ -81,7 +81,7 @@ impl Places {
     }
 }
 
-fn place(address: &str) -> u32 {
+pub(super) fn place(address: &str) -> u32 {
     address_id(address).get() as u32
 }
 

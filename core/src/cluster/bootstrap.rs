@@ -8,9 +8,6 @@ use crate::rng::mix;
 use crate::{ClusterId, Instant, NodeId};
 use alloc::vec::Vec;
 
-/// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
-pub(super) const MIN_FOUNDERS: usize = 3;
-
 impl JoinRequest {
     /// The listed ID of another joiner, if that would begin the same cluster as this one.
     pub(super) fn listed_id(&self, theirs: &Self) -> Option<NodeId> {

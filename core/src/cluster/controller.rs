@@ -121,12 +121,13 @@ impl Controller {
         let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
         stop.into_iter().for_each(|stop| node.stop(stop));
         if node.condition.standing == Standing::Suspended {
-            return;
+            return self.exclude_lost_partners(node, groups);
         }
         if self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, groups);
             self.steer_leaders(node, groups);
         }
+        self.exclude_lost_partners(node, groups);
         if self.table.status().role != raft::Role::Leader {
             return self.silence.clear();
         }

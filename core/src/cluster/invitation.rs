@@ -32,7 +32,7 @@ impl Controller {
     }
 
     /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
-    fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
+    pub(super) fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
@@ -45,7 +45,9 @@ impl Controller {
             // A node that is accused itself cannot tell whether the accuser is right.
             Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
             // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its vote.
-            Relation::Suspended if !node.hears_quorums_without(peer.as_member()?.id) => None,
+            Relation::Suspended if !self.is_pair() && !node.hears_quorums_without(peer.as_member()?.id) => {
+                None
+            }
             Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
                 peer.as_member()?.request.as_ref()
             }

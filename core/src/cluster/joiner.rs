@@ -1,6 +1,5 @@
 //! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
 
-use super::bootstrap::MIN_FOUNDERS;
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
 use super::settings::{Config, Identity, IdentityFile, Start};
@@ -157,7 +156,9 @@ impl Joiner {
             (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if has_met_data => {
                 Some(Problem::AwaitsId(Loss::Empty))
             }
-            (Directory::Empty(_), Start::Listed { id, nodes }) if nodes.len() >= MIN_FOUNDERS => {
+            (Directory::Empty(_), Start::Listed { id, nodes })
+                if nodes.len() >= self.config.min_founders() =>
+            {
                 let missing = nodes.keys().filter(|it| *it != id && self.peers.founder(&own, **it).is_none());
                 Some(Problem::AwaitsNodes(missing.copied().collect()))
             }

@@ -1,6 +1,5 @@
 //! How a node is started, and what it stores about itself.
 
-use super::bootstrap::MIN_FOUNDERS;
 use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS, hash_list};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
 use crate::{ClusterId, DurableMachine, NodeId, RestoreError, Space, multi_raft, raft, replicated};
@@ -114,6 +113,10 @@ pub struct Config {
     /// A node that is started after its removal joins as a new member, in the place of stopping. It gives up its
     /// old data for that. A node that is removed while it runs stops in either case.
     pub rejoins: bool,
+    /// Two listed nodes begin a cluster too, and one of two voters replaces the other if that returns without its
+    /// data. **Two empty disks then make a second cluster**, so this is only for an application that stays safe
+    /// without its log. It needs a machine with one group.
+    pub allows_pair: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
 }
@@ -130,6 +133,7 @@ impl Config {
             max_members: 9,
             replace_after: Duration::from_secs(600),
             rejoins: false,
+            allows_pair: false,
             election_timeout: Duration::from_millis(300),
         }
     }
@@ -144,8 +148,13 @@ impl Config {
     pub(super) fn founder_id(&self) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &self.start else { return None };
         // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
-        let is_enough = nodes.len() >= MIN_FOUNDERS;
+        let is_enough = nodes.len() >= self.min_founders();
         Some(*id).filter(|id| is_enough && nodes.get(id) == Some(&self.node.address))
+    }
+
+    /// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
+    pub(super) const fn min_founders(&self) -> usize {
+        if self.allows_pair { 2 } else { 3 }
     }
 
     /// A hash by which a cluster knows its empty nodes: of the listed nodes, or else of the lookups, or else

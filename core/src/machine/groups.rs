@@ -33,6 +33,10 @@ pub trait Groups {
     /// unapplied ones than fit into memory. The default ignores that.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
 
+    /// Names the voters that have lost their data. In a group of two voters, the other one then decides alone. Repeat
+    /// the call a few times a second. The default ignores it.
+    fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
+
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
     /// take over for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);

@@ -212,6 +212,20 @@ impl<C: Command, S: Space> Raft<C, S> {
         steps_left && matches!(self.state, RoleState::Leader(_))
     }
 
+    /// Lets this node decide alone if there are two voters, and the other one is among the `lost`. That holds until
+    /// the next call or the next change of the members.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn set_lost_voters(&mut self, lost: &[NodeId]) {
+        let mut others = crate::quorum::NodeSet::EMPTY;
+        lost.iter().filter_map(|id| self.peer_index(*id)).for_each(|at| others.insert(at));
+        others.remove(self.me);
+        self.quorum = quorum_of(&self.members).without_partner(self.me, others);
+        if !others.is_empty() {
+            self.advance_commit(self.log.durable());
+            self.confirm_reads();
+        }
+    }
+
     /// Returns true if this node is the leader, and a follower has answered within the last election timeout.
     fn is_replicating_to(&self, id: NodeId) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
@@ -297,6 +311,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         named.for_each(|member| member.role = member.role.after(change));
         let mut active = leader.active_peers();
         active.insert(self.me);
+        if cfg!(feature = "alloc") {
+            // The lost one of two voters need not answer.
+            active = active.union(quorum_of(&self.members).all_voters().difference(self.quorum.all_voters()));
+        }
         // Rule raft.members.reachable: A leader refuses a change that would leave the cluster without a quorum.
         if quorum_of(&members).is_met(active) { Ok(()) } else { refuse(ChangeRefusal::QuorumUnreachable) }
     }

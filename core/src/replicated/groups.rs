@@ -51,6 +51,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.raft.set_lacks_space(lacks_space);
     }
 
+    fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]) {
+        self.raft_at(now).set_lost_voters(lost);
+    }
+
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
         match to {
             Some(to) => _ = self.raft_at(now).transfer_leadership(now, to),

@@ -1,0 +1,55 @@
+//! Heals a cluster of two voters, with [`Config::allows_pair`](super::Config::allows_pair).
+//!
+//! A new ID needs a majority, which two voters lack once one has lost its data. But each of them has all committed
+//! entries, and neither can lead without the vote of the other. So the survivor may decide alone, as long as its
+//! partner does not do the same. It does so only while it hears a process without data at the partner's address.
+
+use super::admission::{Relation, Standing, place};
+use super::controller::Controller;
+use super::member::Node;
+use super::peers::Peer;
+use crate::NodeId;
+use crate::groups::{Groups, MemberRole};
+use alloc::vec::Vec;
+
+impl Controller {
+    /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the steering.
+    pub(super) fn exclude_lost_partners(&mut self, node: &Node, groups: &mut dyn Groups) {
+        if !self.config.allows_pair {
+            return;
+        }
+        // Rule cluster.pair.undisputed: A node that may be an old copy itself does not decide alone.
+        let is_intact = node.condition.standing == Standing::Undisputed;
+        let lost = node.record.places.peers.iter().filter(|&(&id, &at)| {
+            let mut there =
+                node.peers.iter().filter(|peer| peer.is_live(node.now) && place(&peer.address) == at);
+            is_intact
+                && node.heard_at(id).next().is_none()
+                && there.any(|peer| self.shows_loss(node, peer, id))
+        });
+        let lost = Vec::from_iter(lost.map(|(id, _)| *id));
+        groups.set_lost_voters(node.now, &lost);
+        self.table_mut().set_lost_voters(node.now, &lost);
+    }
+
+    /// Returns true if the process at the address of `id` asks for a new ID, or has got one from this node.
+    fn shows_loss(&self, node: &Node, peer: &Peer, id: NodeId) -> bool {
+        match (peer.relation, peer.as_member()) {
+            (Relation::Accepted, Some(successor)) => {
+                let mut members = self.table_group().members().iter();
+                let is_known = members.any(|member| member.id == successor.id && member.role.is_member());
+                // Rule cluster.pair.successor: An unknown node with entries shows that this one is an old copy.
+                successor.id > id && (is_known || !successor.condition.has_entries)
+            }
+            (_, _) => self.request_of(node, peer).is_some(),
+        }
+    }
+
+    /// Returns true if this node can replace the only other voter.
+    pub(super) fn is_pair(&self) -> bool {
+        let roles = self.table_group().members().iter().map(|member| member.role);
+        let voters = roles
+            .filter(|role| matches!(role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting));
+        self.config.allows_pair && voters.count() <= 2
+    }
+}
