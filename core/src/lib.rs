@@ -99,6 +99,7 @@
 //! - `multi_raft` (feature `alloc`): many Raft groups on one node. Idle groups send no messages.
 //! - [`paxos`]: registers and locks without a leader.
 //! - [`two_phase`]: atomic commitment across nodes.
+//! - `xa` (feature `alloc`): two-phase commit between databases, with a replicated coordinator.
 //! - [`three_phase`] and [`election`]: protocols from textbooks that a partition splits, to see how.
 //! - [`mutex`]: mutual exclusion between nodes without a server.
 //! - [`lock_manager`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
@@ -152,6 +153,8 @@ mod textbook;
 #[cfg(feature = "alloc")]
 pub mod transaction;
 pub mod two_phase;
+#[cfg(feature = "alloc")]
+pub mod xa;
 
 use base::{batch, command, id, rng, time};
 use machine::{application, bounded, cluster_config, durable_machine, state};

@@ -75,7 +75,7 @@ name! {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxId {
-    /// The coordinator of the transaction.
+    /// The coordinator of the transaction. If that is replicated, a random number of the process that has begun it.
     pub coordinator: NodeId,
     /// The coordinator's own sequence number.
     pub number: u64,
