@@ -36,12 +36,15 @@
 //!
 //! **Not included:** read-only votes, one-phase commit, and isolation, which is the task of the resources.
 
+mod branch;
 mod command;
 mod coordinator;
+mod participant;
 mod status;
 
 pub use command::{Begin, Command, Failure, Limits, Rejection, Reply, Report, Session};
 pub use coordinator::Coordinator;
+pub use participant::{Call, Counters, Participant};
 pub use status::{Abort, Decision, Outcome, Status};
 
 /// The largest encoded write of one resource.
