@@ -26,10 +26,10 @@ mod monitoring;
 mod network;
 mod node;
 pub mod replica;
-mod resource;
 mod storage;
 #[doc(hidden)]
 pub mod sync;
+pub mod transactions;
 
 pub use bare::error::{RequestError, RequestResult};
 pub use bare::{Bare, PendingOutcome};
@@ -55,9 +55,9 @@ pub use node::reply::{Caller, Reply};
 pub use node::service::{Conditions, Driven, Event, Order, Service, Work};
 pub use node::setup::Setup;
 pub use node::{Action, Node, View};
-pub use resource::{Resource, ResourceError};
 pub use storage::body::{Body, StoredBody};
 pub use storage::{
     Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,
     StorageError, check_storage, read_identity,
 };
+pub use transactions::{Resource, ResourceError};

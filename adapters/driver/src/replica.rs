@@ -42,6 +42,7 @@ mod updates;
 mod watch;
 
 pub use builder::Builder;
+pub(crate) use call::encode;
 pub use client::ClientHandle;
 pub use connect::{Client, ClientBuilder};
 pub use error::{Error, ErrorKind};
@@ -79,7 +80,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<S, R> {
-        Builder::new(address.into(), directory.into())
+        Builder::new(address.into(), directory.into(), ())
     }
 
     /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
@@ -88,10 +89,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     /// Fails if the node had stopped before for another reason, or if its disk or its application hangs.
     pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
         let handle = self.handle.borrow().clone();
-        R::wait(async move {
-            handle.client.access.finish_releases().await;
-            unless_shut_down(handle.port.node.shutdown().await)
-        })
+        R::wait(async move { handle.shutdown().await })
     }
 
     /// Waits until the node has stopped and closed its files.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
 use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
-use quorate::{ClusterId, Instant, NodeId};
+use quorate::{ClusterId, Instant, NodeId, WallTime};
 
 use super::Input;
 use super::inbox::Inbox;
@@ -157,7 +157,7 @@ impl<S: Service> Handle<S> {
     /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.0.state.read(|state| state.view.status.member.map(|(_, id)| id).unwrap_or_default())
+        self.member().map(|(_, id)| id).unwrap_or_default()
     }
 
     /// Address on which the node listens for its peers.
@@ -205,6 +205,14 @@ impl<S: Service> Handle<S> {
     /// Makes the node take a step soon.
     pub fn wake(&self) {
         self.0.inbox.wake();
+    }
+
+    pub(crate) fn member(&self) -> Option<(ClusterId, NodeId)> {
+        self.0.state.read(|state| state.view.status.member)
+    }
+
+    pub(crate) fn wall_time(&self) -> WallTime {
+        (self.0.clock.wall_time)()
     }
 
     /// Returns false if the node has stopped.

@@ -77,7 +77,7 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> Builder<S, R> {
+impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
     /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The
     /// directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock of this
     /// machine, and are greater than those of all earlier clusters.

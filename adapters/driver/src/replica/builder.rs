@@ -47,10 +47,15 @@ const NAME_FILE: &str = "application";
 /// settings start a node for the first time, after a restart, and after the loss of its disk, and never make
 /// a second cluster.
 #[must_use = "a builder does nothing until it is started"]
-pub struct Builder<S, R> {
-    pub(super) address: String,
+pub struct Builder<S, R, E = ()> {
+    pub(crate) address: String,
     pub(super) directory: PathBuf,
     pub(super) name: String,
+    /// The start of each name, if an engine of the library is the application.
+    pub(crate) engine: &'static str,
+    /// The further settings of that engine.
+    pub(crate) extension: E,
+    pub(crate) allows_pair: bool,
     nodes: Vec<String>,
     role: Role,
     version: u8,
@@ -61,7 +66,7 @@ pub struct Builder<S, R> {
     listen: Option<String>,
     listener: Option<TcpListener>,
     pub(super) storage: Option<Box<dyn Storage>>,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     election_timeout: Duration,
     lease_drift_percent: Option<u8>,
     snapshot_entries: Option<usize>,
@@ -72,14 +77,28 @@ pub struct Builder<S, R> {
     types: PhantomData<fn() -> (S, R)>,
 }
 
-type Prepared<S, R> = (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, Builder<S, R>);
+type Prepared<S, R, E> = (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, Builder<S, R, E>);
 
 impl<S: StateMachine, R: Runtime> Builder<S, R> {
-    pub(super) fn new(address: String, directory: PathBuf) -> Self {
+    /// Starts the node. It does not wait for the other nodes: [`Handle::ready`] does.
+    ///
+    /// # Errors
+    /// The port or the directory is in use, the directory belongs to another application or a later release,
+    /// the node would overwrite a file of another program, or a certificate or a setting is not valid.
+    pub fn start(self) -> R::Output<Result<Replica<S, R>, Error>> {
+        R::wait(self.launch())
+    }
+}
+
+impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
+    pub(crate) fn new(address: String, directory: PathBuf, extension: E) -> Self {
         Self {
             address,
             directory,
             name: S::default_name(),
+            engine: "",
+            extension,
+            allows_pair: false,
             nodes: Vec::new(),
             role: Role::Voter,
             version: S::VERSION,
@@ -182,7 +201,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     /// Names the application. A node refuses directories, backups and peers with another name. The default is
     /// the name of the type without its module, so set the old name when you rename the type.
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = name.into();
+        self.name = format!("{}{}", self.engine, name.into());
         self
     }
 
@@ -261,24 +280,17 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         Ok(self)
     }
 
-    /// Starts the node. It does not wait for the other nodes: [`Handle::ready`] does.
-    ///
-    /// # Errors
-    /// The port or the directory is in use, the directory belongs to another application or a later release,
-    /// the node would overwrite a file of another program, or a certificate or a setting is not valid.
-    pub fn start(self) -> R::Output<Result<Replica<S, R>, Error>> {
-        R::wait(async move {
-            let (node, published, shared, settings) = R::unblock(|| self.prepare()).await?;
-            let node = Arc::new(node.launch(move || settings.open()).await?);
-            let port = Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared });
-            let tasks = Arc::clone(&port.node.0);
-            let client = ClientHandle::new(Arc::clone(&port) as _, tasks, port.shared.timeout, R::seed());
-            let handle = Handle { port, client };
-            Ok(Replica { node, handle: handle.into() })
-        })
+    pub(crate) async fn launch(self) -> Result<Replica<S, R>, Error> {
+        let (node, published, shared, settings) = R::unblock(|| self.prepare()).await?;
+        let node = Arc::new(node.launch(move || settings.open()).await?);
+        let port = Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared });
+        let tasks = Arc::clone(&port.node.0);
+        let client = ClientHandle::new(Arc::clone(&port) as _, tasks, port.shared.timeout, R::seed());
+        let handle = Handle { port, client };
+        Ok(Replica { node, handle: handle.into() })
     }
 
-    fn prepare(mut self) -> Result<Prepared<S, R>, Error> {
+    fn prepare(mut self) -> Result<Prepared<S, R, E>, Error> {
         let config = self.config()?;
         #[cfg(feature = "tls")]
         let tls = self.open_tls()?;
@@ -371,7 +383,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
         let mut config = Config::new(&self.address, start);
         config.seeds = self.nodes.iter().filter(|other| **other != self.address).cloned().collect();
         (config.node.version, config.election_timeout) = (self.version, self.election_timeout);
-        config.rejoins = self.rejoins;
+        (config.rejoins, config.allows_pair) = (self.rejoins, self.allows_pair);
         config.max_members = if self.is_alone { 1 } else { MAX_MEMBERS };
         Ok(config)
     }
@@ -476,7 +488,7 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
     }
 }
 
-impl<S, R> fmt::Debug for Builder<S, R> {
+impl<S, R, E> fmt::Debug for Builder<S, R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Builder({} at {} in {})", self.name, self.address, self.directory.display())
     }

@@ -64,7 +64,7 @@ pub(super) struct Fence {
     pub(super) token: Token,
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, Error> {
+pub(crate) fn encode(value: &impl Serialize) -> Result<Bytes, Error> {
     let mut bytes = Vec::new();
     let encoded = codec::encode(value, &mut bytes);
     encoded

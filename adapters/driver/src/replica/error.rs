@@ -3,6 +3,9 @@
 use std::fmt;
 
 use quorate::cluster::{Reason, Rejection};
+use quorate::xa::Abort;
+use quorate::{TxId, codec};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::{StartError, StopReason, StorageError};
@@ -25,6 +28,9 @@ pub struct Error {
     kind: ErrorKind,
     may_have_taken_effect: bool,
     message: String,
+    /// No client gets such an error.
+    #[serde(skip)]
+    transaction: Option<Box<(TxId, Option<Abort>)>>,
 }
 
 /// The kind of an [`Error`].
@@ -50,12 +56,14 @@ pub enum ErrorKind {
     Stopped,
     /// A setting, a file, a certificate or a port cannot be used.
     Setup,
+    /// A transaction has committed, but a resource has lost its part. The data need a repair.
+    Mixed,
 }
 
 impl Error {
     /// An error after which the request has had no effect.
     pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, may_have_taken_effect: false, message: message.to_string() }
+        Self { kind, may_have_taken_effect: false, message: message.to_string(), transaction: None }
     }
 
     /// The same error, for a request whose outcome is unknown.
@@ -68,8 +76,12 @@ impl Error {
     }
 
     /// The same error, for a request that has had no effect.
-    pub(super) fn certain(self) -> Self {
+    pub(crate) fn certain(self) -> Self {
         Self::new(self.kind, self.message.strip_prefix(IN_DOUBT).unwrap_or(&self.message))
+    }
+
+    pub(crate) fn of_transaction(self, tx: TxId, abort: Option<Abort>) -> Self {
+        Self { transaction: Some(Box::new((tx, abort))), ..self }
     }
 
     pub(super) fn client_stopped() -> Self {
@@ -118,6 +130,20 @@ impl Error {
     #[must_use]
     pub const fn may_have_taken_effect(&self) -> bool {
         self.may_have_taken_effect
+    }
+
+    /// The ID of the transaction that was aborted or may have taken effect.
+    #[must_use]
+    pub fn transaction(&self) -> Option<TxId> {
+        self.transaction.as_ref().map(|it| it.0)
+    }
+
+    /// The address of the resource whose [`Refusal`](crate::transactions::Refusal) has aborted a transaction, and its
+    /// reason. `None` after any other error, or if the reason does not decode as a `T`.
+    #[must_use]
+    pub fn refusal<T: DeserializeOwned>(&self) -> Option<(&str, T)> {
+        let (_, Some(Abort::Refused(at, failure))) = self.transaction.as_deref()? else { return None };
+        Some((at, codec::decode_exact(failure.value()?).ok()?))
     }
 }
 

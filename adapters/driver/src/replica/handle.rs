@@ -271,6 +271,16 @@ impl<S: StateMachine> Handle<S> {
         self.port.node.stopped().await.into()
     }
 
+    pub(crate) async fn shutdown(&self) -> Result<(), Error> {
+        self.client.access.finish_releases().await;
+        super::unless_shut_down(self.port.node.shutdown().await)
+    }
+
+    /// The error for a wait that has timed out, or has ended with the node.
+    pub(crate) fn unavailable(&self) -> Error {
+        self.port.unavailable()
+    }
+
     async fn look<T: Send + 'static>(
         &self,
         request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
