@@ -1,0 +1,272 @@
+//! The requests of callers and operators, as commands and waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::cluster::Role;
+use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
+use quorate::{Instant, TxId, WallTime, codec};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tracing::warn;
+
+use super::worker::{Permits, TICK, Worker};
+use crate::StopReason;
+use crate::replica::{Error, ErrorKind};
+
+/// The time for which a committed transaction waits for its resources, unless the caller asks for more.
+const APPLY_TIME: Duration = Duration::from_secs(1);
+
+/// A transaction with encoded writes, and without an ID.
+pub(super) struct Draft {
+    key: Option<String>,
+    writes: Vec<(String, Bytes)>,
+}
+
+/// A request for which a shutdown waits.
+pub(super) struct Permit<'w>(&'w Worker);
+
+impl Draft {
+    pub(super) fn new<W: Serialize + DeserializeOwned>(
+        key: Option<String>,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, W)>,
+    ) -> Result<Self, Error> {
+        let mut encoded = Vec::new();
+        for (address, write) in writes {
+            let refused =
+                |error| Error::new(ErrorKind::Refused, format!("the write cannot be sent, because {error}"));
+            codec::round_trip(&write).map_err(refused)?;
+            encoded.push((address.as_ref().to_owned(), crate::replica::encode(&write)?));
+        }
+        encoded.sort();
+        Ok(Self { key, writes: encoded })
+    }
+}
+
+impl Worker {
+    pub(super) async fn transact(self: &Arc<Self>, draft: Draft) -> Result<(), Error> {
+        let (tx, _permit) = self.begin(draft).await?;
+        self.decided(tx).await?;
+        self.applied(tx, APPLY_TIME)
+            .await
+            .or_else(|error| if error.kind() == ErrorKind::Mixed { Err(error) } else { Ok(()) })
+    }
+
+    pub(super) async fn begin(
+        self: &Arc<Self>,
+        Draft { key, writes }: Draft,
+    ) -> Result<(TxId, Permit<'_>), Error> {
+        let (tx, deadline) = (self.participant.update(Participant::next_id), self.after(self.timeout));
+        let mut begin = Begin { tx, key, repeats: None, writes };
+        begin.check()?;
+        // Bounded by the deadline.
+        loop {
+            let permit = self.permit(deadline).await?;
+            let reply = self.handle.command(Command::Begin(begin.clone())).await;
+            let rejection = match reply.map_err(|error| error.of_transaction(tx, None))? {
+                Ok(begun) => return Ok((begun.unwrap_or(tx), permit)),
+                Err(rejection) => rejection,
+            };
+            // Requests for a resource that is down must not keep the others waiting.
+            drop(permit);
+            match rejection.clone() {
+                Rejection::Aborted(earlier) if begin.repeats.is_none() => begin.repeats = Some(earlier),
+                // Another caller has repeated it meanwhile.
+                Rejection::Aborted(latest) => return Ok((latest, self.permit(deadline).await?)),
+                Rejection::Unavailable(address) | Rejection::Busy(address) if self.node.now() < deadline => {
+                    self.check_member(&address)?;
+                    self.wait(deadline, move |it| it.check_resource(&address).ok()).await.ok_or(rejection)?;
+                }
+                _ => return Err(rejection.into()),
+            }
+        }
+    }
+
+    async fn permit(&self, deadline: Instant) -> Result<Permit<'_>, Error> {
+        // In a cluster from a backup, a transaction before the first registration would be in doubt.
+        if !self.wait_for_participant(deadline, Participant::is_registered).await {
+            return Err(self.handle.unavailable());
+        }
+        let take = |permits: &mut Permits| match permits.is_closed {
+            true => Some(Err(StopReason::Shutdown.into())),
+            false => (permits.taken < permits.limit).then(|| {
+                permits.taken += 1;
+                Ok(Permit(self))
+            }),
+        };
+        let busy =
+            "this node has had `max_transactions` requests in progress for too long: send fewer, and retry";
+        let taken = self.node.tasks().until(deadline, self.permits.until(take)).await;
+        taken.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, busy)))
+    }
+
+    pub(super) async fn decided(self: &Arc<Self>, tx: TxId) -> Result<(), Error> {
+        let outcome =
+            move |it: &Coordinator| it.outcome(tx).filter(|outcome| **outcome != Outcome::Undecided).cloned();
+        let problem = match self.wait(self.after(self.timeout.saturating_mul(2)), outcome).await {
+            Some(Outcome::Committed) => return Ok(()),
+            Some(Outcome::Aborted(abort)) => {
+                let error = Error::new(ErrorKind::Aborted, format!("transaction {tx} was aborted: {abort}"));
+                return Err(error.of_transaction(tx, Some(abort)));
+            }
+            Some(Outcome::InDoubt) => {
+                "is in doubt, because its log was lost: look at the databases, and `resolve` it"
+            }
+            Some(Outcome::Undecided) | None => {
+                "has no decision on this node: ask for its `outcome` where a majority runs"
+            }
+        };
+        Err(self.unsettled(tx, problem))
+    }
+
+    /// Waits for the resources of a committed transaction.
+    pub(super) async fn applied(self: &Arc<Self>, tx: TxId, limit: Duration) -> Result<(), Error> {
+        let mixed = move |it: &Coordinator| {
+            let Status { pending, mixed, .. } = it.status(tx, WallTime::default())?;
+            (pending.is_empty() || !mixed.is_empty()).then_some(mixed)
+        };
+        match self.wait(self.after(limit), mixed).await.as_deref() {
+            Some([]) => Ok(()),
+            Some(mixed) => {
+                let at = mixed.join(" and ");
+                let message = format!(
+                    "transaction {tx} has committed, but was lost at {at}: repair the data there, and `resolve` it"
+                );
+                Err(Error::new(ErrorKind::Mixed, message).in_doubt().of_transaction(tx, None))
+            }
+            None => {
+                Err(self.unsettled(tx, "has committed, but is not applied everywhere yet: see its `outcome`"))
+            }
+        }
+    }
+
+    pub(super) async fn outcome(
+        &self,
+        find: impl FnOnce(&Coordinator) -> Option<TxId> + Send + 'static,
+    ) -> Result<Option<Status>, Error> {
+        let now = self.node.wall_time();
+        self.handle.read(move |it| it.status(find(it)?, now)).await
+    }
+
+    pub(super) async fn in_doubt(self: &Arc<Self>) -> Vec<Status> {
+        let this = Arc::clone(self);
+        let list = move |coordinator: &Coordinator| {
+            this.participant.read(|it| it.in_doubt(this.node.now(), this.node.wall_time(), coordinator))
+        };
+        let listed = match self.node.member() {
+            Some(_) => self.handle.read_stale(list.clone()).await.ok(),
+            None => None,
+        };
+        listed.unwrap_or_else(|| list(&Coordinator::default()))
+    }
+
+    pub(super) async fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
+        let pending = self.outcome(move |_| Some(tx)).await?.into_iter().flat_map(|status| status.pending);
+        let departed = pending.filter(|address| self.check_member(address).is_err()).collect();
+        Ok(self.handle.command(Command::Resolve(tx, decision, departed)).await?.map(drop)?)
+    }
+
+    pub(super) async fn resolve_here(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
+        self.participant.update(|it| it.decide(self.node.now(), tx, decision))?;
+        match self.wait_for_participant(self.after(self.timeout), |it| !it.is_pending(tx)).await {
+            true => Ok(()),
+            false => Err(self.unsettled(tx, "is still prepared: check the resource")),
+        }
+    }
+
+    pub(super) async fn ready(&self) -> Result<(), Error> {
+        // Bounded by the life of the node.
+        loop {
+            self.handle.ready().await?;
+            if self.wait_for_participant(self.after(self.timeout), Participant::is_registered).await {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) async fn health(self: &Arc<Self>) -> Result<(), Error> {
+        self.handle.health().await?;
+        self.refresh().await;
+        let problem =
+            self.participant.read(|it| match (it.failure(self.node.now()), it.counters().in_doubt) {
+                (Some(failure), _) => Some(format!("the resource of this node fails: {failure}")),
+                (None, 0) => {
+                    (!it.is_registered()).then(|| "the resource of this node is not registered yet".into())
+                }
+                (None, count) => {
+                    Some(format!("transactions wait for an operator ({count}): see `in_doubt` and `resolve`"))
+                }
+            });
+        problem.map_or(Ok(()), |problem| Err(Error::new(ErrorKind::Unavailable, problem)))
+    }
+
+    pub(super) async fn remove(self: &Arc<Self>, address: String) -> Result<(), Error> {
+        let at = address.clone();
+        let registration = move |it: &Coordinator| it.registration(&at);
+        if let Some((session, _)) = self.handle.read(registration.clone()).await?
+            && self.handle.status().members.len() > 1
+        {
+            self.handle.command(Command::Close(session)).await.map_err(Error::certain)??;
+            let finished = move |it: &Coordinator| registration(it).filter(|(_, branches)| *branches == 0);
+            self.wait(self.after(self.timeout.saturating_mul(2)), finished).await;
+        }
+        self.handle.remove(&address).await
+    }
+
+    /// The part of a shutdown that needs the cluster.
+    pub(super) async fn finish(&self) {
+        let deadline = self.after(self.timeout.saturating_mul(2));
+        self.permits.update(|permits| permits.is_closed = true);
+        while self.node.now() < deadline && self.reaches_majority() && !self.node.0.inbox.is_closed() {
+            self.participant.update(Participant::close);
+            let has_finished = |it: &Participant| {
+                it.has_finished(self.node.now()) && self.permits.read(|all| all.taken == 0)
+            };
+            if self.wait_for_participant(self.after(TICK), has_finished).await {
+                return;
+            }
+        }
+        if let unfinished @ 1.. = self.participant.read(Participant::counters).unfinished {
+            warn!(code = "Q209", unfinished, "transactions may stay prepared until this node starts again");
+        }
+    }
+
+    fn reaches_majority(&self) -> bool {
+        let status = self.handle.status();
+        let voters =
+            status.members.iter().filter(|member| member.role == Role::Voter).map(|member| member.id);
+        2 * voters.clone().filter(|id| Some(*id) == status.id || self.node.is_connected(*id)).count()
+            > voters.count()
+    }
+
+    fn check_member(&self, address: &str) -> Result<(), Error> {
+        let members = Vec::from_iter(self.handle.status().members.into_iter().map(|member| member.address));
+        if members.is_empty() || members.iter().any(|member| member == address) {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorKind::Refused,
+            format!("no member has the address {address}; there are {}", members.join(", ")),
+        ))
+    }
+
+    /// The error for a transaction that has taken effect, or still may.
+    fn unsettled(&self, tx: TxId, problem: &str) -> Error {
+        let kind = if self.node.0.inbox.is_closed() { ErrorKind::Stopped } else { ErrorKind::Unavailable };
+        Error::new(kind, format!("transaction {tx} {problem}")).in_doubt().of_transaction(tx, None)
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        self.0.permits.update(|permits| permits.taken -= 1);
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        let is_passing = matches!(rejection, Rejection::Unavailable(_) | Rejection::Busy(_));
+        Self::new(if is_passing { ErrorKind::Unavailable } else { ErrorKind::Refused }, rejection)
+    }
+}

@@ -1,0 +1,219 @@
+//! Connects a participant to its replica and to its resource. Its loops run on the driver, and end with it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::future::{BoxFuture, join};
+use quorate::xa::{Call, Coordinator, Decision, Failure, Participant};
+use quorate::{Instant, codec};
+use tracing::warn;
+
+use super::resource::failure_of;
+use super::{Resource, ResourceError};
+use crate::replica::{Handle, StateService};
+use crate::sync::Monitor;
+
+/// The time between two observations without a change, and the pause after a request that has failed.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+type Spawner = fn(BoxFuture<'static, ()>);
+/// Returns true while it waits.
+type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
+
+#[derive(Debug)]
+pub(super) struct Worker {
+    pub(super) handle: Handle<Coordinator>,
+    pub(super) node: crate::Handle<StateService<Coordinator>>,
+    pub(super) timeout: Duration,
+    pub(super) participant: Monitor<Participant>,
+    pub(super) permits: Monitor<Permits>,
+    /// One for each future of a caller. They share the reads of the participant.
+    waiters: Monitor<Vec<Waiter>>,
+}
+
+/// The requests of this node that begin a transaction.
+pub(super) struct Permits {
+    pub(super) taken: u32,
+    pub(super) limit: u32,
+    pub(super) is_closed: bool,
+}
+
+impl Worker {
+    pub(super) fn new(
+        handle: Handle<Coordinator>,
+        node: crate::Handle<StateService<Coordinator>>,
+        participant: Participant,
+        limit: u32,
+        timeout: Duration,
+    ) -> Self {
+        let permits = Monitor::new(Permits { taken: 0, limit, is_closed: false });
+        Self {
+            handle,
+            node,
+            timeout,
+            participant: Monitor::new(participant),
+            permits,
+            waiters: Monitor::default(),
+        }
+    }
+
+    pub(super) fn start<T: Resource>(self: &Arc<Self>, resource: Arc<T>, spawn: Spawner) {
+        let tasks = self.node.tasks();
+        tasks.spawn(Box::pin(Arc::clone(self).follow_changes()));
+        tasks.spawn(Box::pin(Arc::clone(self).follow_time()));
+        tasks.spawn(Box::pin(Arc::clone(self).send_commands()));
+        tasks.spawn(Box::pin(Arc::clone(self).make_calls(resource, spawn)));
+    }
+
+    async fn follow_changes(self: Arc<Self>) {
+        loop {
+            let this = Arc::clone(&self);
+            let observe = move |coordinator: &Coordinator| {
+                this.observe(coordinator);
+                None::<()>
+            };
+            // It fails while the node gets a new ID.
+            let _ = self.handle.wait_for(observe).await;
+            self.node.tasks().sleep(TICK).await;
+        }
+    }
+
+    async fn follow_time(self: Arc<Self>) {
+        let (mut has_failed, mut was_in_doubt) = (false, 0);
+        loop {
+            join(self.node.tasks().until(self.after(TICK), self.refresh()), self.node.tasks().sleep(TICK))
+                .await;
+            // The update makes the calls that are due also while the node has no state.
+            let (failure, in_doubt) = self
+                .participant
+                .update(|it| (it.failure(self.node.now()).map(String::from), it.counters().in_doubt));
+            if let Some(failure) = failure.as_ref().filter(|_| !has_failed) {
+                warn!(code = "Q208", "the resource fails; trying again: {failure}");
+            }
+            if in_doubt > was_in_doubt {
+                warn!(
+                    code = "Q209",
+                    in_doubt, "transactions wait for an operator: see `in_doubt` and `resolve`"
+                );
+            }
+            (has_failed, was_in_doubt) = (failure.is_some(), in_doubt);
+        }
+    }
+
+    async fn send_commands(self: Arc<Self>) {
+        loop {
+            let command = self.participant.until(|it| it.command(self.node.now())).await;
+            if !matches!(self.handle.command(command).await, Ok(Ok(_))) {
+                self.node.tasks().sleep(TICK).await;
+            }
+            self.refresh().await;
+        }
+    }
+
+    async fn make_calls<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
+        loop {
+            let due =
+                |it: &mut Participant| Some(it.calls(self.node.now())).filter(|calls| !calls.is_empty());
+            for call in self.participant.until(due).await {
+                self.node.tasks().spawn(Box::pin(Arc::clone(&self).call(Arc::clone(&resource), call, spawn)));
+            }
+        }
+    }
+
+    async fn call<T: Resource>(self: Arc<Self>, resource: Arc<T>, call: Call, spawn: Spawner) {
+        let (tx, result) = match call {
+            Call::Prepare(tx, write) => {
+                let other_type = "it cannot decode the write: run the same release on all nodes";
+                let prepare = async move {
+                    resource.prepare(tx, &codec::decode_exact(&write).or(Err(other_type))?).await
+                };
+                (tx, self.run(spawn, prepare).await)
+            }
+            Call::End(tx, Decision::Commit) => {
+                (tx, self.run(spawn, async move { resource.commit(tx).await }).await)
+            }
+            Call::End(tx, Decision::Abort) => {
+                (tx, self.run(spawn, async move { resource.abort(tx).await }).await)
+            }
+            Call::List => {
+                let listed =
+                    self.run(spawn, async move { resource.prepared().await.map(BTreeSet::from_iter) }).await;
+                return self.participant.update(|it| it.on_listing(self.node.now(), listed));
+            }
+        };
+        self.participant.update(|it| it.on_result(self.node.now(), tx, result));
+    }
+
+    /// Runs a call where it cannot block the node. Returns once it has ended or was dropped.
+    async fn run<T: Send + 'static>(
+        &self,
+        spawn: Spawner,
+        call: impl Future<Output = Result<T, ResourceError>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let ((sender, result), node, timeout) = (oneshot::channel(), self.node.clone(), self.timeout);
+        spawn(Box::pin(async move {
+            let ended = node.tasks().until(node.now().after(timeout), call).await;
+            let result =
+                ended.unwrap_or_else(|| Err(format!("it has not answered within {timeout:?}").into()));
+            let _ = sender.send(result.map_err(|error| failure_of(&*error)));
+        }));
+        result
+            .await
+            .unwrap_or_else(|_| Err(Failure::new("the call has panicked, or has found no thread", None)))
+    }
+
+    /// Waits until a function finds something in this node's copy of the coordinator.
+    pub(super) async fn wait<T: Send + 'static>(
+        self: &Arc<Self>,
+        deadline: Instant,
+        find: impl Fn(&Coordinator) -> Option<T> + Send + Sync + 'static,
+    ) -> Option<T> {
+        let ((sender, found), find) = (oneshot::channel(), Arc::new(find));
+        let (mut sender, first) = (Some(sender), Arc::clone(&find));
+        let waiter = move |coordinator: &Coordinator| {
+            if let Some((value, sender)) = find(coordinator).and_then(|value| Some((value, sender.take()?))) {
+                let _ = sender.send(value);
+            }
+            sender.as_ref().is_some_and(|sender| !sender.is_canceled())
+        };
+        self.waiters.update(|waiters| waiters.push(Box::new(waiter)));
+        let value = async {
+            match self.handle.read_stale(move |coordinator| first(coordinator)).await {
+                Ok(Some(value)) => Some(value),
+                Ok(None) | Err(_) => found.await.ok(),
+            }
+        };
+        self.node.tasks().until(deadline, value).await.flatten()
+    }
+
+    /// Waits until the participant has a state. Returns false at the deadline, or if the node has stopped.
+    pub(super) async fn wait_for_participant(
+        &self,
+        deadline: Instant,
+        holds: impl Fn(&Participant) -> bool,
+    ) -> bool {
+        self.node
+            .tasks()
+            .until(deadline, self.participant.until(|it| holds(it).then_some(())))
+            .await
+            .is_some()
+    }
+
+    pub(super) async fn refresh(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        // The next tick repeats it.
+        let _ = self.handle.read_stale(move |coordinator| this.observe(coordinator)).await;
+    }
+
+    fn observe(&self, coordinator: &Coordinator) {
+        let member = self.node.member();
+        self.participant.update(|it| it.observe(self.node.now(), member, coordinator));
+        self.waiters.update(|waiters| waiters.retain_mut(|waits| waits(coordinator)));
+    }
+
+    pub(super) fn after(&self, span: Duration) -> Instant {
+        self.node.now().after(span)
+    }
+}
