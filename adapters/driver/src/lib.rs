@@ -60,4 +60,3 @@ pub use storage::{
     Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,
     StorageError, check_storage, read_identity,
 };
-pub use transactions::{Resource, ResourceError};

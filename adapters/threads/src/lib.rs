@@ -1,4 +1,4 @@
-//! Replicated state and locks on the threads of the standard library, without an async runtime.
+//! Replicated state, locks and two-phase commit on plain threads, without an async runtime.
 //!
 //! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster,
 //! and heals.
@@ -88,6 +88,7 @@ pub use quorate_driver::replica::{
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
+pub use quorate_driver::transactions::{Refusal, Resource, ResourceError};
 pub use quorate_driver::{
     Contents, Counters, DiskStorage, Driven, Limits, MemoryDisk, RequestError, Security, SnapshotReader,
     SnapshotWriter, StartError, StopReason, Storage, StorageError,
@@ -98,6 +99,13 @@ pub use runtime::Threads;
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
+
+/// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
+/// [`quorate_driver::transactions::Transactions`] has its requests.
+pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Threads>;
+
+/// The settings of a node of [`Transactions`], which are those of a [`ReplicaBuilder`].
+pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Threads>;
 
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].
@@ -132,3 +140,19 @@ pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Threads>;
 
 /// The requests to a [`Node`].
 pub type Handle<M> = NodeHandle<quorate_driver::Bare<M>>;
+
+/// [Checks a resource](quorate_driver::transactions::check_resource) in a test, and blocks meanwhile.
+///
+/// # Errors
+/// The first requirement that the resource does not meet.
+pub fn check_resource<T: Resource, D: PartialEq + std::fmt::Debug>(
+    mut open: impl FnMut() -> Result<T, ResourceError>,
+    mut read: impl FnMut(&T) -> Result<D, ResourceError>,
+    writes: [T::Write; 2],
+) -> Result<(), ResourceError> {
+    pollster::block_on(quorate_driver::transactions::check_resource(
+        async || open(),
+        async |it| read(it),
+        writes,
+    ))
+}

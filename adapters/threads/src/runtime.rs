@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
 use quorate_driver::replica::StateMachine;
 use quorate_driver::system::{self, Workers};
+use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Service, Task};
 
 use crate::{ClientHandle, NodeHandle, ReplicaHandle};
@@ -54,6 +56,13 @@ impl Runtime for Threads {
             .name("quorate-node".into())
             .spawn(move || run(&mut driver, &waker))
             .map(drop)
+    }
+}
+
+impl Spawn for Threads {
+    fn spawn_call(call: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        let _ =
+            std::thread::Builder::new().name("quorate-resource".into()).spawn(|| pollster::block_on(call));
     }
 }
 

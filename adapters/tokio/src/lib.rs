@@ -71,7 +71,6 @@
 
 mod cluster;
 mod runtime;
-mod transactions;
 
 pub use cluster::TestCluster;
 #[cfg(feature = "backup")]
@@ -87,17 +86,24 @@ pub use quorate_driver::replica::{
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
+pub use quorate_driver::transactions::{Refusal, Resource, ResourceError, check_resource};
 pub use quorate_driver::{
     BUCKETS, Contents, Counter, Counters, DiskReader, DiskStorage, Driven, Durations, Histogram,
-    IDENTITY_FILE, Limits, MemoryDisk, Metrics, PendingOutcome, RequestError, Resource, ResourceError,
-    Security, SnapshotReader, SnapshotWriter, StartError, StopReason, Storage, StorageError, read_identity,
+    IDENTITY_FILE, Limits, MemoryDisk, Metrics, PendingOutcome, RequestError, Security, SnapshotReader,
+    SnapshotWriter, StartError, StopReason, Storage, StorageError, read_identity,
 };
 pub use runtime::Tokio;
-pub use transactions::{Transactions, TransactionsBuilder};
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
 /// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
+
+/// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
+/// [`quorate_driver::transactions::Transactions`] has its requests.
+pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Tokio>;
+
+/// The settings of a node of [`Transactions`], which are those of a [`ReplicaBuilder`].
+pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Tokio>;
 
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_driver::replica::{self, StateMachine};
 use quorate_driver::system::{self, Workers};
+use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -57,6 +58,12 @@ impl Runtime for Tokio {
         // The driver limits its turns itself. Tokio's budget could let its reads starve its writes.
         tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
         Ok(())
+    }
+}
+
+impl Spawn for Tokio {
+    fn spawn_call(call: BoxFuture<'static, ()>) {
+        tokio::spawn(call);
     }
 }
 

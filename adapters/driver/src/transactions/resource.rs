@@ -58,7 +58,7 @@ pub type ResourceError = Box<dyn Error + Send + Sync>;
 /// ```
 pub trait Resource: Send + Sync + 'static {
     /// The part of a transaction for one resource. It has up to 64 KiB.
-    type Write: Clone + fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static;
+    type Write: Serialize + DeserializeOwned + Send + Sync + 'static;
 
     /// Makes sure that the write can be committed, whatever happens, and stores that durably. An error is a
     /// vote to abort, and the caller gets its text. Return a [`Refusal`] if the write itself is the reason.

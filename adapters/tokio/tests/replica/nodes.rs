@@ -35,7 +35,7 @@ pub async fn numbers(replica: &Replica<List>) -> Vec<u32> {
 
 /// The addresses and the directories of five machines. The first three are listed as the cluster.
 pub struct Machines {
-    listeners: Vec<TcpListener>,
+    pub listeners: Vec<TcpListener>,
     pub addresses: Vec<String>,
     pub root: TempDir,
 }

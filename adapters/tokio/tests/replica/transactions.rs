@@ -1,41 +1,34 @@
-//! Two-phase commit between resources that fail. `e2e/run.py` kills processes with real databases.
+//! What the simulator lacks of two-phase commit: files, TLS, panics and metrics. `e2e/run.py` kills processes with
+//! real databases.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
-use quorate::{NodeId, TxId};
-use quorate_tokio::{ErrorKind, Resource, ResourceError, Transactions};
-use tempfile::TempDir;
+use quorate::TxId;
+use quorate::xa::{Decision, Outcome};
+use quorate_tokio::tls::Authority;
+use quorate_tokio::{ErrorKind, Refusal, Resource, ResourceError, Transactions, TransactionsBuilder};
 
-use crate::nodes::within;
+use crate::nodes::{List, Machines, TIMEOUT, within};
 
 #[derive(Clone, Debug, Default)]
-struct Account(Arc<Mutex<Stored>>);
+struct Account {
+    stored: Arc<Mutex<Stored>>,
+    /// A prepare waits for this after its effect.
+    vote: Arc<tokio::sync::Mutex<()>>,
+}
 
 #[derive(Debug, Default)]
 struct Stored {
     balance: i64,
     prepared: BTreeMap<TxId, i64>,
-    /// A prepare has its effect, and never returns.
-    hangs: bool,
     fails_to_commit: bool,
 }
 
 impl Account {
     fn stored(&self) -> MutexGuard<'_, Stored> {
-        self.0.lock().expect("no panic")
-    }
-
-    /// The balance, once nothing is prepared.
-    async fn settled(&self) -> i64 {
-        within(async {
-            while !self.stored().prepared.is_empty() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
-        self.stored().balance
+        self.stored.lock().expect("no panic")
     }
 }
 
@@ -44,11 +37,13 @@ impl Resource for Account {
 
     async fn prepare(&self, tx: TxId, amount: &i64) -> Result<(), ResourceError> {
         assert!(*amount != 13, "an unlucky amount");
-        if self.stored().balance + amount < -100 {
-            return Err("the balance is too low".into());
+        let missing = -100 - self.stored().balance - amount;
+        if missing > 0 {
+            return Err(Refusal::new(&missing).into());
         }
         self.stored().prepared.insert(tx, *amount);
-        if self.stored().hangs { std::future::pending().await } else { Ok(()) }
+        drop(self.vote.lock().await);
+        Ok(())
     }
 
     async fn commit(&self, tx: TxId) -> Result<(), ResourceError> {
@@ -70,114 +65,144 @@ impl Resource for Account {
     }
 }
 
+/// The first two machines are listed as the cluster.
 struct Bank {
-    addresses: [String; 2],
-    accounts: [Account; 2],
-    root: TempDir,
+    machines: Machines,
+    accounts: [Account; 3],
+    certificates: PathBuf,
 }
 
 impl Bank {
-    /// `host` keeps the ports of one test from the others.
-    fn new(host: u8) -> Self {
-        let listeners =
-            [(); 2].map(|()| std::net::TcpListener::bind(format!("127.0.27.{host}:0")).expect("a port"));
-        let addresses = listeners.map(|listener| listener.local_addr().expect("an address").to_string());
-        Self { addresses, accounts: Default::default(), root: TempDir::new().expect("a directory") }
+    fn new() -> Self {
+        let machines = Machines::new();
+        let authority = Authority::open(machines.root.path().join("tls"), "bank").expect("it is new");
+        Self {
+            machines,
+            accounts: Default::default(),
+            certificates: authority.issue_node("127.0.0.1").expect("a host"),
+        }
+    }
+
+    fn unlisted(&self, at: usize) -> TransactionsBuilder<Account> {
+        let node = Transactions::at(
+            &self.machines.addresses[at],
+            self.machines.directory(at),
+            self.accounts[at].clone(),
+        );
+        node.listener(self.machines.listeners[at].try_clone().expect("a socket"))
+            .tls(&self.certificates)
+            .timeout(TIMEOUT)
     }
 
     async fn start(&self, at: usize) -> Transactions<Account> {
-        let node = Transactions::at(
-            &self.addresses[at],
-            self.root.path().join(at.to_string()),
-            self.accounts[at].clone(),
-        );
-        node.cluster(&self.addresses).timeout(Duration::from_secs(1)).start().await.expect("it starts")
+        self.unlisted(at).cluster(&self.machines.addresses[..2]).start().await.expect("it starts")
     }
 
-    /// Repeats a transfer while it is aborted.
-    async fn transfer(&self, node: &Transactions<Account>, amount: i64) {
-        within(async { while node.transact(self.addresses.iter().zip([-amount, amount])).await.is_err() {} })
-            .await;
+    /// Kills a node, and deletes its directory.
+    async fn destroy(&self, at: usize, node: Transactions<Account>) {
+        let stopped = node.stopped();
+        drop(node);
+        within(stopped).await.expect_err("it was killed");
+        std::fs::remove_dir_all(self.machines.directory(at)).expect("it is closed");
     }
 
-    async fn balances(&self) -> [i64; 2] {
-        [self.accounts[0].settled().await, self.accounts[1].settled().await]
+    fn transfer(&self, from: usize, to: usize, amount: i64) -> [(&String, i64); 2] {
+        [(&self.machines.addresses[from], -amount), (&self.machines.addresses[to], amount)]
+    }
+
+    fn balances(&self) -> [i64; 3] {
+        self.accounts.each_ref().map(|account| account.stored().balance)
     }
 }
 
 #[tokio::test]
-async fn resource_that_refuses_panics_or_hangs_aborts_the_transaction() {
-    let bank = Bank::new(1);
-    let (one, _two) = (bank.start(0).await, bank.start(1).await);
-    bank.transfer(&one, 60).await;
-    assert_eq!(bank.balances().await, [-60, 60]);
-    for (amount, hangs) in [(60, false), (13, false), (1, true)] {
-        bank.accounts[1].stored().hangs = hangs;
-        let error =
-            one.transact(bank.addresses.iter().zip([-amount, amount])).await.expect_err("it is aborted");
-        assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Aborted, false), "{error}");
-    }
-    within(async { while one.transact([(&bank.addresses[0], 5)]).await.is_err() {} }).await;
-    assert_eq!(bank.balances().await, [-55, 60]);
+async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let (one, two) = (bank.start(0).await, bank.start(1).await);
+    one.applied(two.begin(None, bank.transfer(0, 1, 60)).await?).await?;
+    let error = two.transact(bank.transfer(0, 1, 60)).await.expect_err("20 are missing");
+    assert_eq!(error.refusal(), Some((&*bank.machines.addresses[0], 20_i64)));
+    let error = one.transact(bank.transfer(0, 1, 13)).await.expect_err("it panics");
     assert_eq!(
-        one.transact([("nowhere:1", 5)]).await.expect_err("it is not listed").kind(),
-        ErrorKind::Refused
+        (error.kind(), error.may_have_taken_effect(), error.refusal::<i64>()),
+        (ErrorKind::Aborted, false, None)
     );
+    assert_eq!(bank.balances(), [-60, 60, 0]);
+
+    let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+    registry.register_collector(one.metrics());
+    prometheus_client::encoding::text::encode(&mut text, &registry)?;
+    assert!(
+        text.contains("quorate_resource_commits_total 1") && text.contains("quorate_members 2"),
+        "{text}"
+    );
+    Ok(())
 }
 
 #[tokio::test]
-async fn restarted_node_commits_what_it_voted_for_and_aborts_orphans() {
-    let bank = Bank::new(2);
-    let (one, two) = (bank.start(0).await, bank.start(1).await);
-    bank.accounts[1].stored().fails_to_commit = true;
-    bank.transfer(&one, 60).await;
-    two.shutdown().await.expect("it ran");
-    bank.accounts[1].stored().prepared.insert(TxId { coordinator: NodeId::new(1), number: 7 }, 1000);
-    bank.accounts[1].stored().fails_to_commit = false;
-    let _two = bank.start(1).await;
-    assert_eq!(bank.balances().await, [-60, 60]);
+async fn pair_keeps_its_keys_through_lost_disks_and_grows() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let mut nodes = vec![bank.start(0).await, bank.start(1).await];
+    within(nodes[1].ready()).await?;
+    bank.accounts[0].stored().fails_to_commit = true;
+    let tx = nodes[0].begin(Some("rent"), bank.transfer(0, 1, 30)).await?;
+    nodes[0].decided(tx).await?;
+    for at in 0..2 {
+        bank.destroy(at, nodes.remove(0)).await;
+        nodes.push(bank.start(at).await);
+        within(nodes[1].ready()).await?;
+        let mut statuses = nodes[1].replica().statuses();
+        within(async { while statuses.next().await.expect("it runs").members.len() > 2 {} }).await;
+    }
+    bank.accounts[0].stored().fails_to_commit = false;
+    let third = bank.start(2).await;
+    within(third.ready()).await?;
+    assert_eq!(third.begin(Some("rent"), bank.transfer(0, 1, 30)).await?, tx);
+    third.applied(tx).await?;
+    bank.destroy(0, nodes.remove(0)).await;
+    third.applied(third.begin(None, bank.transfer(1, 2, 5)).await?).await?;
+    assert_eq!(bank.balances(), [-30, 25, 5]);
+    Ok(())
 }
 
 #[tokio::test]
-async fn node_that_has_lost_its_log_stops_and_aborts_nothing() {
-    let bank = Bank::new(3);
-    let (one, two) = (bank.start(0).await, bank.start(1).await);
-    bank.accounts[1].stored().fails_to_commit = true;
-    bank.transfer(&one, 60).await;
-    for node in [one, two] {
-        node.shutdown().await.expect("it ran");
-    }
-    std::fs::remove_dir_all(bank.root.path().join("1")).expect("it is closed");
-    let two = bank.start(1).await;
-    tokio::time::sleep(Duration::from_millis(1200)).await;
-    let _one = bank.start(0).await;
-    assert!(within(two.stopped()).await.expect_err("its log is lost").to_string().contains("lost data"));
-    assert!(bank.accounts[1].stored().prepared.values().any(|amount| *amount == 60));
+async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let (one, two, file) =
+        (bank.start(0).await, bank.start(1).await, bank.machines.root.path().join("backup"));
+    bank.accounts[0].stored().fails_to_commit = true;
+    let vote = bank.accounts[0].vote.lock().await;
+    let tx = one.begin(Some("rent"), bank.transfer(0, 1, 30)).await?;
+    one.replica().backup(&file, None).await?;
+    drop(vote);
+    one.decided(tx).await?;
+    bank.destroy(0, one).await;
+    bank.destroy(1, two).await;
+    bank.accounts[0].stored().fails_to_commit = false;
+
+    let one = bank.unlisted(0).restore(&file, None)?.start().await?;
+    let two = bank.unlisted(1).cluster(&bank.machines.addresses[..1]).start().await?;
+    within(two.ready()).await?;
+    assert!(
+        two.transact_with_key("rent", bank.transfer(0, 1, 30))
+            .await
+            .expect_err("nobody knows")
+            .may_have_taken_effect()
+    );
+    assert!(
+        matches!(&two.in_doubt().await[..], [only] if (only.id, &only.outcome) == (tx, &Outcome::InDoubt))
+    );
+    two.resolve(tx, Decision::Commit).await?;
+    one.applied(tx).await?;
+    assert_eq!(bank.balances(), [-30, 30, 0]);
+    Ok(())
 }
 
 #[tokio::test]
-async fn coordinator_with_an_old_log_aborts_nothing_and_goes_on() {
-    let bank = Bank::new(4);
-    let (one, two) = (bank.start(0).await, bank.start(1).await);
-    bank.transfer(&one, 1).await;
-    assert_eq!(bank.balances().await, [-1, 1]);
-    let (log, copy) = (bank.root.path().join("0"), bank.root.path().join("copy"));
-    std::fs::create_dir(&copy).expect("it is new");
-    for file in std::fs::read_dir(&log).expect("it exists").flatten() {
-        // The node may delete a file meanwhile.
-        let _ = std::fs::copy(file.path(), copy.join(file.file_name()));
-    }
-    bank.accounts[1].stored().fails_to_commit = true;
-    bank.transfer(&one, 60).await;
-    assert_eq!(bank.accounts[0].settled().await, -61);
-    for node in [one, two] {
-        node.shutdown().await.expect("it ran");
-    }
-    std::fs::remove_dir_all(&log).and_then(|()| std::fs::rename(&copy, &log)).expect("it is closed");
-    bank.accounts[1].stored().fails_to_commit = false;
-    let (one, _two) = (bank.start(0).await, bank.start(1).await);
-    // The participant asks about the older transaction before it votes in this one.
-    bank.transfer(&one, 2).await;
-    assert_eq!(bank.accounts[0].settled().await, -63);
-    assert!(bank.accounts[1].stored().prepared.values().any(|amount| *amount == 60));
+async fn directory_of_a_replica_is_refused() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    bank.machines.unlisted::<List>(0).name("shop").alone().start().await?.shutdown().await?;
+    let error = bank.unlisted(0).name("shop").alone().start().await.expect_err("it has other data");
+    assert!(error.to_string().contains("choose another directory"), "{error}");
+    Ok(())
 }
