@@ -4,7 +4,7 @@
     cargo build -p quorate-tokio -p quorate-driver -p quorate-server --examples --bins
     adapters/tokio/e2e/run.py target/debug
 
-`transfers` needs PostgreSQL, and runs only if --only names it.
+`postgres` and `transfers` need PostgreSQL, and run only if --only names them.
 """
 
 import argparse
@@ -22,6 +22,7 @@ import queue
 import random
 import re
 import shutil
+import signal
 import socket
 import sqlite3
 import subprocess
@@ -371,10 +372,10 @@ def scheduler(scope):
     equal(len({(post.token, post.at) for post in posts}), len({post.token for post in posts}))
     return f"{len(jobs) - 1} jobs in {len(posts)} posts"
 
-def transfers(scope):
-    """the total in PostgreSQL and SQLite stays the same while both nodes and PostgreSQL are killed"""
+def start_postgres(scope):
+    """Returns the settings of a server with accounts, a function that asks it, and one that crashes it."""
     programs, data = pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]), scope.directory / "postgres"
-    (*nodes, server), user = addresses(3), "postgres" if os.getuid() == 0 else None
+    [server], user = addresses(1), "postgres" if os.getuid() == 0 else None
     scope.directory.chmod(0o777)
     run = lambda name, *words: subprocess.run([programs / name, *words], user=user, cwd="/", check=True, capture_output=True, text=True)
     port = server.split(":")[1]
@@ -384,43 +385,89 @@ def transfers(scope):
     control("start")
     scope.stack.callback(control, "stop", "-m", "immediate")
     settings = f"host=127.0.0.1 port={port} user=postgres"
-    databases = [("postgres", settings), ("sqlite", "accounts.db")]
-    start = lambda at, count: Process(scope, "transfers", *databases[at], f"log-{at}", *nodes, count)
-    running, committed = [start(at, 10**9) for at in range(2)], 0
-    for node in running:
-        until(lambda: node.line().startswith("committed"))
-    for kill in range(scope.kills):
-        time.sleep(random.uniform(0.05, 0.6))
-        if kill % 10 == 9:
-            control("restart", "-m", "immediate")
-        for at in random.choice([[0], [1], [0, 1]]):
+    ask = lambda query: run("psql", settings, "-Atc", query).stdout.split()
+    ask("CREATE TABLE accounts (id int PRIMARY KEY, balance bigint CHECK (balance >= 0))")
+    ask("INSERT INTO accounts SELECT generate_series(0, 9), 100")
+    return settings, ask, lambda: control("restart", "-m", "immediate")
+
+
+def postgres(scope):
+    """PostgreSQL meets the requirements for a resource"""
+    test = ["cargo", "test", "--locked", "-p", "quorate-tokio", "--test", "replica", "--", "--ignored", "postgres"]
+    subprocess.run(test, env={**os.environ, "QUORATE_POSTGRES": start_postgres(scope)[0]}, check=True)
+
+
+def transfers(scope):
+    """the total in PostgreSQL and SQLite stays the same under kills, emptied disks and old copies of disks"""
+    (settings, ask_postgres, restart_postgres), nodes = start_postgres(scope), addresses(3)
+    databases, logs = [settings, "one.db", "two.db"], [scope.directory / f"log-{at}" for at in range(3)]
+    start = lambda at, count=10**9: Process(scope, "transfers", databases[at], logs[at], count, nodes[at], *nodes)
+
+    def ask(at, query):
+        if at == 0:
+            return ask_postgres(query.replace("tx FROM prepared", "transaction FROM pg_prepared_xacts"))
+        with contextlib.closing(sqlite3.connect(scope.directory / databases[at], timeout=TIMEOUT)) as database:
+            return [value for value, in database.execute(query)]
+
+    def seconds_to_finish(hosts):
+        """The time until these databases have ended all that they have prepared now."""
+        prepared = lambda: {(at, tx) for at in hosts for tx in ask(at, "SELECT tx FROM prepared")}
+        began, before = time.monotonic(), prepared()
+        until(lambda: not before & prepared())
+        return time.monotonic() - began
+
+    # A node prints its first line once it is a member again.
+    heal = lambda: until(lambda: all(not node.lines.empty() and node.process.poll() is None for node in running))
+    running, committed, waits = [start(at) for at in range(3)], 0, []
+    faults = ["kill"] * scope.kills + ["empty", "old copy", "stay away", "postgres"] * (scope.kills // 10)
+    for fault in random.sample(faults, len(faults)):
+        heal()
+        time.sleep(random.uniform(0.05, 0.4))
+        copies = [log.with_suffix(".copy") for log in logs]
+        victims = random.sample(range(3), {"kill": random.choice([1, 1, 2, 3]), "postgres": 0}.get(fault, 1))
+        for at in victims:
+            if fault == "old copy" and (not copies[at].exists() or random.random() < 0.5):
+                running[at].process.send_signal(signal.SIGSTOP)
+                os.waitpid(running[at].process.pid, os.WUNTRACED)
+                shutil.rmtree(copies[at], ignore_errors=True)
+                shutil.copytree(logs[at], copies[at])
+                running[at].process.send_signal(signal.SIGCONT)
+                time.sleep(1)
             running[at].kill()
-            committed += sum(line.startswith("committed") for line in list(running[at].lines.queue))
-            running[at] = start(at, 10**9)
-    for at in range(2):
+            committed += list(running[at].lines.queue).count("committed\n")
+            if fault in ("empty", "old copy"):
+                shutil.rmtree(logs[at])
+            if fault == "old copy":
+                shutil.copytree(copies[at], logs[at])
+        if fault == "stay away":
+            waits.append((seconds_to_finish(set(range(3)) - set(victims)), fault))
+        if fault == "postgres":
+            restart_postgres()
+        for at in victims:
+            running[at] = start(at)
+        waits.append((seconds_to_finish(range(3)), fault))
+    heal()
+    for at in range(3):
         running[at].kill()
+    for at in range(3):
         start(at, 0)
+    waits.append((seconds_to_finish(range(3)), "kill"))
 
-    def totals():
-        query = "SELECT sum(balance), (SELECT count(*) FROM {}) FROM accounts"
-        with contextlib.closing(sqlite3.connect(scope.directory / "accounts.db", timeout=TIMEOUT)) as database:
-            there = database.execute(query.format("prepared")).fetchone()
-        here = [int(number) for number in run("psql", settings, "-Atc", query.format("pg_prepared_xacts")).stdout.split("|")]
-        return here[1] + there[1] == 0 and (here[0], there[0])
-
-    balances = until(totals)
-    equal(sum(balances), 2000)
+    balances = [int(ask(at, "SELECT sum(balance) FROM accounts")[0]) for at in range(3)]
+    longest = {fault: round(seconds, 1) for seconds, fault in sorted(waits)}
+    equal(sum(balances), 3000)
     assert committed > scope.kills, f"only {committed} transfers were committed"
-    return f"{scope.kills} kills, {committed} transfers, balances {balances}"
+    assert max(longest.values()) <= 10, f"seconds for which a transaction stayed prepared: {longest}"
+    return f"{scope.kills} kills, {committed} transfers, balances {balances}, longest seconds prepared {longest}"
 
 
 def main():
-    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, scheduler, transfers]}
+    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--megabytes", type=int, default=8, help="size of the SQLite database")
-    parser.add_argument("--kills", type=int, default=200, help="during the transfers")
+    parser.add_argument("--kills", type=int, default=200, help="during the transfers, with a tenth as many of each other fault")
     scope, results = parser.parse_args(), []
     for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite, scheduler]:
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:

@@ -43,6 +43,7 @@
 //! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
 //! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
+//! | `postgres` | the module `postgres`: PostgreSQL as a [`Resource`] |
 //! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
 //!
 //! # Any other machine
@@ -70,6 +71,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 mod runtime;
 
 pub use cluster::TestCluster;

@@ -11,5 +11,6 @@ mod life;
 mod locks;
 mod nodes;
 mod redb;
+mod resources;
 mod transactions;
 mod upgrades;
