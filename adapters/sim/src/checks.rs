@@ -5,7 +5,7 @@ pub(crate) mod cluster;
 #[cfg(feature = "workloads")]
 pub(crate) mod raft;
 #[cfg(not(target_family = "wasm"))]
-mod replicas;
+pub(crate) mod replicas;
 #[cfg(feature = "workloads")]
 pub(crate) mod replicated;
 #[cfg(not(target_family = "wasm"))]

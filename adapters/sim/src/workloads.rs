@@ -70,6 +70,14 @@ pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("replica", "Whole nodes, with a state in memory or on disk", replica::run)
         .prepared(Simulation::for_replicas)
         .without(replica::NOT_OF_REPLICAS),
+    #[cfg(not(target_family = "wasm"))]
+    SimulatedMachine::new(
+        "transactions",
+        "Whole nodes that commit to several databases",
+        crate::checks::replicas::transactions::run,
+    )
+    .prepared(Simulation::for_replicas)
+    .without(replica::NOT_OF_REPLICAS),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)
     })

@@ -25,6 +25,8 @@ mod process;
 mod programs;
 mod runtime;
 mod storage;
+#[cfg(feature = "workloads")]
+pub(crate) mod transactions;
 mod trials;
 mod upgrades;
 

@@ -22,6 +22,8 @@ pub(super) struct Host {
     /// The version with which the program starts next.
     pub(super) release: u8,
     pub(super) sockets: usize,
+    /// Its program listens so many ports above the first one.
+    pub(super) moves: u16,
     /// It answers nothing, not even with a reset.
     pub(super) is_off: bool,
     /// The time until which nothing arrives at each other host.

@@ -93,7 +93,9 @@ impl Socket {
         site.host(here).sockets += 1;
         let host = &mut *site.host(there);
         match (&mut host.process.listener, &host.process.waker) {
-            (Some(Listener(waiting)), Some(waker)) => {
+            (Some(Listener(waiting)), Some(waker))
+                if address.port() == address_of(there).port() + host.moves =>
+            {
                 waiting.push((arrives_at, end((there, here), (forth, back), 0)));
                 site.tasks.wake_at(arrives_at, waker);
                 host.sockets += 1;
