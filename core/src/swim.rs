@@ -9,6 +9,8 @@
 //! - *Completeness*: each running member notices a member that has stopped.
 //! - *Accuracy*: a running member that is taken for dead is alive again for all others after they can
 //!   exchange messages with it.
+//! - Gossip does not bring back a member that a node has forgotten. Only that member's own message does.
+//! - Fleets with different [names](Config::fleet) stay apart.
 //! - No message is longer than [`Config::message_bytes`].
 //!
 //! The members may disagree at any time, and a member that is taken for dead may be running. So the protocol
@@ -26,7 +28,7 @@
 //!   Alive -------------> Suspect         a probe fails, directly and through other members
 //!   Suspect -----------> Dead            it does not refute the suspicion in time
 //!   Suspect, Dead -----> Alive           it refutes or starts again, with a higher incarnation
-//!   Dead --------------> (unknown)       the table is full, and another member needs the place
+//!   Dead --------------> (unknown)       after `forget_after`, or if a full table needs the place
 //! ```
 //!
 //! The greater of two claims about a member wins, by incarnation and then by state in the order above. So the
@@ -36,6 +38,7 @@
 //!
 //! A member cannot say that it leaves: one that stops on purpose is noticed like one that fails.
 
+mod absent;
 mod config;
 mod durable_machine;
 #[doc(hidden)]
@@ -60,8 +63,6 @@ use core::time::Duration;
 const FANOUT: usize = 3;
 /// Highest health score. The timeouts are then 8 times as long.
 const MAX_HEALTH_SCORE: u8 = 7;
-/// One probe in this many goes to a dead member, so that the halves of a healed partition find each other.
-const DEAD_PROBE_INTERVAL: u64 = 8;
 
 /// A member of a fleet. It knows up to `MEMBERS` members, this one included.
 ///
@@ -75,8 +76,15 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     now: Instant,
     /// Time in which this node was not called although a timer had expired. Timers do not count it.
     paused_micros: u64,
-    /// This member is the first.
+    /// This member is the first. The dead are in the order of their deaths.
     members: S::Items<Member, MEMBERS>,
+    /// True if an unknown member may be a forgotten one.
+    has_forgotten: bool,
+    /// Forgotten members that may be behind a partition, the latest first.
+    spare_contacts: heapless::Vec<NodeId, { absent::MAX_SPARE_CONTACTS }>,
+    /// The sender of the last disputed claim, and the member that it takes for alive.
+    dispute: Option<(NodeId, NodeId)>,
+    verifications_left: u8,
     probe: ActiveProbe,
     /// Number of the current round. Each running member is probed once in a round.
     round: u32,
@@ -133,10 +141,12 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     fn unrestored(config: Config<S>, now: Instant) -> Self {
-        let own = Member { status: Status::Alive, transmissions: 0, ..Member::unheard(config.id, now) };
-        let contacts = config.contacts.iter().map(|&contact| Member::unheard(contact, now));
         Self {
-            members: S::Items::from_items(core::iter::once(own).chain(contacts)),
+            members: S::Items::from_items([Member::alive(config.id, Incarnation::default(), now)]),
+            has_forgotten: false,
+            spare_contacts: heapless::Vec::new(),
+            dispute: None,
+            verifications_left: absent::MAX_VERIFICATIONS,
             probe: ActiveProbe { target: config.id, number: 0, started_at: now, stage: ProbeStage::Done },
             config,
             ledger: Ledger::new(0),
@@ -163,7 +173,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         Ok(())
     }
 
-    /// The known members, this one first. Contacts that have never answered are dead.
+    /// The known members, this one first. The dead stay for [`Config::forget_after`].
     pub fn members(&self) -> &[Member] {
         &self.members
     }
@@ -171,6 +181,12 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     /// The member with this ID, if it is known.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The nodes that this one pings although they may be no known members: the contacts of its settings, and
+    /// the last few members that it forgot while at least half of all were dead.
+    pub fn contacts(&self) -> impl Iterator<Item = NodeId> {
+        self.config.contacts.iter().chain(&self.spare_contacts).copied()
     }
 
     /// The incarnation of this member. It increases with each restart.
@@ -251,8 +267,28 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     fn on_message(&mut self, from: NodeId, message: &Message<'_>) {
-        message.updates.for_each(|update| self.on_update(from, update));
-        match message.kind {
+        // Rule swim.fleet: A message of another fleet has no effect, and gets no answer.
+        if message.fleet != self.config.fleet {
+            self.counters.foreign_messages += 1;
+            self.counters.last_foreign_sender = Some((from, message.fleet));
+            return;
+        }
+        // The choice is random, so that stale claims cannot hide a true one.
+        let mut disputed = None;
+        message.updates.for_each(|update| {
+            self.on_update(from, update);
+            if self.is_disputed(update) {
+                disputed = disputed.max(Some((self.rng.next(), update.member)));
+            }
+        });
+        self.on_probe_message(from, message.kind);
+        if let Some((_, member)) = disputed {
+            self.verify(from, member);
+        }
+    }
+
+    fn on_probe_message(&mut self, from: NodeId, kind: MessageKind) {
+        match kind {
             MessageKind::Ping(probe) => self.send(from, MessageKind::Ack(probe)),
             MessageKind::PingRequest { probe, target } => {
                 self.send(from, MessageKind::Relaying { number: probe.number });
@@ -296,11 +332,12 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             return;
         }
         let time = self.time();
-        let known = self.members.iter_mut().find(|member| member.id == update.member);
-        let Some(member) = known else { return self.add(update) };
+        let known = self.members.iter_mut().enumerate().find(|(_, member)| member.id == update.member);
+        let Some((at, member)) = known else { return self.add(from, update) };
         if member.id == self.config.id {
             return self.refute(update);
         }
+        let is_new_death = update.rank() > member.rank() && update.status == Status::Dead;
         // Rule swim.claim.order: The greater claim wins, so that all members agree in the end.
         match update.rank().cmp(&member.rank()) {
             Ordering::Less => return,
@@ -310,22 +347,27 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if update.status == Status::Suspect {
             member.accuse(update.accuser.unwrap_or(from));
         }
+        if is_new_death && let Some(rest) = self.members.get_mut(at..) {
+            rest.rotate_left(1);
+        }
     }
 
     /// Adds a member, in the place of a dead one if the table is full.
-    fn add(&mut self, update: &Update) {
+    fn add(&mut self, from: NodeId, update: &Update) {
         if update.status != Status::Alive {
             return;
         }
-        let mut member = Member::unheard(update.member, self.time());
-        member.change(update.incarnation, update.status, self.time());
-        member.probe_order = (self.round, self.rng.next() as u32);
-        let Err(member) = self.members.push(member) else { return };
-        let dead = self.members.iter_mut().filter(|member| !member.is_running());
-        match dead.min_by_key(|dead| dead.changed_at) {
-            Some(place) => *place = member,
-            None => self.counters.table_full += 1,
+        // Rule swim.forget.gossip: Gossip may be older than a forgotten death, so the member has to speak itself.
+        if self.has_forgotten && from != update.member {
+            return;
         }
+        if self.members.len() == MEMBERS {
+            self.forget_oldest();
+        }
+        let mut member = Member::alive(update.member, update.incarnation, self.time());
+        member.probe_order = (self.round, self.rng.next() as u32);
+        self.counters.table_full += u64::from(self.members.push(member).is_err());
+        self.spare_contacts.retain(|&contact| contact != update.member);
     }
 
     /// Contradicts a claim that this member is not running, or was started more often than it knows.
@@ -368,7 +410,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             self.gossip_at = time.after(self.config.gossip_interval);
             self.send_to_some(MessageKind::Gossip, self.config.id);
         }
-        for at in 0..self.members.len() {
+        // Backwards, because a death moves the later members.
+        for at in (0..self.members.len()).rev() {
             let member = self.members.get(at).filter(|member| {
                 self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
             });
@@ -413,6 +456,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             }
         }
         self.begin_probe();
+        self.forget_expired();
+        self.search();
+        self.verifications_left = absent::MAX_VERIFICATIONS;
     }
 
     fn accuse(&mut self, target: NodeId) {
@@ -423,39 +469,48 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
     }
 
-    /// Probes the next running member of the round, or now and then a dead one.
+    /// Probes the next running member of the round.
     fn begin_probe(&mut self) {
-        let includes_dead = self.running() == 1 || self.rng.below(DEAD_PROBE_INTERVAL) == 0;
         let (own, random) = (self.config.id, self.rng.next() as u32);
-        let number = self.probe.number.wrapping_add(1);
+        let number = self.probe.number.checked_add(1).unwrap_or(Probe::OF_ABSENT + 1);
         self.probe = ActiveProbe { target: own, number, started_at: self.time(), stage: ProbeStage::Done };
-        let others = self.members.iter_mut().filter(|member| member.id != own);
-        let targets = others.filter(|member| member.is_running() || includes_dead);
-        let Some(member) = targets.min_by_key(|member| member.probe_order) else { return };
+        let targets = self.members.iter_mut().filter(|member| member.id != own && member.is_running());
+        let Some(member) = targets.min_by_key(|member| member.probe_order) else {
+            // A lone member can accuse nobody, and long intervals would only delay its search.
+            self.health_score = 0;
+            return;
+        };
         self.round = self.round.max(member.probe_order.0);
         member.probe_order = (self.round + 1, random);
-        self.probe.target = member.id;
-        if member.is_running() {
-            self.probe.stage = ProbeStage::Direct;
-        }
+        (self.probe.target, self.probe.stage) = (member.id, ProbeStage::Direct);
         self.send(self.probe.target, MessageKind::Ping(Probe { prober: own, number }));
     }
 
     /// Selects the members that the next message reports: this one, the recipient if it has to defend itself,
-    /// then the latest changes, then those that were reported longest ago.
+    /// a dead one that it takes for alive, the latest changes, then the running ones that
+    /// were reported longest ago.
     fn select_updates(&mut self, to: NodeId) {
         let (own, limit) = (self.config.id, self.transmission_limit());
         self.updates.clear();
         self.last_message = self.last_message.wrapping_add(1);
         let mut room = self.config.message_bytes.saturating_sub(MessageKind::MAX_BYTES);
+        let disputed = self.dispute.take_if(|(claimant, _)| *claimant == to).map(|(_, member)| member);
+        self.members.iter_mut().for_each(|member| member.age_death(limit));
         loop {
             let rest = self.members.iter_mut().filter(|member| member.last_message != self.last_message);
+            let rest = rest
+                .filter(|member| !member.is_long_dead() || member.id == to || Some(member.id) == disputed);
             let next = rest.min_by_key(|member| {
                 let is_accused = member.id == to && member.status != Status::Alive;
-                (member.id != own, !is_accused, member.transmissions.min(limit), member.last_message)
+                let age = (member.transmissions.min(limit), member.last_message);
+                (member.id != own, !is_accused, Some(member.id) != disputed, age)
             });
             let Some(member) = next else { return };
-            let update = member.update();
+            let mut update = member.update();
+            // Rule swim.dispute: An old death is passed on as a suspicion, since the recipient may know better.
+            if member.is_long_dead() && member.id != to {
+                update.status = Status::Suspect;
+            }
             // Rule swim.message: A message does not exceed its limit.
             let Some(left) = room.checked_sub(update.encoded_bytes()) else { return };
             if self.updates.push(update).is_err() {
@@ -508,7 +563,8 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
         }
         let (to, kind) = self.outbox.pop_front()?;
         self.select_updates(to);
-        Some(Output::Send { to, message: Message { kind, updates: Batch::from_slice(&self.updates) } })
+        let message = Message { fleet: self.config.fleet, kind, updates: Batch::from_slice(&self.updates) };
+        Some(Output::Send { to, message })
     }
 
     fn deadline(&self) -> Option<Instant> {

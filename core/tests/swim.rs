@@ -4,12 +4,14 @@
 #[path = "support/fleet.rs"]
 mod fleet;
 
-use fleet::{Fleet, Sent, node};
+use fleet::{FLEET, Fleet, Sent, node};
 use quickcheck::quickcheck;
 use quorate::codec::Malformed;
 use quorate::space::{Fixed, Heap};
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Probe, Status, Swim, Update};
-use quorate::{Batch, DurableMachine, Input, Instant, Machine, NodeId, Output, RestoreError, StoredState};
+use quorate::{
+    Batch, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, RestoreError, StoredState,
+};
 use std::time::Duration;
 
 type Inline = Fixed<2, 1, 1, 16>;
@@ -52,7 +54,7 @@ fn member_one() -> Member {
 }
 
 fn tell(member: &mut Member, now: Instant, from: u64, kind: MessageKind, updates: &[Update]) {
-    let message = Message { kind, updates: Batch::from_slice(updates) };
+    let message = Message { fleet: FLEET, kind, updates: Batch::from_slice(updates) };
     member.handle(now, Input::Message { from: node(from), message });
 }
 
@@ -104,6 +106,77 @@ fn halves_of_a_partition_find_each_other_again() {
     assert!(fleet.opinions(6)[..3].iter().all(|status| *status == Some(Status::Dead)));
     fleet.is_lost = |_| false;
     assert!(fleet.run_until(seconds(60), Fleet::is_complete).is_some());
+}
+
+#[test]
+fn partition_heals_after_the_sides_have_forgotten_each_other() {
+    let mut fleet = complete_fleet(6);
+    // The only contact is gone.
+    fleet.stop(1);
+    fleet.is_lost = |sent| sent.from.get() / 4 != sent.to.get() / 4;
+    fleet.run_for(seconds(2_000));
+    assert_eq!(fleet.opinions(6)[..2], [None; 2]);
+    assert_eq!(fleet.opinions(2)[1..], [None; 3]);
+    fleet.is_lost = |_| false;
+    assert!(fleet.run_until(seconds(10), Fleet::is_complete).is_some());
+}
+
+#[test]
+fn healed_partition_kills_nobody() {
+    let mut fleet = complete_fleet(14);
+    fleet.is_lost = |sent| sent.from.get() % 2 != sent.to.get() % 2;
+    fleet.run_for(seconds(200));
+    fleet.events.clear();
+    fleet.is_lost = |_| false;
+    fleet.run_for(seconds(10));
+    assert!(fleet.is_complete());
+    assert!(fleet.events.iter().all(|(_, _, event)| event.status != Status::Dead));
+}
+
+#[test]
+fn stale_gossip_does_not_bring_back_a_forgotten_member() {
+    let mut fleet = complete_fleet(6);
+    fleet.is_lost = |sent| sent.to == node(6);
+    fleet.pause(6, seconds(2_000));
+    fleet.stop(5);
+    fleet.run_for(seconds(1_990));
+    assert_eq!(fleet.opinions(5), [None, None, None, None, Some(Status::Alive)]);
+    fleet.is_lost = |_| false;
+    fleet.run_for(seconds(90));
+    assert_eq!(fleet.opinions(5), [None, None, None, None, Some(Status::Dead)]);
+    // The member itself comes back, with an empty disk.
+    fleet.start(5, 0);
+    assert!(fleet.run_until(seconds(10), Fleet::is_complete).is_some());
+}
+
+#[test]
+fn search_prefers_the_latest_dead() {
+    let mut member = member_one();
+    let alive = (2..=16).map(|id| claim(id, 1, 0, Status::Alive));
+    let claims = Vec::from_iter(alive.chain((2..=16).rev().map(|id| claim(id, 1, 0, Status::Dead))));
+    tell(&mut member, Instant::default(), 2, MessageKind::Gossip, &claims);
+    let mut pings = [0; 17];
+    for second in 1..=1_000 {
+        member.handle(Instant::default().after(seconds(second)), Input::Wake);
+        while let Some(output) = member.poll() {
+            if let Output::Send { to, .. } = output {
+                pings[to.get() as usize] += 1;
+            }
+        }
+    }
+    assert!(pings[2] > 300 && !pings[2..].contains(&0), "{pings:?}");
+}
+
+#[test]
+fn message_of_another_fleet_is_dropped_and_reported() {
+    let (mut member, fleet) = (member_one(), ClusterId::new(9));
+    let (kind, updates) =
+        (MessageKind::Ping(Probe { prober: node(2), number: 1 }), [claim(2, 1, 0, Status::Alive)]);
+    let message = Message { fleet, kind, updates: Batch::from_slice(&updates) };
+    member.handle(Instant::default(), Input::Message { from: node(2), message });
+    assert!(member.poll().is_none());
+    let counters = member.counters();
+    assert_eq!((counters.foreign_messages, counters.last_foreign_sender), (1, Some((node(2), fleet))));
 }
 
 #[test]
@@ -302,7 +375,7 @@ quickcheck! {
     }
 
     fn messages_do_not_exceed_their_limit(ids: Vec<u64>, limit: u8) -> bool {
-        let limit = 93 + usize::from(limit);
+        let limit = 103 + usize::from(limit);
         let config = Config { message_bytes: limit, ..Config::new(node(u64::MAX), &[]) };
         let mut member = Member::new(config, u32::MAX - 1, 1, Instant::default()).expect("valid settings");
         while let Some(output) = member.poll() {
@@ -354,8 +427,8 @@ fn encoding_is_stable() {
     let updates = [claim(4, 2, 1, Status::Alive), suspicion(5, 300), claim(6, 1, 0, Status::Dead)];
     let golden_updates = [3, 4, 2, 1, 0, 0, 5, 1, 0, 1, 1, 0xAC, 2, 6, 1, 0, 2, 0];
     for (kind, golden) in kinds {
-        let (golden, mut bytes) = ([golden, &golden_updates].concat(), Vec::new());
-        let message = Message { kind, updates: Batch::from_slice(&updates) };
+        let (golden, mut bytes) = ([&[9], golden, &golden_updates].concat(), Vec::new());
+        let message = Message { fleet: ClusterId::new(9), kind, updates: Batch::from_slice(&updates) };
         Member::encode_message(&message, &mut bytes).expect("a vector has room");
         assert_eq!(bytes, golden);
         let decoded = Member::decode_message(&golden).expect("a message");

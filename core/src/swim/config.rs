@@ -2,7 +2,7 @@
 
 use super::message::{MessageKind, Update};
 use crate::space::List;
-use crate::{NodeId, RestoreError, Space};
+use crate::{ClusterId, NodeId, RestoreError, Space};
 use core::time::Duration;
 
 /// Settings of a member. All members should have the same, except for `id` and `contacts`.
@@ -10,7 +10,9 @@ use core::time::Duration;
 pub struct Config<S: Space> {
     /// ID of this member. It has room for an IPv4 address and a port, if the driver has no address book.
     pub id: NodeId,
-    /// Members to contact after a start. One of them has to be running.
+    /// Name of the fleet. Fleets whose members may inherit each other's addresses need different names.
+    pub fleet: ClusterId,
+    /// Members to contact after a start or a partition. One of them has to be running at the start.
     pub contacts: S::NodeIds,
     /// Interval between two probes.
     pub probe_interval: Duration,
@@ -18,20 +20,24 @@ pub struct Config<S: Space> {
     pub probe_timeout: Duration,
     /// Interval between two rounds of gossip. Without news there are none.
     pub gossip_interval: Duration,
+    /// Time after which a dead member is forgotten.
+    pub forget_after: Duration,
     /// Longest message, without the frame around it.
     pub message_bytes: usize,
 }
 
 impl<S: Space> Config<S> {
     /// Settings for a local network: a probe each second, repeated after 500 ms, gossip every 200 ms, and
-    /// messages of 1,024 bytes.
+    /// messages of 1,024 bytes. The dead are forgotten after 30 minutes. The name of the fleet is 0.
     pub fn new(id: NodeId, contacts: &[NodeId]) -> Self {
         Self {
             id,
+            fleet: ClusterId::new(0),
             contacts: S::NodeIds::from_items(contacts.iter().copied().filter(|&contact| contact != id)),
             probe_interval: Duration::from_secs(1),
             probe_timeout: Duration::from_millis(500),
             gossip_interval: Duration::from_millis(200),
+            forget_after: Duration::from_secs(30 * 60),
             message_bytes: 1_024,
         }
     }
@@ -41,12 +47,15 @@ impl<S: Space> Config<S> {
             "there are more contacts than places for members"
         } else if self.contacts.contains(&self.id) {
             "a member is its own contact"
-        } else if self.probe_timeout.is_zero() || self.gossip_interval.is_zero() {
+        } else if self.probe_timeout.is_zero()
+            || self.gossip_interval.is_zero()
+            || self.forget_after.is_zero()
+        {
             "an interval is zero"
         } else if self.probe_timeout >= self.probe_interval {
             "the probe timeout is not less than the probe interval"
         } else if self.message_bytes < MessageKind::MAX_BYTES + 2 * Update::MAX_BYTES {
-            "messages of less than 93 bytes do not hold two members"
+            "messages of less than 103 bytes do not hold two members"
         } else {
             return Ok(());
         };
@@ -59,6 +68,10 @@ impl<S: Space> Config<S> {
 pub struct Counters {
     /// Messages and claims that no correct member sends.
     pub invalid_messages: u64,
+    /// Messages of other fleets.
+    pub foreign_messages: u64,
+    /// The sender of the last of them, and its fleet.
+    pub last_foreign_sender: Option<(NodeId, ClusterId)>,
     /// Messages that did not fit into the queue for the driver.
     pub dropped_messages: u64,
     /// Members that were not added because the table is full.

@@ -34,12 +34,13 @@ impl<S: Space, const MEMBERS: usize> DurableMachine for Swim<S, MEMBERS> {
     }
 
     fn encode_message(message: &Message<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        encode(&message.kind, sink)?;
+        encode(&(message.fleet, message.kind), sink)?;
         encode_batch(&message.updates, sink)
     }
 
     fn decode_message(mut bytes: &[u8]) -> Result<Message<'_>, Malformed> {
-        let message = Message { kind: decode(&mut bytes)?, updates: decode_batch(&mut bytes)? };
+        let (fleet, kind) = decode(&mut bytes)?;
+        let message = Message { fleet, kind, updates: decode_batch(&mut bytes)? };
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 

@@ -50,24 +50,35 @@ impl Member {
     /// Accusers that shorten the time for a refutation.
     pub(super) const MAX_ACCUSERS: usize = 3;
 
-    /// A member that was never heard of. It counts as dead until it is.
-    pub(super) const fn unheard(id: NodeId, now: Instant) -> Self {
+    pub(super) const fn alive(id: NodeId, incarnation: Incarnation, now: Instant) -> Self {
         Self {
             id,
-            incarnation: Incarnation { starts: 0, refutations: 0 },
-            status: Status::Dead,
+            incarnation,
+            status: Status::Alive,
             accusers: heapless::Vec::new(),
             changed_at: now,
-            transmissions: u8::MAX,
+            transmissions: 0,
             last_message: 0,
             probe_order: (0, 0),
-            is_reported: true,
+            is_reported: false,
         }
     }
 
     /// Returns true unless it is dead.
     pub const fn is_running(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
+    }
+
+    /// Returns true if its death is no longer gossiped.
+    pub(super) const fn is_long_dead(&self) -> bool {
+        !self.is_running() && self.transmissions == u8::MAX
+    }
+
+    /// Ends the gossip about its death at this limit, also if the fleet grows and the limit with it.
+    pub(super) const fn age_death(&mut self, transmission_limit: u8) {
+        if !self.is_running() && self.transmissions >= transmission_limit {
+            self.transmissions = u8::MAX;
+        }
     }
 
     pub(super) const fn rank(&self) -> (Incarnation, Status) {

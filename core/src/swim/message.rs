@@ -1,12 +1,14 @@
 //! Messages between members.
 
 use super::member::{Incarnation, Status};
-use crate::{Batch, NodeId};
+use crate::{Batch, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// A message: a part of a probe or nothing but gossip, and claims about members.
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a> {
+    /// The fleet of the sender.
+    pub fleet: ClusterId,
     /// Its purpose.
     pub kind: MessageKind,
     /// Claims about some members. The sender is one of them.
@@ -20,6 +22,11 @@ pub struct Probe {
     pub prober: NodeId,
     /// Its own number for the probe.
     pub number: u32,
+}
+
+impl Probe {
+    /// The number in a ping to a dead or unknown member. No timeout waits for its answer.
+    pub const OF_ABSENT: u32 = 0;
 }
 
 /// Purpose of a message.
@@ -46,8 +53,8 @@ pub enum MessageKind {
 }
 
 impl MessageKind {
-    /// Largest encoding, with the number of updates after it.
-    pub(super) const MAX_BYTES: usize = 1 + 10 + 5 + 10 + 3;
+    /// Largest encoding, with the fleet before it and the number of updates after it.
+    pub(super) const MAX_BYTES: usize = 10 + 1 + 10 + 5 + 10 + 3;
 }
 
 /// A claim about a member.

@@ -1,10 +1,12 @@
 //! A fleet of SWIM members with a network in virtual time.
 
 use quorate::swim::{Config, Event, Message, MessageKind, Status, Swim, Update};
-use quorate::{Batch, Input, Instant, Machine, NodeId, Output, Space};
+use quorate::{Batch, ClusterId, Input, Instant, Machine, NodeId, Output, Space};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The name in the default settings.
+pub const FLEET: ClusterId = ClusterId::new(0);
 /// Latency of each message.
 const LATENCY: Duration = Duration::from_millis(1);
 
@@ -123,7 +125,7 @@ impl<S: Space, const MEMBERS: usize> Fleet<S, MEMBERS> {
                     self.in_flight.insert((self.paused_until[at], number), sent);
                 } else {
                     let updates = Batch::from_slice(&sent.updates);
-                    let message = Message { kind: sent.kind, updates };
+                    let message = Message { fleet: FLEET, kind: sent.kind, updates };
                     self.handle(at, Input::Message { from: sent.from, message });
                 }
             }

@@ -5,11 +5,12 @@ mod view;
 use crate::NodeView;
 use crate::paths;
 use crate::world::coverage::Coverage;
+use crate::world::disk_store::Disk;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Status, Swim, Update};
-use quorate::{DurableMachine, Instant, NodeId};
+use quorate::{ClusterId, DurableMachine, Instant, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use view::View;
@@ -33,6 +34,12 @@ paths! {
         Confirmed = "swim: a suspicion was confirmed",
         /// A member was recognised after a restart.
         Restarted = "swim: a restart was noticed",
+        /// A member started with an empty disk.
+        Emptied = "swim: a member lost its disk",
+        /// A member got a message of another fleet.
+        Foreign = "swim: a message of another fleet arrived",
+        /// A dead member left the table of another one.
+        Forgotten = "swim: a dead member was forgotten",
     }
 }
 
@@ -42,6 +49,9 @@ struct Announced {
     latest: Incarnation,
     before_crash: Incarnation,
     is_running: bool,
+    /// The address belongs to another fleet until the next start.
+    is_foreign: bool,
+    has_lost_disk: bool,
     /// Number of starts in the last record, and in the last durable one.
     written_starts: u32,
     durable_starts: u32,
@@ -57,6 +67,7 @@ pub struct Observer {
     accusers: BTreeMap<(NodeId, Incarnation), NodeId>,
     /// Time since which all members agree on the truth.
     agreed_since: Option<Instant>,
+    rng: SimRng,
     coverage: Coverage,
 }
 
@@ -71,7 +82,9 @@ impl Observer {
             probe_timeout,
             probe_interval: 2 * probe_timeout + Duration::from_millis(rng.below(200)),
             gossip_interval: Duration::from_millis(20 + rng.below(80)),
-            message_bytes: 93 + rng.choose(&[0, 5, 30, 200]),
+            message_bytes: 103 + rng.choose(&[0, 5, 30, 200]),
+            forget_after: Duration::from_millis(rng.choose(&[100, 1_000, 3_000, 1_000_000])),
+            fleet: ClusterId::new(u64::MAX),
             ..Config::new(NodeId::default(), &[])
         };
         Self {
@@ -80,6 +93,7 @@ impl Observer {
             members: BTreeMap::new(),
             accusers: BTreeMap::new(),
             agreed_since: None,
+            rng,
             coverage: Coverage::of(Path::NAMES),
         }
     }
@@ -90,6 +104,10 @@ impl Observer {
 
     fn announced(&mut self, member: NodeId) -> &mut Announced {
         self.members.entry(member).or_default()
+    }
+
+    fn fleet(&self, member: NodeId) -> ClusterId {
+        if self.members[&member].is_foreign { ClusterId::new(member.get()) } else { self.config.fleet }
     }
 
     fn view(&mut self, at: At) -> &mut View {
@@ -114,9 +132,11 @@ impl Observer {
         ensure(status == Status::Alive, "a running member does not claim to be dead", || {
             format!("{update:?}")
         })?;
-        ensure(incarnation > own.before_crash, "a restarted member has a new incarnation", || {
-            format!("{update:?} after {:?}", own.before_crash)
-        })?;
+        ensure(
+            incarnation > own.before_crash || own.has_lost_disk,
+            "a restarted member has a new incarnation",
+            || format!("{update:?} after {:?}", own.before_crash),
+        )?;
         ensure(
             incarnation.starts <= own.durable_starts,
             "a start is durable before it is announced",
@@ -139,6 +159,18 @@ impl Workload<Machine> for Observer {
         Config { id, contacts, ..self.config }
     }
 
+    fn prepare_start(&mut self, at: At, config: &mut Config<Heap<9, 1, 1, 64>>, disk: &mut Disk) -> bool {
+        let Some(own) = self.members.get_mut(&at.node) else { return true };
+        // The fleet needs its contacts.
+        own.is_foreign = config.contacts.len() > self.views.len() / 2 && self.rng.below(4) == 0;
+        if self.rng.below(6) == 0 {
+            (*disk, own.has_lost_disk, own.durable_starts) = (Disk::default(), true, 0);
+            self.hit(Path::Emptied);
+        }
+        config.fleet = self.fleet(at.node);
+        true
+    }
+
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_>) -> Check {
         if let MessageKind::Ack(probe) = message.kind
             && probe.prober != to
@@ -154,8 +186,13 @@ impl Workload<Machine> for Observer {
         message.updates.try_for_each(|update| self.check_update(at, update))
     }
 
-    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_>) -> Check {
-        self.view(at).on_delivered(at, message);
+    fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_>) -> Check {
+        if message.fleet == self.fleet(at.node) {
+            self.view(at).on_delivered(at, from, message);
+        } else {
+            self.view(at).foreign_messages += 1;
+            self.hit(Path::Foreign);
+        }
         Ok(())
     }
 
@@ -189,14 +226,17 @@ impl Workload<Machine> for Observer {
         Ok(())
     }
 
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
+    fn on_restored(&mut self, at: At, _: &Machine) -> Check {
         self.announced(at.node).is_running = true;
-        *self.view(at) = View::of(machine);
+        *self.view(at) = View::default();
         Ok(())
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        let probe_interval = self.config.probe_interval;
+        let Config { probe_interval, forget_after, .. } = self.config;
+        if self.view(at).check_forgetting(at, machine, probe_interval, forget_after)? {
+            self.hit(Path::Forgotten);
+        }
         self.view(at).after_step(at, machine, probe_interval)
     }
 
@@ -211,7 +251,8 @@ impl Workload<Machine> for Observer {
         for (node, machine) in machines {
             for &member in self.members.keys() {
                 let status = machine.member(member).map(|member| member.status);
-                if (status == Some(Status::Alive)) != is_up(member) || status == Some(Status::Suspect) {
+                let is_fellow = is_up(member) && self.fleet(member) == self.fleet(*node);
+                if (status == Some(Status::Alive)) != is_fellow || status == Some(Status::Suspect) {
                     errors.push(format!("{member} is {status:?} for {node}"));
                 }
             }

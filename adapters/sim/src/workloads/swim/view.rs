@@ -1,8 +1,9 @@
-//! Model of one member's view: which claims it must take over, and when it may suspect a member or declare it dead.
+//! Model of one member's view: which claims it must take over, and when it may suspect a member, declare it dead, or
+//! forget it.
 
 use crate::checks::timeouts::{RunningTime, check_deadline};
-use crate::world::workload::{At, Check, ensure};
-use quorate::swim::{Event, Incarnation, Message, MessageKind, Status};
+use crate::world::workload::{At, BrokenInvariant, Check, ensure};
+use quorate::swim::{Event, Incarnation, Message, MessageKind, Probe, Status};
 use quorate::{Instant, Machine as _, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,6 +14,8 @@ type Claim = (Incarnation, Status);
 /// A suspicion lasts from 4 to 24 probe intervals, and a fifth longer among eight members or more.
 const SHORTEST_SUSPICION: u32 = 4;
 const LONGEST_SUSPICION: u32 = 30;
+/// Messages that repeat a change among fewer than ten members.
+const TRANSMISSIONS: u32 = 4;
 
 /// What a node knows of another member.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ struct Known {
     is_unanswered: bool,
     /// Probes of other members since the last one of this member.
     skipped: usize,
+    /// Messages that have told others of its death, for each incarnation.
+    obituaries: BTreeMap<Incarnation, u32>,
 }
 
 /// A node since its start.
@@ -42,22 +47,17 @@ pub(super) struct View {
     /// The node's deadline after its last step.
     deadline: Option<Instant>,
     running_time: RunningTime,
+    has_forgotten: bool,
+    pub(super) foreign_messages: u64,
 }
 
 impl View {
-    /// A node that starts, and knows its contacts before its first step.
-    pub(super) fn of(machine: &super::Machine) -> Self {
-        let contacts = machine.members().iter().skip(1).map(|contact| {
-            (contact.id, Known { claim: Some((contact.incarnation, contact.status)), ..Known::default() })
-        });
-        Self { members: contacts.collect(), ..Self::default() }
-    }
-
-    pub(super) fn on_delivered(&mut self, at: At, message: &Message<'_>) {
+    pub(super) fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_>) {
         message.updates.for_each(|update| {
             let known = self.members.entry(update.member).or_default();
-            // Only a living member is added.
-            if known.claim.or(known.received).is_some() || update.status == Status::Alive {
+            // Only a living member is added, and only on its own word once a member was forgotten.
+            let is_credible = !self.has_forgotten || update.member == from;
+            if known.claim.or(known.received).is_some() || update.status == Status::Alive && is_credible {
                 known.received = known.received.max(Some((update.incarnation, update.status)));
             }
         });
@@ -72,8 +72,21 @@ impl View {
     }
 
     pub(super) fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_>) -> Check {
+        message.updates.try_for_each(|update| {
+            let count = self
+                .members
+                .entry(update.member)
+                .or_default()
+                .obituaries
+                .entry(update.incarnation)
+                .or_default();
+            *count += u32::from(update.status == Status::Dead && update.member != to);
+            ensure(*count <= TRANSMISSIONS, "an old death is not gossiped", || {
+                format!("{at} says {update:?}")
+            })
+        })?;
         let MessageKind::Ping(probe) = message.kind else { return Ok(()) };
-        if probe.prober != at.node {
+        if probe.prober != at.node || probe.number == Probe::OF_ABSENT {
             return Ok(());
         }
         if let Some((target, _)) = self.probe.replace((to, probe.number))
@@ -96,6 +109,44 @@ impl View {
 
     pub(super) fn on_event(&mut self, Event { member, incarnation, status }: Event) {
         self.members.entry(member).or_default().reported = Some((incarnation, status));
+    }
+
+    /// Returns true if the node has forgotten a member in this step.
+    pub(super) fn check_forgetting(
+        &mut self,
+        at: At,
+        machine: &super::Machine,
+        probe_interval: Duration,
+        forget_after: Duration,
+    ) -> Result<bool, BrokenInvariant> {
+        let now = self.running_time.advance(at);
+        let (mut forgotten, running) =
+            (Vec::new(), machine.members().iter().filter(|member| member.is_running()).count());
+        for (&id, known) in &mut self.members {
+            let Some((_, status)) = known.claim else { continue };
+            let describe = || format!("{id} is {status:?} for {at} since {:?}", known.changed.0);
+            if machine.member(id).is_some() {
+                let is_late =
+                    status == Status::Dead && now - known.changed.1 > forget_after + 32 * probe_interval;
+                ensure(!is_late, "the dead are forgotten in time", describe)?;
+                continue;
+            }
+            let is_due =
+                known.changed.0.zip(at.clock).is_none_or(|(since, clock)| clock.since(since) >= forget_after);
+            ensure(status == Status::Dead && is_due, "no member is forgotten early", describe)?;
+            *known = Known::default();
+            forgotten.push(id);
+        }
+        if forgotten.is_empty() {
+            return Ok(false);
+        }
+        self.has_forgotten = true;
+        let has_majority = 2 * running > machine.members().len() + forgotten.len();
+        let has_contact = machine.contacts().any(|contact| forgotten.contains(&contact));
+        ensure(has_majority || has_contact, "a minority keeps a contact", || {
+            format!("{at} forgets {forgotten:?}")
+        })?;
+        Ok(true)
     }
 
     pub(super) fn after_step(&mut self, at: At, machine: &super::Machine, probe_interval: Duration) -> Check {
@@ -134,6 +185,10 @@ impl View {
             let is_reported = (incarnation.starts, status) == (claim.0.starts, claim.1);
             ensure(is_reported, "each change of a member is reported", describe)?;
         }
+        let reported = machine.counters().foreign_messages;
+        ensure(reported == self.foreign_messages, "each message of another fleet is reported", || {
+            format!("{at} reports {reported} of {}", self.foreign_messages)
+        })?;
         self.failed.clear();
         (self.last_step, self.deadline) = (at.clock, machine.deadline());
         // The worst health stretches an interval eight times, and a pause adds as much again.
