@@ -22,8 +22,9 @@
 //!
 //! Each change belongs to an [`Actor`], which numbers its changes. An actor may continue after a restart only
 //! with all changes that others know of. [`Replica`] stores a change before it sends it, and takes a new
-//! incarnation if its store is empty. `S::PEERS` limits the actors, so it needs a reserve for nodes that lose
-//! their store.
+//! incarnation if its store is empty. It then [retires](Totals::retire) the earlier actors of its node in the
+//! counters that the document [lists](Document::for_each_counter). `S::PEERS` limits the actors that are not
+//! retired. `docs/protocols/counters.md` has the assumptions.
 
 mod counters;
 mod replica;
@@ -32,10 +33,10 @@ mod totals;
 mod versions;
 
 pub use counters::{BoundedCounter, Direction, Permissions, PnCounter, SpendError};
-pub use replica::{Busy, Counters, Document, Event, Message, Record, Replica};
+pub use replica::{Busy, Counters, Document, Event, Message, Record, Replica, Standing};
 use serde::{Deserialize, Serialize};
 pub use set::OrSet;
-pub use totals::Totals;
+pub use totals::{Counter, Totals};
 pub use versions::Versions;
 
 use crate::NodeId;
@@ -46,7 +47,7 @@ use core::fmt;
 pub struct Actor {
     /// The node.
     pub node: NodeId,
-    /// Differs between actors of a node.
+    /// Differs between actors of a node. They retire in this order.
     pub incarnation: u32,
 }
 

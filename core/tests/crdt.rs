@@ -220,7 +220,7 @@ fn malformed_delta_of_a_set_is_ignored() {
     let mut set = OrSet::<u8, Inline, 4>::default();
     (1..5).for_each(|id| set.insert(actor(id), id as u8).expect("there is room"));
     // No elements, no versions, and one unknown dot: change 5 of another actor.
-    let delta = codec::decode_exact(&[0, 0, 1, 99, 1, 5]).expect("a delta");
+    let delta = codec::decode_exact(&[0, 0, 0, 1, 99, 1, 5]).expect("a delta");
     set.merge(&delta).expect("there is room");
     assert_eq!(set.versions().iter().count(), 4);
 }
@@ -330,11 +330,11 @@ fn encoding_is_stable() {
         Command::Insert(6),
     ];
     commands.into_iter().for_each(|command| state.apply(actor(1), command).expect("room"));
-    let count = [2, 1, 1, 0, 3, 1, 1, 1, 4];
-    let quota = [2, 1, 1, 0, 5, 1, 1, 2, 2, 1, 2];
-    let names = [1, 1, 1, 1, 6, 1, 1, 1, 1, 0];
+    let count = [2, 1, 1, 0, 3, 1, 1, 1, 4, 0];
+    let quota = [2, 1, 1, 0, 5, 1, 1, 2, 2, 1, 2, 0];
+    let names = [1, 1, 1, 1, 6, 1, 1, 1, 1, 0, 0];
     let delta = [&count[..], &quota, &names].concat();
-    let versions = [1, 1, 1, 7, 1, 1, 1, 7, 1, 1, 1, 1];
+    let versions = [1, 1, 1, 7, 0, 1, 1, 1, 7, 0, 1, 1, 1, 1, 0];
 
     let encoded = |message: &Message<Stock<Inline>>| {
         let mut bytes = Vec::new();
@@ -348,6 +348,16 @@ fn encoding_is_stable() {
     assert_eq!(encoded(&Message::Digest(state.versions())), [&[0][..], &versions].concat());
     let changes = Message::Changes { delta: copy(&state), versions: Some(state.versions()) };
     assert_eq!(encoded(&changes), [&[1][..], &delta, &[1], &versions].concat());
+    assert_eq!(encoded(&Message::Survey { round: 9 }), [2, 9]);
+    let mut document = copy(&state);
+    document.quota.retire(actor(1)).expect("room");
+    let hash = [187, 188, 186, 250, 230, 218, 204, 161, 97];
+    assert_eq!(
+        encoded(&Message::Digest(document.versions())),
+        [&[0], &versions[..5], &[0], &hash, &versions[10..]].concat()
+    );
+    let report = Message::Report { round: 9, incarnation: 8, document };
+    assert_eq!(encoded(&report), [&[3, 9, 8][..], &count, &quota[..11], &[1, 1, 1], &names].concat());
 
     let (mut record, whole) = (Vec::new(), Record { incarnation: 300, is_checkpoint: true, delta: state });
     Node::encode_record(&whole, &mut record).expect("a vector has room");

@@ -1,6 +1,6 @@
 //! A counter, and a quota.
 
-use super::totals::Totals;
+use super::totals::{Key, Totals};
 use super::{Actor, Full};
 use crate::Space;
 use core::fmt;
@@ -33,6 +33,16 @@ pub enum Direction {
     Down,
 }
 
+impl Key for Direction {
+    fn tag(self) -> u64 {
+        self as u64
+    }
+
+    fn recipient(&mut self) -> Option<&mut Actor> {
+        None
+    }
+}
+
 impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
     /// Adds to the value.
     ///
@@ -61,9 +71,9 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
 ///
 /// An actor takes two of the `TOTALS`, and one for each other that it has given permissions to.
 ///
-/// If its store is lost, nobody can spend its permissions. One other node may then transfer them to itself,
-/// after all others have exchanged their changes: `transfer(lost, own, permissions(lost))`. What the lost
-/// actor has spent without telling anyone counts as unspent.
+/// If its store is lost, nobody can spend its permissions until the next actor of its node
+/// [inherits](Self::inherit) them. If the node is gone for good, one other node may transfer them to itself,
+/// after all others have exchanged their changes: `transfer(lost, own, permissions(lost))`.
 ///
 /// ```
 /// use quorate::crdt::{Actor, BoundedCounter, SpendError};
@@ -89,6 +99,23 @@ pub enum Permissions {
     Spent,
     /// Transferred to this actor.
     GivenTo(Actor),
+}
+
+impl Key for Permissions {
+    fn tag(self) -> u64 {
+        match self {
+            Self::Created => 0,
+            Self::Spent => 1,
+            Self::GivenTo(_) => 2,
+        }
+    }
+
+    fn recipient(&mut self) -> Option<&mut Actor> {
+        match self {
+            Self::Created | Self::Spent => None,
+            Self::GivenTo(actor) => Some(actor),
+        }
+    }
 }
 
 /// The reason why permissions were not spent or transferred.
@@ -147,6 +174,17 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
         self.spend(from, Permissions::GivenTo(to), amount.into())
     }
 
+    /// Gives an actor the permissions that the [retired](Self::retire) actors of its node have left, and returns
+    /// their number. Permissions that they have spent without telling anyone can then be spent again.
+    ///
+    /// # Errors
+    /// There is no room for another transfer.
+    pub fn inherit(&mut self, heir: Actor) -> Result<u64, Full> {
+        let Some(retired) = self.last_retired(heir.node).filter(|&last| last < heir) else { return Ok(0) };
+        let left = self.balance(retired);
+        self.add(retired, Permissions::GivenTo(heir), left).map(|()| left)
+    }
+
     fn spend(&mut self, actor: Actor, on: Permissions, amount: u64) -> Result<(), SpendError> {
         let available = self.permissions(actor);
         // Rule crdt.permissions: An actor spends only permissions that it has.
@@ -158,6 +196,14 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
 
     /// The permissions that an actor can spend. For another actor than that of this node, it may be outdated.
     pub fn permissions(&self, actor: Actor) -> u64 {
+        // Rule crdt.retire.permissions: A retired actor spends nothing, since its totals are not its own.
+        if self.is_retired(actor) {
+            return 0;
+        }
+        self.balance(actor)
+    }
+
+    fn balance(&self, actor: Actor) -> u64 {
         let gained = self.sum(|other, on| {
             on == Permissions::GivenTo(actor) || other == actor && on == Permissions::Created
         });

@@ -13,7 +13,7 @@
 //! If both have the same versions, the digest gets no answer. A lost message is repaired by the next
 //! exchange.
 
-use super::{Actor, Full};
+use super::{Actor, Counter, Full};
 use crate::durable::Ledger;
 use crate::rng::mix;
 use crate::space::Window;
@@ -24,12 +24,16 @@ use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
 mod durable_machine;
+mod succession;
+
+pub use succession::Standing;
+use succession::{Respondent, Survey};
 
 /// State that several nodes change at the same time: some counters and sets, and the commands of the
 /// application.
 ///
 /// ```
-/// use quorate::crdt::{Actor, Document, Full, PnCounter, Versions};
+/// use quorate::crdt::{Actor, Counter, Document, Full, PnCounter, Versions};
 /// use quorate::space::Fixed;
 ///
 /// type Space = Fixed<4, 1, 1, 8>;
@@ -57,6 +61,10 @@ mod durable_machine;
 ///     fn merge(&mut self, delta: &Self) -> Result<(), Full> {
 ///         self.0.merge(&delta.0)
 ///     }
+///
+///     fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {
+///         visit(&mut self.0);
+///     }
 /// }
 /// ```
 pub trait Document: Default + Debug + 'static {
@@ -70,7 +78,7 @@ pub trait Document: Default + Debug + 'static {
     /// Executes a command for the actor of this node.
     fn apply(&mut self, actor: Actor, command: Self::Command) -> Self::Reply;
 
-    /// The versions that this state contains. They increase with each change.
+    /// The versions that this state contains. They differ after each change.
     fn versions(&self) -> Self::Versions;
 
     /// The changes that a state with these versions lacks.
@@ -81,6 +89,15 @@ pub trait Document: Default + Debug + 'static {
     /// # Errors
     /// Some changes did not fit.
     fn merge(&mut self, delta: &Self) -> Result<(), Full>;
+
+    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores, in the same order
+    /// on all nodes. List all or none. By default there are none, and each store keeps its place for ever.
+    ///
+    /// With a counter in the list, the replica also stores the changes that it receives, and its actor changes
+    /// with its [`Standing`].
+    fn for_each_counter(&mut self, visit: impl FnMut(&mut dyn Counter)) {
+        let _ = visit;
+    }
 }
 
 /// Numbers of dropped messages.
@@ -109,6 +126,20 @@ pub enum Message<D: Document> {
         delta: D,
         /// The versions of the sender, if it lacks changes too.
         versions: Option<D::Versions>,
+    },
+    /// Asks for a `Report`. The sender has a new store, or wants to retire an actor.
+    Survey {
+        /// Identifies the question.
+        round: u64,
+    },
+    /// Answers a `Survey`.
+    Report {
+        /// Copied from the question.
+        round: u64,
+        /// The actor of the sender.
+        incarnation: u32,
+        /// The durable document of the sender. Empty if its actor is private.
+        document: D,
     },
 }
 
@@ -149,6 +180,9 @@ struct Peer<V> {
     id: NodeId,
     /// Versions of the peer, which lacks changes, and whether it has some for this node.
     owed: Option<(V, bool)>,
+    /// The round of the peer's survey, until this node has reported.
+    owed_report: Option<u64>,
+    respondent: Respondent,
 }
 
 /// A document that is stored on this node, and replicated on others.
@@ -160,6 +194,7 @@ pub struct Replica<D: Document, S: Space> {
     config: ClusterConfig<S>,
     now: Instant,
     ledger: Ledger,
+    rng: Rng,
     actor: Actor,
     document: D,
     /// The versions in the records.
@@ -172,6 +207,7 @@ pub struct Replica<D: Document, S: Space> {
     next_peer: usize,
     exchange_at: Instant,
     is_exchange_due: bool,
+    survey: Option<Survey>,
     counters: Counters,
 }
 
@@ -179,6 +215,9 @@ impl<D: Document, S: Space> Replica<D, S> {
     /// Adds the changes of a record.
     fn replay(&mut self, record: &Record<D>) -> Result<(), RestoreError> {
         self.actor.incarnation = record.incarnation;
+        if record.is_checkpoint {
+            self.document = D::default();
+        }
         let too_small =
             RestoreError::InvalidSettings("the tables of the document are too small for its stored state");
         self.document.merge(&record.delta).map_err(|Full| too_small)
@@ -187,15 +226,16 @@ impl<D: Document, S: Space> Replica<D, S> {
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
         let seed = mix(seed ^ mix(self.config.id.get()));
-        let mut rng = Rng::new(seed);
+        self.rng = Rng::new(seed);
         self.ledger = Ledger::new(seed);
         self.saved = self.document.versions();
         // Rule crdt.actor: A node whose store is empty is a new actor, since others may know changes of the
         // old one.
-        if self.saved == D::Versions::default() {
-            self.actor.incarnation = rng.next() as u32;
+        if self.actor.incarnation == 0 {
+            self.become_new_actor();
         }
-        self.next_peer = rng.below(self.peers.len() as u64) as usize;
+        self.next_peer = self.rng.below(self.peers.len() as u64) as usize;
+        self.advance_survey();
         Ok(())
     }
 
@@ -204,7 +244,7 @@ impl<D: Document, S: Space> Replica<D, S> {
         &self.document
     }
 
-    /// The actor of this node.
+    /// The actor of this node. It changes with its [`Standing`].
     pub const fn actor(&self) -> Actor {
         self.actor
     }
@@ -222,11 +262,24 @@ impl<D: Document, S: Space> Replica<D, S> {
         match message {
             Message::Digest(versions) => peer.owed = Some((versions, true)),
             Message::Changes { delta, versions } => {
-                self.counters.full += u64::from(self.document.merge(&delta).is_err());
                 if let Some(versions) = versions {
                     peer.owed = Some((versions, false));
                 }
+                self.merge(&delta);
             }
+            Message::Survey { round } => peer.owed_report = Some(round),
+            Message::Report { round, incarnation, document } => {
+                self.merge(&document);
+                self.on_report(Actor { node: from, incarnation }, round, document);
+            }
+        }
+    }
+
+    fn merge(&mut self, delta: &D) {
+        self.counters.full += u64::from(self.document.merge(delta).is_err());
+        // Rule crdt.retire.durable: A node stores the changes that it receives, since surveys rely on its reports.
+        if self.retires_actors() && self.document.versions() != self.saved {
+            self.ledger.stage();
         }
     }
 
@@ -258,7 +311,11 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.ledger.write(record, true)
     }
 
-    fn next_message(&mut self) -> Option<(NodeId, Message<D>)> {
+    fn poll_exchange(&mut self) -> Option<(NodeId, Message<D>)> {
+        // Rule crdt.private: A private actor sends no changes, since it will have another name.
+        if Standing::of(self.actor) == Standing::Private {
+            return None;
+        }
         while let Some(peer) = self.peers.iter_mut().find(|peer| peer.owed.is_some()) {
             let (theirs, is_asking) = peer.owed.take()?;
             let ours = self.document.versions();
@@ -304,8 +361,10 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
             Input::Wake => {
                 self.is_exchange_due = true;
                 self.exchange_at = self.now.after(self.config.timeout);
+                self.on_survey_timeout();
             }
         }
+        self.advance_survey();
     }
 
     fn poll(&mut self) -> Option<OutputOf<'_, Self>> {
@@ -320,7 +379,7 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
             let ticket = self.pending.pop_front()?.ticket;
             return Some(Output::Event(Event { ticket, reply }));
         }
-        if let Some((to, message)) = self.next_message() {
+        if let Some((to, message)) = self.poll_survey().or_else(|| self.poll_exchange()) {
             return Some(Output::Send { to, message });
         }
         if self.apply_commands() { self.poll() } else { None }

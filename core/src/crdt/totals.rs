@@ -1,8 +1,13 @@
 //! Totals that only grow, of which both counters are made.
+//!
+//! The last retired actor of a node stands for itself and all earlier ones: its totals are the sums of theirs.
+//! Sums are formed within one state or delta, which contains no change twice. So each total is at most the true
+//! sum, and the greater of two is still the better one.
 
 use super::{Actor, Full, Versions};
-use crate::Space;
+use crate::rng::mix;
 use crate::space::List;
+use crate::{NodeId, Space};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +15,23 @@ use serde::{Deserialize, Serialize};
 ///
 /// Each total has one writer, so the greater of two is the later one.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(transparent, bound(serialize = "K: Serialize", deserialize = "K: Deserialize<'de>"))]
-pub struct Totals<K: Debug, S: Space, const TOTALS: usize>(
-    #[serde(with = "crate::space::sequence")] S::Items<Total<K>, TOTALS>,
-);
+#[serde(bound(serialize = "K: Serialize", deserialize = "K: Deserialize<'de>"))]
+pub struct Totals<K: Debug, S: Space, const TOTALS: usize> {
+    #[serde(with = "crate::space::sequence")]
+    totals: S::Items<Total<K>, TOTALS>,
+    /// The last retired actor of each node that has one.
+    #[serde(with = "crate::space::sequence")]
+    retired: S::PeerList<Actor>,
+}
+
+/// Names a total of an actor.
+pub trait Key: Copy + Debug + PartialEq {
+    /// Differs between variants.
+    fn tag(self) -> u64;
+
+    /// The actor in the name, if there is one.
+    fn recipient(&mut self) -> Option<&mut Actor>;
+}
 
 /// One total of an actor.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -23,20 +41,55 @@ struct Total<K> {
     sum: u64,
 }
 
-impl<K: Debug, S: Space, const TOTALS: usize> Default for Totals<K, S, TOTALS> {
-    fn default() -> Self {
-        Self(S::Items::default())
+impl<K: Key> Total<K> {
+    fn renamed(mut self, name: impl Fn(Actor) -> Actor) -> Self {
+        self.actor = name(self.actor);
+        if let Some(recipient) = self.key.recipient() {
+            *recipient = name(*recipient);
+        }
+        self
+    }
+
+    fn recipient(mut self) -> Option<Actor> {
+        self.key.recipient().copied()
+    }
+
+    fn has_name_of(&self, other: &Self) -> bool {
+        self.actor == other.actor && self.key == other.key
+    }
+
+    fn hash(&self) -> u64 {
+        hash([hash_actor(self.actor), self.key.tag(), self.recipient().map_or(0, hash_actor), self.sum])
     }
 }
 
-impl<K: Copy + Debug + PartialEq, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
+fn hash<const N: usize>(numbers: [u64; N]) -> u64 {
+    numbers.into_iter().fold(mix(N as u64), |hash, number| mix(hash ^ number))
+}
+
+fn hash_actor(actor: Actor) -> u64 {
+    hash([actor.node.get(), actor.incarnation.into()])
+}
+
+impl<K: Debug, S: Space, const TOTALS: usize> Default for Totals<K, S, TOTALS> {
+    fn default() -> Self {
+        Self { totals: S::Items::default(), retired: S::PeerList::default() }
+    }
+}
+
+impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
     /// The versions that this state contains. That of an actor is the sum of its totals, which grows with
     /// each change.
     pub fn versions(&self) -> Versions<S> {
         let mut versions = Versions::default();
-        for total in self.0.iter() {
-            let added = versions.change(total.actor, |version| version.saturating_add(total.sum));
-            assert!(added.is_ok(), "the actors were counted");
+        versions.retired = self.retired.iter().fold(0, |hash, &last| hash ^ hash_actor(last));
+        for total in self.totals.iter() {
+            if self.is_retired(total.actor) {
+                versions.retired ^= total.hash();
+            } else {
+                let added = versions.change(total.actor, |version| version.saturating_add(total.sum));
+                assert!(added.is_ok(), "the actors were counted");
+            }
         }
         versions
     }
@@ -44,8 +97,17 @@ impl<K: Copy + Debug + PartialEq, S: Space, const TOTALS: usize> Totals<K, S, TO
     /// The changes that a state with these versions lacks.
     pub fn delta_since(&self, versions: &Versions<S>) -> Self {
         let ours = self.versions();
-        let is_new = |total: &&Total<K>| ours.get(total.actor) > versions.get(total.actor);
-        Self(S::Items::from_items(self.0.iter().filter(is_new).copied()))
+        let changed = ours.iter().filter(|&(actor, version)| version > versions.get(actor));
+        let changed = S::PeerList::from_items(changed.map(|(actor, _)| actor));
+        let is_needed = |total: &&Total<K>| {
+            // Rule crdt.retire.delta: The totals of a node travel together, since the recipient may add them up.
+            let has_changed = changed.iter().any(|actor| actor.node == total.actor.node);
+            has_changed || ours.retired != versions.retired && self.is_retired(total.actor)
+        };
+        Self {
+            totals: S::Items::from_items(self.totals.iter().filter(is_needed).copied()),
+            retired: S::PeerList::from_items(self.retired.iter().copied()),
+        }
     }
 
     /// Adds the changes of another state or delta.
@@ -53,30 +115,138 @@ impl<K: Copy + Debug + PartialEq, S: Space, const TOTALS: usize> Totals<K, S, TO
     /// # Errors
     /// Some changes did not fit. Merge them again when there is room.
     pub fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        let left_out = delta.0.iter().filter(|total| self.raise(**total).is_err()).count();
+        delta.retired.iter().try_for_each(|&last| self.retire(last))?;
+        // Rule crdt.retire.late: A late total of a retired actor is compared with the sum, not added to it.
+        let totals = delta.renamed(|actor| self.name_of(actor));
+        let left_out = totals.iter().filter(|total| self.raise(**total).is_err()).count();
         if left_out == 0 { Ok(()) } else { Err(Full) }
     }
 
+    /// Retires an actor, and all actors of its node with lower incarnations. They share one set of totals from
+    /// now on, and can spend nothing. The value stays the same. Merges pass the retirement on.
+    ///
+    /// No change ever counts twice. None is lost if some state had all changes of these actors when it retired
+    /// them. So retire an actor after an exchange with all nodes, and give the next actors of its node higher
+    /// incarnations. A [`Replica`](super::Replica) does both by itself.
+    ///
+    /// ```
+    /// use quorate::crdt::{Actor, PnCounter};
+    /// use quorate::{NodeId, space::Fixed};
+    ///
+    /// let mut counter = PnCounter::<Fixed<1, 1>, 2>::default();
+    /// for incarnation in 0..100 {
+    ///     let actor = Actor { node: NodeId::new(1), incarnation };
+    ///     counter.increment(actor, 1)?;
+    ///     counter.retire(actor)?;
+    /// }
+    /// assert_eq!(counter.value(), 100);
+    /// # Ok::<(), quorate::crdt::Full>(())
+    /// ```
+    ///
+    /// # Errors
+    /// `S::PEERS` other nodes have retired actors.
+    pub fn retire(&mut self, actor: Actor) -> Result<(), Full> {
+        match self.retired.iter_mut().find(|last| last.node == actor.node) {
+            Some(last) if actor <= *last => return Ok(()),
+            Some(last) => *last = actor,
+            None => self.retired.push(actor).map_err(|_| Full)?,
+        }
+        self.totals = self.renamed(|actor| self.name_of(actor));
+        Ok(())
+    }
+
+    /// Returns true if this state knows that the actor is retired.
+    pub fn is_retired(&self, actor: Actor) -> bool {
+        self.last_retired(actor.node).is_some_and(|last| actor <= last)
+    }
+
+    pub(super) fn last_retired(&self, node: NodeId) -> Option<Actor> {
+        self.retired.iter().copied().find(|last| last.node == node)
+    }
+
+    /// The actor under which the totals of this one are kept.
+    fn name_of(&self, actor: Actor) -> Actor {
+        self.last_retired(actor.node).map_or(actor, |last| last.max(actor))
+    }
+
+    /// The totals under other names. Those that get the same name are added up.
+    fn renamed(&self, name: impl Fn(Actor) -> Actor) -> S::Items<Total<K>, TOTALS> {
+        let mut totals = S::Items::<Total<K>, TOTALS>::default();
+        for total in self.totals.iter().map(|total| total.renamed(&name)) {
+            if let Some(known) = totals.iter_mut().find(|known| known.has_name_of(&total)) {
+                known.sum = known.sum.saturating_add(total.sum);
+            } else {
+                let added = totals.push(total);
+                assert!(added.is_ok(), "there are no more totals than before");
+            }
+        }
+        totals
+    }
+
     pub(super) fn sum(&self, predicate: impl Fn(Actor, K) -> bool) -> u64 {
-        let totals = self.0.iter().filter(|total| predicate(total.actor, total.key));
+        let totals = self.totals.iter().filter(|total| predicate(total.actor, total.key));
         totals.fold(0, |sum, total| sum.saturating_add(total.sum))
     }
 
     pub(super) fn add(&mut self, actor: Actor, key: K, amount: u64) -> Result<(), Full> {
-        let sum = self.sum(|other, of| other == actor && of == key).saturating_add(amount);
-        self.raise(Total { actor, key, sum })
+        let change = Total { actor, key, sum: amount }.renamed(|actor| self.name_of(actor));
+        let before = self.sum(|actor, key| actor == change.actor && key == change.key);
+        self.raise(Total { sum: before.saturating_add(amount), ..change })
     }
 
     fn raise(&mut self, total: Total<K>) -> Result<(), Full> {
-        match self.0.iter_mut().find(|known| known.actor == total.actor && known.key == total.key) {
+        match self.totals.iter_mut().find(|known| known.has_name_of(&total)) {
             // Rule crdt.maximum: Of two totals the greater one is the later one.
             Some(known) => known.sum = known.sum.max(total.sum),
             None if total.sum == 0 => {}
             None => {
-                self.versions().change(total.actor, |version| version)?;
-                self.0.push(total).map_err(|_| Full)?;
+                if !self.is_retired(total.actor) {
+                    self.versions().change(total.actor, |version| version)?;
+                }
+                self.totals.push(total).map_err(|_| Full)?;
             }
         }
         Ok(())
+    }
+}
+
+/// A [`PnCounter`](super::PnCounter) or a [`BoundedCounter`](super::BoundedCounter) of any size, for
+/// [`Document::for_each_counter`](super::Document::for_each_counter).
+pub trait Counter: Actors {}
+
+impl<K: Key, S: Space, const TOTALS: usize> Counter for Totals<K, S, TOTALS> {}
+
+/// The methods by which a replica retires the actors of a counter.
+pub trait Actors {
+    /// Visits each actor that the counter names, at least once. The flag is true for a retired one.
+    fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool));
+
+    /// Hash of the totals that the retirement of this actor adds up.
+    fn hash_through(&self, last: Actor) -> u64;
+
+    /// See [`Totals::retire`].
+    fn retire(&mut self, actor: Actor) -> Result<(), Full>;
+
+    /// Renames an actor that no other state knows.
+    fn rename(&mut self, from: Actor, to: Actor);
+}
+
+impl<K: Key, S: Space, const TOTALS: usize> Actors for Totals<K, S, TOTALS> {
+    fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool)) {
+        let named = self.totals.iter().flat_map(|total| total.recipient().into_iter().chain([total.actor]));
+        named.chain(self.retired.iter().copied()).for_each(|actor| visit(actor, self.is_retired(actor)));
+    }
+
+    fn hash_through(&self, last: Actor) -> u64 {
+        let totals = self.totals.iter().filter(|total| total.actor.node == last.node && total.actor <= last);
+        totals.fold(0, |hash, total| hash ^ total.hash())
+    }
+
+    fn retire(&mut self, actor: Actor) -> Result<(), Full> {
+        Self::retire(self, actor)
+    }
+
+    fn rename(&mut self, from: Actor, to: Actor) {
+        self.totals = self.renamed(|actor| if actor == from { to } else { actor });
     }
 }

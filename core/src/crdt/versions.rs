@@ -7,8 +7,13 @@ use serde::{Deserialize, Serialize};
 
 /// The number of changes that a state contains, for each of up to `S::PEERS` actors.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(transparent, bound = "")]
-pub struct Versions<S: Space>(#[serde(with = "crate::space::sequence")] S::PeerList<(Actor, u64)>);
+#[serde(bound = "")]
+pub struct Versions<S: Space> {
+    #[serde(with = "crate::space::sequence")]
+    actors: S::PeerList<(Actor, u64)>,
+    /// Hash of the retired actors and their totals, which have no single writer to number their changes.
+    pub(super) retired: u64,
+}
 
 impl<S: Space> Versions<S> {
     /// The number of known changes of an actor.
@@ -16,16 +21,16 @@ impl<S: Space> Versions<S> {
         self.iter().find(|(known, _)| *known == actor).map_or(0, |(_, version)| version)
     }
 
-    /// All actors with at least one change.
+    /// All actors with at least one change, except for retired ones.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, u64)> {
-        self.0.iter().copied()
+        self.actors.iter().copied()
     }
 
     /// Changes the version of an actor. An unknown one has version 0.
     pub(super) fn change(&mut self, actor: Actor, change: impl Fn(u64) -> u64) -> Result<(), Full> {
-        match self.0.iter_mut().find(|(known, _)| *known == actor) {
+        match self.actors.iter_mut().find(|(known, _)| *known == actor) {
             Some((_, version)) => *version = change(*version),
-            None => self.0.push((actor, change(0))).map_err(|_| Full)?,
+            None => self.actors.push((actor, change(0))).map_err(|_| Full)?,
         }
         Ok(())
     }
@@ -33,13 +38,13 @@ impl<S: Space> Versions<S> {
 
 impl<S: Space> Default for Versions<S> {
     fn default() -> Self {
-        Self(S::PeerList::default())
+        Self { actors: S::PeerList::default(), retired: 0 }
     }
 }
 
 impl<S: Space> Clone for Versions<S> {
     fn clone(&self) -> Self {
-        Self(S::PeerList::from_items(self.iter()))
+        Self { actors: S::PeerList::from_items(self.iter()), retired: self.retired }
     }
 }
 
@@ -48,6 +53,6 @@ impl<S: Space> PartialEq for Versions<S> {
     fn eq(&self, other: &Self) -> bool {
         let is_covered =
             |ours: &Self, theirs: &Self| ours.iter().all(|(actor, version)| version <= theirs.get(actor));
-        is_covered(self, other) && is_covered(other, self)
+        self.retired == other.retired && is_covered(self, other) && is_covered(other, self)
     }
 }

@@ -259,6 +259,9 @@ impl Workload<Machine> for Clients {
                 }
                 &delta.versions()
             }
+            Message::Survey { .. } | Message::Report { .. } => {
+                return Err(BrokenInvariant::new("a document that lists no counter needs no survey", at));
+            }
         };
         let history = self.history(at.node);
         let sent = history.actor.map_or([0; 3], |actor| versions_of(actor, sent));

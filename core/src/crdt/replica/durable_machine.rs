@@ -1,12 +1,14 @@
 //! Interface to drivers, and the encoding of messages and records. `docs/wire.md` and `docs/storage.md`
 //! describe both.
 
-use super::{Counters, Document, Message, Peer, Record, Replica};
+use super::{Counters, Document, Message, Peer, Record, Replica, Respondent};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::crdt::Actor;
 use crate::durable::Ledger;
 use crate::space::List;
-use crate::{ClusterConfig, DurableMachine, Instant, RecordKind, Records, RestoreError, Space, StoredState};
+use crate::{
+    ClusterConfig, DurableMachine, Instant, RecordKind, Records, RestoreError, Rng, Space, StoredState,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 impl<D, S> DurableMachine for Replica<D, S>
@@ -22,16 +24,23 @@ where
         Self {
             now,
             ledger: Ledger::new(0),
+            rng: Rng::new(0),
             actor: Actor { node: config.id, incarnation: 0 },
             document: D::default(),
             saved: D::Versions::default(),
             is_checkpoint_due: false,
             pending: S::Requests::default(),
             last_ticket: 0,
-            peers: S::PeerList::from_items(peers.map(|&id| Peer { id, owed: None })),
+            peers: S::PeerList::from_items(peers.map(|&id| Peer {
+                id,
+                owed: None,
+                owed_report: None,
+                respondent: Respondent::default(),
+            })),
             next_peer: 0,
             exchange_at: now,
             is_exchange_due: false,
+            survey: None,
             counters: Counters::default(),
             config: config.clone(),
         }

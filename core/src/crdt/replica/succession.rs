@@ -1,0 +1,251 @@
+//! A new store takes its place after the earlier actors of its node, and retires them.
+//!
+//! ```text
+//!   (empty store) --> Private
+//!   Private --------> Ordered      an ordered peer reports, or all peers do
+//!   Private --------> Permanent    some peers stay silent, and none of the others is ordered
+//!   Ordered --------> Private      another store of this node has retired the actor
+//! ```
+//!
+//! A *survey* asks all peers for their documents, until two rounds in a row are answered by the same stores.
+//! These stores existed at the same time, so no knowledge has escaped the survey by moving between them.
+//!
+//! An actor is retired after a survey in which all peers know it. Each later ordered store has merged the
+//! document of an ordered one, or those of all. So it knows the actor too, and takes a higher incarnation.
+
+use super::{Actor, Document, Message, Replica};
+use crate::rng::mix;
+use crate::{NodeId, Space};
+use core::ops::Range;
+
+/// The incarnations of each standing. 0 means that the store has no record.
+const ORDERED: Range<u32> = 1..0xC000_0000;
+const PERMANENT: Range<u32> = ORDERED.end..0xE000_0000;
+const PRIVATE: Range<u32> = PERMANENT.end..u32::MAX;
+/// An ordered incarnation exceeds the last known one by a random step, in case that another one is unknown.
+const STEP: Range<u32> = 1..1 << 16;
+/// Timeouts for which a private actor waits for the other peers, once one has reported.
+const JOIN_TIMEOUTS: u8 = 10;
+
+/// The kind of actor that a [`Replica`] has. The actor changes with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The store is new. It executes commands, but sends no changes. Give no permissions to this actor.
+    Private,
+    /// The actor follows the earlier ones of its node, and a later one will retire it.
+    Ordered,
+    /// The actor is never retired.
+    Permanent,
+}
+
+impl Standing {
+    /// The standing of an actor of a [`Replica`].
+    pub const fn of(actor: Actor) -> Self {
+        if actor.incarnation < ORDERED.end {
+            Self::Ordered
+        } else if actor.incarnation < PERMANENT.end {
+            Self::Permanent
+        } else {
+            Self::Private
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Goal {
+    Join,
+    Retire(Actor),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Survey {
+    goal: Goal,
+    /// Random, so that no report to an earlier round or store counts.
+    round: u64,
+    /// Timeouts since the first report.
+    timeouts: Option<u8>,
+}
+
+/// The part of a peer in the survey of this node.
+#[derive(Debug, Default)]
+pub(super) struct Respondent {
+    is_asked: bool,
+    /// The actor that has reported in this round, and in the one before.
+    reported: Option<Actor>,
+    reported_before: Option<Actor>,
+}
+
+/// The ordered actors of a node that the counters of a document name.
+#[derive(Default)]
+struct Lineage {
+    last_retired: Option<Actor>,
+    first_unretired: Option<Actor>,
+    last: Option<Actor>,
+}
+
+impl Lineage {
+    fn of(node: NodeId, document: &mut impl Document) -> Self {
+        let mut lineage = Self::default();
+        let mut add = |actor: Actor, is_retired| {
+            if actor.node != node || Standing::of(actor) != Standing::Ordered {
+                return;
+            }
+            lineage.last = lineage.last.max(Some(actor));
+            if is_retired {
+                lineage.last_retired = lineage.last_retired.max(Some(actor));
+            } else if lineage.first_unretired.is_none_or(|first| actor < first) {
+                lineage.first_unretired = Some(actor);
+            }
+        };
+        document.for_each_counter(|counter| counter.for_each_actor(&mut add));
+        lineage
+    }
+}
+
+fn hash_through(last: Actor, document: &mut impl Document) -> u64 {
+    let mut hash = 0;
+    document.for_each_counter(|counter| hash = mix(hash ^ counter.hash_through(last)));
+    hash
+}
+
+impl<D: Document, S: Space> Replica<D, S> {
+    /// Returns true if the document lists a counter.
+    pub(super) fn retires_actors(&mut self) -> bool {
+        let mut has_counter = false;
+        self.document.for_each_counter(|_| has_counter = true);
+        has_counter
+    }
+
+    pub(super) fn become_new_actor(&mut self) {
+        let incarnations = if self.retires_actors() { PRIVATE } else { PERMANENT };
+        self.actor.incarnation = self.draw(incarnations);
+    }
+
+    /// Begins, continues or ends the survey, as the document and the reports require.
+    pub(super) fn advance_survey(&mut self) {
+        let lineage = Lineage::of(self.actor.node, &mut self.document);
+        // Rule crdt.retire.alive: A store whose actor was retired goes on as a new one.
+        if Some(self.actor) <= lineage.last_retired {
+            self.become_new_actor();
+        }
+        let goal = match Standing::of(self.actor) {
+            Standing::Private => Some(Goal::Join),
+            Standing::Ordered | Standing::Permanent => {
+                lineage.first_unretired.filter(|&first| first < self.actor).map(Goal::Retire)
+            }
+        };
+        if goal != self.survey.map(|survey| survey.goal) {
+            self.survey = goal.map(|goal| Survey { goal, round: self.rng.next(), timeouts: None });
+            self.peers.iter_mut().for_each(|peer| peer.respondent = Respondent::default());
+        }
+        let Some(survey) = &mut self.survey else { return };
+        // Rule crdt.survey.all: A survey waits for all peers, since each may know more than the others.
+        if self.peers.iter().any(|peer| peer.respondent.reported.is_none()) {
+            return;
+        }
+        // Rule crdt.survey.twice: A survey ends when the same stores have reported twice.
+        if self.peers.iter().any(|peer| peer.respondent.reported != peer.respondent.reported_before) {
+            survey.round = self.rng.next();
+            for peer in self.peers.iter_mut() {
+                peer.respondent =
+                    Respondent { reported_before: peer.respondent.reported, ..Respondent::default() };
+            }
+            return;
+        }
+        match survey.goal {
+            Goal::Join => self.become_ordered(None),
+            Goal::Retire(actor) => self.retire(actor),
+        }
+    }
+
+    /// A peer has sent its document, which is merged already.
+    pub(super) fn on_report(&mut self, from: Actor, round: u64, mut theirs: D) {
+        let Some(survey) = &mut self.survey else { return };
+        // Rule crdt.survey.round: Only a report to the present round counts.
+        if round != survey.round {
+            return;
+        }
+        survey.timeouts.get_or_insert(0);
+        let last = Lineage::of(self.actor.node, &mut theirs).last;
+        match survey.goal {
+            Goal::Join => {
+                // Rule crdt.join: One report is enough only if the peer knows all retired actors.
+                if Standing::of(from) == Standing::Ordered {
+                    return self.become_ordered(last);
+                }
+            }
+            Goal::Retire(actor) => {
+                // Rule crdt.retire.agreed: An actor is retired when all nodes know it, and have the same totals for it.
+                if last < Some(actor)
+                    || hash_through(actor, &mut theirs) != hash_through(actor, &mut self.document)
+                {
+                    return;
+                }
+            }
+        }
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from.node) {
+            peer.respondent.reported = Some(from);
+        }
+    }
+
+    pub(super) fn on_survey_timeout(&mut self) {
+        let silent = self.peers.iter_mut().filter(|peer| peer.respondent.reported.is_none());
+        silent.for_each(|peer| peer.respondent.is_asked = false);
+        if let Some(Survey { goal: Goal::Join, timeouts: Some(timeouts), .. }) = &mut self.survey {
+            *timeouts += 1;
+            if *timeouts > JOIN_TIMEOUTS {
+                self.become_permanent();
+            }
+        }
+    }
+
+    /// `reported` is the last actor of this node in a report, for which the document may have had no room.
+    fn become_ordered(&mut self, reported: Option<Actor>) {
+        let last = Lineage::of(self.actor.node, &mut self.document).last.max(reported);
+        let incarnation = last.map_or(0, |last| last.incarnation) + self.draw(STEP);
+        if ORDERED.contains(&incarnation) { self.join_as(incarnation) } else { self.become_permanent() }
+    }
+
+    fn become_permanent(&mut self) {
+        let incarnation = self.draw(PERMANENT);
+        self.join_as(incarnation);
+    }
+
+    fn join_as(&mut self, incarnation: u32) {
+        let (private, actor) = (self.actor, Actor { incarnation, ..self.actor });
+        assert!(Standing::of(private) == Standing::Private, "no peer knows the actor that is renamed");
+        self.document.for_each_counter(|counter| counter.rename(private, actor));
+        (self.actor, self.survey) = (actor, None);
+        // Rule crdt.join.checkpoint: A checkpoint replaces the records with the old name, which would count again.
+        self.is_checkpoint_due = true;
+        self.ledger.stage();
+    }
+
+    fn retire(&mut self, actor: Actor) {
+        self.document
+            .for_each_counter(|counter| self.counters.full += u64::from(counter.retire(actor).is_err()));
+        self.survey = None;
+        self.ledger.stage();
+    }
+
+    /// The next report that a peer waits for, or the next question of this node.
+    pub(super) fn poll_survey(&mut self) -> Option<(NodeId, Message<D>)> {
+        if let Some((to, round)) =
+            self.peers.iter_mut().find_map(|peer| Some((peer.id, peer.owed_report.take()?)))
+        {
+            let document = match Standing::of(self.actor) {
+                Standing::Private => D::default(),
+                Standing::Ordered | Standing::Permanent => self.document.delta_since(&D::Versions::default()),
+            };
+            return Some((to, Message::Report { round, incarnation: self.actor.incarnation, document }));
+        }
+        let round = self.survey?.round;
+        let peer = self.peers.iter_mut().find(|peer| !peer.respondent.is_asked)?;
+        peer.respondent.is_asked = true;
+        Some((peer.id, Message::Survey { round }))
+    }
+
+    fn draw(&mut self, range: Range<u32>) -> u32 {
+        range.start + self.rng.below((range.end - range.start).into()) as u32
+    }
+}

@@ -1,0 +1,228 @@
+//! Stores of a counter come and go, and their actors retire.
+
+use quickcheck::quickcheck;
+use quorate::crdt::{Actor, BoundedCounter, Counter, Document, Full, Replica, Standing, Versions};
+use quorate::space::Fixed;
+use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+type Space = Fixed<6, 1, 1, 4>;
+type Quota = BoundedCounter<Space, 12>;
+type Node = Replica<Tally, Space>;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+const ALL: &[usize] = &[0, 1, 2];
+
+const fn actor(node: u64, incarnation: u32) -> Actor {
+    Actor { node: NodeId::new(node), incarnation }
+}
+
+quickcheck! {
+    fn late_deltas_of_retired_actors_count_once(amounts: Vec<u8>, order: Vec<usize>) -> bool {
+        let (mut writer, mut reader, mut deltas) = (Quota::default(), Quota::default(), Vec::new());
+        for (incarnation, &amount) in (0..).zip(&amounts) {
+            let (own, before) = (actor(u64::from(amount % 2), incarnation), writer.versions());
+            writer.increment(own, amount.into()).expect("room");
+            deltas.push(writer.delta_since(&before));
+            writer.retire(own).expect("room");
+            reader.retire(own).expect("room");
+        }
+        let random = order.iter().filter_map(|at| deltas.get(at.checked_rem(deltas.len())?));
+        random.chain(deltas.iter().rev()).for_each(|delta| reader.merge(delta).expect("room"));
+        reader.value() == amounts.into_iter().map(u64::from).sum() && reader.versions() == writer.versions()
+    }
+}
+
+#[test]
+fn permissions_of_retired_actors_wait_for_their_heir() {
+    let ([first, second, heir], giver) = ([1, 2, 3].map(|number| actor(1, number)), actor(2, 1));
+    let (mut here, mut there) = (Quota::default(), Quota::default());
+    here.increment(first, 10).expect("room");
+    here.decrement(first, 3).expect("permissions");
+    here.retire(second).expect("room");
+    there.increment(giver, 5).expect("room");
+    [first, second].into_iter().for_each(|to| there.transfer(giver, to, 2).expect("permissions"));
+    here.merge(&there).expect("room");
+    assert_eq!([first, second, heir, giver].map(|actor| here.permissions(actor)), [0, 0, 0, 1]);
+    assert_eq!([second, giver, heir, heir].map(|actor| here.inherit(actor)), [0, 0, 11, 0].map(Ok));
+    there.merge(&here).expect("room");
+    assert_eq!((there.permissions(heir), there.value()), (11, 12));
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Tally(Quota);
+
+impl Document for Tally {
+    type Versions = Versions<Space>;
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, actor: Actor, amount: u32) {
+        self.0.increment(actor, amount).expect("room");
+    }
+
+    fn versions(&self) -> Self::Versions {
+        self.0.versions()
+    }
+
+    fn delta_since(&self, versions: &Self::Versions) -> Self {
+        Self(self.0.delta_since(versions))
+    }
+
+    fn merge(&mut self, delta: &Self) -> Result<(), Full> {
+        self.0.merge(&delta.0)
+    }
+
+    fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {
+        visit(&mut self.0);
+    }
+}
+
+/// Sender, recipient and bytes.
+type Sent = (usize, usize, Vec<u8>);
+
+#[derive(Default)]
+struct Cluster {
+    now: Instant,
+    starts: u64,
+    nodes: [Option<Node>; 3],
+    stores: [Vec<Vec<u8>>; 3],
+    in_flight: VecDeque<Sent>,
+    delivered: Vec<Sent>,
+}
+
+impl Cluster {
+    /// Three nodes that have counted 1 each.
+    fn new() -> Self {
+        let mut cluster = Self::default();
+        ALL.iter().for_each(|&at| cluster.replace(at));
+        cluster.run(ALL, 4);
+        cluster
+    }
+
+    fn node(&mut self, at: usize) -> &mut Node {
+        self.nodes[at].as_mut().expect("the node has started")
+    }
+
+    fn values(&mut self) -> [u64; 3] {
+        [0, 1, 2].map(|at| self.node(at).document().0.value())
+    }
+
+    fn restart(&mut self, at: usize) {
+        let ids = [0, 1, 2].map(NodeId::new);
+        let config = ClusterConfig::new(ids[at], &ids, INTERVAL);
+        let stored = StoredState { records: self.stores[at].iter().map(Vec::as_slice), snapshots: &[] };
+        self.starts += 1;
+        self.nodes[at] = Some(Node::restore(&config, self.starts, self.now, stored).expect("valid records"));
+    }
+
+    /// Gives a node an empty store, which counts 1 before any message.
+    fn replace(&mut self, at: usize) {
+        self.stores[at].clear();
+        self.restart(at);
+        self.count(at, 1);
+    }
+
+    fn count(&mut self, at: usize, amount: u32) {
+        let now = self.now;
+        self.node(at).request(now, amount).expect("the queue has room");
+        self.handle(at, Input::Wake);
+    }
+
+    /// Runs some nodes for some intervals. Messages from and to the others are lost.
+    fn run(&mut self, nodes: &[usize], intervals: u32) {
+        for _ in 0..intervals {
+            self.now = self.now.after(INTERVAL);
+            nodes.iter().for_each(|&at| self.handle(at, Input::Wake));
+            while let Some((from, to, bytes)) = self.in_flight.pop_front() {
+                if nodes.contains(&from) && nodes.contains(&to) {
+                    let message = Node::decode_message(&bytes).expect("a message");
+                    self.handle(to, Input::Message { from: NodeId::new(from as u64), message });
+                    self.delivered.push((from, to, bytes));
+                }
+            }
+        }
+    }
+
+    fn handle(&mut self, at: usize, input: Input<<Node as Machine>::Message<'_>>) {
+        let now = self.now;
+        self.node(at).handle(now, input);
+        while let Some(output) = self.node(at).poll() {
+            let mut bytes = Vec::new();
+            match output {
+                Output::Save(write) => {
+                    let (record, pending) = write.split();
+                    Node::encode_record(&record, &mut bytes).expect("a vector has room");
+                    self.stores[at].push(bytes);
+                    self.node(at).handle(now, Input::Saved(pending.assert_durable()));
+                }
+                Output::Send { to, message } => {
+                    Node::encode_message(&message, &mut bytes).expect("a vector has room");
+                    self.in_flight.push_back((at, to.get() as usize, bytes));
+                }
+                Output::Event(_) => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn many_stores_count_once_despite_old_messages() {
+    let mut cluster = Cluster::new();
+    let old = cluster.delivered.clone();
+    for store in 4..200 {
+        cluster.in_flight.extend(old.iter().cloned());
+        cluster.replace(store % 3);
+        cluster.run(ALL, 4);
+        ALL.iter().for_each(|&at| cluster.restart(at));
+        assert_eq!(cluster.values(), [store as u64; 3]);
+    }
+}
+
+#[test]
+fn retirement_waits_for_a_node_that_is_away() {
+    let mut cluster = Cluster::new();
+    cluster.count(0, 100);
+    cluster.run(&[0, 2], 4);
+    // The last of these stores overfills the tables.
+    for _ in 0..4 {
+        cluster.replace(0);
+        cluster.run(&[0, 1], 4);
+    }
+    assert!(cluster.node(0).counters().full > 0);
+    cluster.run(ALL, 20);
+    assert_eq!(cluster.values(), [107; 3]);
+    assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
+}
+
+#[test]
+fn retired_store_comes_back_with_its_counts() {
+    let mut cluster = Cluster::new();
+    cluster.count(0, 100);
+    cluster.run(&[], 1);
+    let (retired, store) = (cluster.node(0).actor(), cluster.stores[0].clone());
+    cluster.replace(0);
+    cluster.run(ALL, 4);
+    assert_eq!(cluster.values(), [4; 3]);
+    cluster.stores[0] = store;
+    cluster.restart(0);
+    cluster.run(ALL, 8);
+    assert_eq!(cluster.values(), [104; 3]);
+    assert!(cluster.node(0).actor() > retired);
+}
+
+#[test]
+fn new_stores_that_reach_only_each_other_lose_nothing() {
+    let mut cluster = Cluster::new();
+    for _ in 0..5 {
+        cluster.replace(0);
+        cluster.run(ALL, 4);
+    }
+    [0, 1].into_iter().for_each(|at| cluster.replace(at));
+    cluster.run(&[0, 1], 15);
+    assert_eq!((cluster.values(), Standing::of(cluster.node(0).actor())), ([2, 2, 8], Standing::Permanent));
+    cluster.run(ALL, 4);
+    assert_eq!(cluster.values(), [10; 3]);
+}
