@@ -9,6 +9,7 @@ pub mod mutex;
 pub mod paxos;
 pub mod raft;
 pub mod saga;
+pub mod stores;
 pub mod swim;
 pub mod three_phase;
 pub mod transaction;
@@ -95,6 +96,10 @@ pub const MACHINES: &[SimulatedMachine] = &[
     .without(ONE_WRITE_PER_START),
     SimulatedMachine::new("counters", "Counters, a quota and a set without agreement", |run| {
         run.workload(counters::Clients::new)
+    })
+    .without(ONE_WRITE_AT_A_TIME),
+    SimulatedMachine::new("stores", "Counters whose stores are lost, and whose actors retire", |run| {
+        run.workload(stores::Operator::new)
     })
     .without(ONE_WRITE_AT_A_TIME),
     SimulatedMachine::new("register-commit", "Atomic commit in registers", |run| {
