@@ -8,6 +8,7 @@ finish late. docs/protocols/map-reduce.md explains why this is safe, and where o
 import json
 import statistics
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Executor, Future, wait
@@ -80,10 +81,10 @@ def run(
                 is_late = len(missing) <= job.parts / 4 and seconds and min(ages, default=0) > 1.5 * statistics.median(seconds)
                 if len(running) < workers and started[part] < tries and (is_late or not ages):
                     try:
-                        future = executor.submit(_attempt, job, attempt, part)
+                        future = executor.submit(_attempt, job, attempt, part, uuid.uuid4().hex)
                     except BrokenExecutor:
                         executor = executors()
-                        future = executor.submit(_attempt, job, attempt, part)
+                        future = executor.submit(_attempt, job, attempt, part, uuid.uuid4().hex)
                     running[future] = part, time.monotonic()
                     started[part] += 1
             for future in wait(running, timeout=0.2, return_when=FIRST_COMPLETED).done:
@@ -105,8 +106,8 @@ def run(
     return files
 
 
-def _attempt(job: Job, attempt: Callable[[int], Sequence[str]], part: int) -> float:
-    """Runs in a worker. Returns the duration."""
+def _attempt(job: Job, attempt: Callable[[int], Sequence[str]], part: int, _unique: str) -> float:
+    """Runs in a worker. Returns the duration. Without `_unique`, Dask would take all attempts at a part for one task."""
     start = time.monotonic()
     job.commit(part, attempt(part))
     return time.monotonic() - start

@@ -1,6 +1,7 @@
-"""The end of a program whose job has an attempt that hangs. The program is this file, started with a directory."""
+"""Jobs with attempts that fail or hang. The program of the first test is this file, started with a directory."""
 
 import functools
+import importlib.util
 import subprocess
 import sys
 import tempfile
@@ -28,11 +29,15 @@ class Records(Job):
 
 
 def attempt(directory: str, part: int) -> list[str]:
-    """The first attempt at part 3 hangs."""
-    started = Path(directory, "started")
-    if part == 3 and not started.exists():
-        started.touch()
-        time.sleep(30)
+    """The first attempt at part 1 fails, and the first at part 3 hangs."""
+    started = Path(directory, f"started-{part}")
+    is_first = not started.exists()
+    started.touch()
+    if is_first and part == 1:
+        raise OSError("the first attempt fails")
+    if is_first and part == 3:
+        time.sleep(60)
+        return ["late"]
     return [str(part)]
 
 
@@ -41,6 +46,14 @@ class JobTest(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             program = subprocess.run([sys.executable, __file__, directory], stdout=subprocess.PIPE, timeout=15)
         self.assertEqual((program.returncode, program.stdout), (0, b"[['0'], ['1'], ['2'], ['3']]\n"))
+
+    @unittest.skipUnless(importlib.util.find_spec("distributed"), "needs Dask: `.ci/deep` installs it")
+    def test_dask_runs_retries_and_backups(self) -> None:
+        from distributed import Client
+
+        with tempfile.TemporaryDirectory() as name, Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client:
+            files = run(Records((), name, 4), functools.partial(attempt, name), client.get_executor, 2)
+        self.assertEqual(files, [["0"], ["1"], ["2"], ["3"]])
 
 
 if __name__ == "__main__":
