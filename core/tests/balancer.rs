@@ -4,7 +4,7 @@ use quickcheck::quickcheck;
 use quorate::placement::{Balancer, Policy, Refusal};
 use quorate::space::Fixed;
 use quorate::{Instant, Space};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 type TestBalancer<S, const N: usize> = Balancer<u64, S, N>;
@@ -48,6 +48,13 @@ fn count_picks(balancer: &mut Small, count: usize) -> Vec<usize> {
     counts.into_values().collect()
 }
 
+/// Sends requests that end at once, until this node has had one.
+fn skip_past<const N: usize>(balancer: &mut TestBalancer<Fixed<0, 0>, N>, node: u64) {
+    assert!(
+        (0..100).any(|_| balancer.pick(START).is_some_and(|picked| balancer.done(picked) && picked == node))
+    );
+}
+
 /// Returns the difference between the highest load and the average.
 fn max_load_above_average(policy: Policy) -> u32 {
     let members: Vec<_> = (0..100).map(|node| (node, 1)).collect();
@@ -88,31 +95,89 @@ fn refused_change_leaves_the_balancer_unchanged() {
 #[test]
 fn smooth_weighted_round_robin_matches_nginx() {
     let mut balancer = with_members::<3>(Policy::SmoothWeighted, &[(1, 5), (2, 1), (3, 1)]);
-    assert_eq!(pick_many(&mut balancer, 14), [1, 1, 2, 1, 3, 1, 1, 1, 1, 2, 1, 3, 1, 1]);
+    skip_past(&mut balancer, 3);
+    assert_eq!(pick_many(&mut balancer, 16)[2..], [1, 1, 2, 1, 3, 1, 1, 1, 1, 2, 1, 3, 1, 1]);
 }
 
 #[test]
-fn weights_reset_when_membership_changes() {
-    let (fresh, weights) =
-        (pick_many(&mut with_members::<8>(Policy::SmoothWeighted, &[(1, 5), (2, 3)]), 8), [(1, 5), (2, 3)]);
-    let mut joined = with_members::<8>(Policy::SmoothWeighted, &weights[..1]);
-    let mut left = with_members::<8>(Policy::SmoothWeighted, &[(1, 5), (2, 3), (3, 100)]);
-    let mut weighed = with_members::<8>(Policy::SmoothWeighted, &[(1, 5), (2, 9)]);
-    for balancer in [&mut joined, &mut left, &mut weighed] {
-        pick_many(balancer, 5);
+fn shares_survive_new_weights_and_flapping_nodes() {
+    let members = [(0, 1), (1, 6), (2, 2), (3, 1), (4, 3), (5, 1)];
+    for policy in POLICIES {
+        let shares = count_picks(&mut with_members(policy, &members), 2_800);
+        for flapping in [0..0, 0..1, 1..2, 3..6, 0..6] {
+            let (mut balancer, mut counts) = (with_members::<8>(policy, &members), [0_usize; 6]);
+            for round in 0..1_400 {
+                flapping.clone().for_each(|node| balancer.remove(node).unwrap());
+                for (node, weight) in members.map(|(node, weight)| (node, weight * (1 + round % 3))) {
+                    balancer.set_weight(node, weight).or_else(|_| balancer.add(node, weight)).unwrap();
+                }
+                for _ in 0..2 {
+                    let node = balancer.pick(START).expect("there are nodes");
+                    counts[node as usize] += usize::from(balancer.done(node));
+                }
+            }
+            let is_fair = counts.iter().zip(&shares).all(|(count, share)| count.abs_diff(*share) < share / 2);
+            assert!(is_fair, "{policy:?}, {flapping:?}: {counts:?}, not {shares:?}");
+        }
     }
-    joined.add(2, 3).unwrap();
-    left.remove(3).unwrap();
-    weighed.set_weight(2, 3).unwrap();
-    assert_eq!(
-        [joined, left, weighed].map(|mut balancer| pick_many(&mut balancer, 8)),
-        [(); 3].map(|()| fresh.clone())
-    );
+}
+
+#[test]
+fn credit_from_large_weights_starves_nobody() {
+    let mut balancer = with_members::<8>(Policy::SmoothWeighted, &[(1, u32::MAX), (2, 1 << 30), (3, 1)]);
+    skip_past(&mut balancer, 2);
+    [1, 2].into_iter().for_each(|node| balancer.set_weight(node, 1).unwrap());
+    assert!(count_picks(&mut balancer, 30).iter().all(|count| (9..=11).contains(count)));
+}
+
+#[test]
+fn clients_do_not_move_in_step() {
+    for policy in POLICIES {
+        let mut counts = [[0; 4]; 3];
+        for seed in 0..400 {
+            let mut balancer = Small::new(policy, seed);
+            assert_eq!(balancer.pick(START), None);
+            (0..4).for_each(|node| balancer.add(node, 20 + node as u32).expect("room"));
+            counts
+                .iter_mut()
+                .zip(pick_many(&mut balancer, 3))
+                .for_each(|(counts, node)| counts[node as usize] += 1);
+        }
+        assert!(
+            counts.as_flattened().iter().all(|count| (60..140).contains(count)),
+            "{policy:?}: {counts:?}"
+        );
+    }
+}
+
+#[test]
+fn nodes_that_fail_at_once_get_no_more_than_their_share() {
+    // No ejection helps: half of the nodes are bad, or their failures are not in a row.
+    for (policy, success_interval) in
+        POLICIES.into_iter().flat_map(|policy| [(policy, 3), (policy, u32::MAX)])
+    {
+        let mut balancer = with_members::<4>(policy, &[(0, 1), (1, 1), (2, 1), (3, 1)]);
+        let (mut unfinished, mut counts) = (VecDeque::new(), [0; 4]);
+        for _ in 0..4_000 {
+            let node = balancer.pick(START).expect("there are nodes");
+            counts[node as usize] += 1;
+            let has_failed =
+                node < 2 && counts[node as usize] % success_interval != 0 && balancer.failed(node, START);
+            unfinished.push_back((!has_failed).then_some(node));
+            if unfinished.len() > 40
+                && let Some(Some(node)) = unfinished.pop_front()
+            {
+                balancer.succeeded(node, START, SLOW);
+            }
+        }
+        assert!(counts[0] + counts[1] < 2_150, "{policy:?}: {counts:?}");
+    }
 }
 
 #[test]
 fn round_robin_position_survives_membership_changes() {
     let mut balancer = with_members::<8>(Policy::RoundRobin, &[(10, 1), (20, 9), (30, 1), (40, 1)]);
+    skip_past(&mut balancer, 40);
     assert_eq!(pick_many(&mut balancer, 2), [10, 20]);
     balancer.add(5, 1).unwrap(); // was to be before
     balancer.add(25, 1).unwrap();
@@ -123,6 +188,7 @@ fn round_robin_position_survives_membership_changes() {
 #[test]
 fn least_loaded_breaks_ties_round_robin() {
     let mut balancer = with_members::<8>(Policy::LeastLoaded, &[(1, 1), (2, 1), (3, 1)]);
+    skip_past(&mut balancer, 3);
     assert!(balancer.report(1, 2));
     assert_eq!(pick_many(&mut balancer, 5), [2, 3, 2, 3, 1]);
     assert!(balancer.done(3));
@@ -288,12 +354,9 @@ fn failures_count_for_a_node_that_reports_no_load() {
 }
 
 #[test]
-fn ejection_in_small_clusters_needs_a_higher_limit() {
+fn one_node_of_a_small_cluster_is_ejected() {
     let mut balancer = with_members::<3>(Policy::RoundRobin, &[(1, 1), (2, 1), (3, 1)]);
-    fail(&mut balancer, &[2], 10, START);
-    assert!(is_used(&mut balancer, 2, START), "10 % of three nodes are none");
-    balancer.set_max_ejected(34);
-    fail(&mut balancer, &[2], 1, START);
+    fail(&mut balancer, &[2], 5, START);
     assert!(!is_used(&mut balancer, 2, START));
     // Now two of three are bad.
     fail(&mut balancer, &[3], 5, START);
@@ -332,7 +395,7 @@ quickcheck! {
             used.sort_unstable();
             used.dedup();
             used.len() == failures.len() - ejected
-                && 100 * ejected <= percent as usize * failures.len()
+                && (100 * ejected <= percent as usize * failures.len() || ejected == 1 && percent > 0)
                 && (ejected == 0 || 2 * bad < failures.len())
         })
     }

@@ -11,6 +11,12 @@ use core::time::Duration;
 use ejection::Health;
 use latency::PeakEwma;
 
+/// The credit of smooth weighted round robin that a request costs. It does not depend on the weights, so credits
+/// keep their meaning when nodes or weights change.
+const REQUEST_CREDIT: i64 = 1 << 48;
+/// Turns of smooth weighted round robin among which a balancer begins, unless it has more nodes.
+const MAX_FIRST_TURNS: usize = 1_024;
+
 /// Policy by which a [`Balancer`] chooses a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
@@ -37,9 +43,12 @@ pub enum Policy {
 /// [reported](Self::report). It is divided by the weight for comparisons. The same seed and the same calls
 /// choose the same nodes, regardless of the order in which they were added.
 ///
+/// A node that fails at once looks idle. So it never takes a request from a node with fewer recent failures
+/// because of its load or latency.
+///
 /// A node is *ejected* after five [failures](Self::failed) in a row: it gets no requests for 30 s, and for
-/// longer if it fails again soon. At most [10 % of the nodes](Self::set_max_ejected) are ejected. All are
-/// used while half of them fail, since the cause is then elsewhere.
+/// longer if it fails again soon. At most [10 % of the nodes](Self::set_max_ejected) are ejected, or one.
+/// All are used while half of them fail, since the cause is then elsewhere.
 ///
 /// ```
 /// use quorate::placement::{Balancer, Refusal, Policy};
@@ -52,14 +61,16 @@ pub enum Policy {
 ///     balancer.add(node, weight)?;
 /// }
 /// let turns = [(); 7].map(|()| balancer.pick(now));
-/// assert_eq!(turns, [1, 1, 2, 1, 3, 1, 1].map(Some));
+/// assert!(turns.contains(&Some(2)) && turns.contains(&Some(3)));
 /// assert_eq!(balancer.load_of(1), Some(5));
 /// assert!(balancer.done(1));
 /// # Ok::<(), Refusal<u64>>(())
 /// ```
 #[derive(Debug)]
 pub struct Balancer<N: PlacementTarget, S: Space, const NODES: usize> {
-    policy: PolicyState,
+    policy: Policy,
+    rng: Rng,
+    last_picked: LastPicked,
     /// Sorted by number.
     targets: S::Items<BalancedTarget<N>, NODES>,
     max_ejected_percent: u32,
@@ -72,40 +83,23 @@ struct BalancedTarget<N> {
     node: N,
     weight: u32,
     load: u32,
-    /// Current weight of smooth weighted round robin.
-    current_weight: i64,
+    /// The requests that smooth weighted round robin owes the node, times [`REQUEST_CREDIT`].
+    credit: i64,
     latency: Option<PeakEwma>,
     health: Health,
-}
-
-/// Policy with its state.
-#[derive(Debug)]
-enum PolicyState {
-    Random(Rng),
-    RoundRobin(LastPicked),
-    SmoothWeighted,
-    TwoChoices(Rng),
-    PeakEwma(Rng),
-    LeastLoaded(LastPicked),
 }
 
 /// Number of the node that was chosen last. It keeps the position when nodes join or leave.
 type LastPicked = Option<u64>;
 
 impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
-    /// Creates a balancer without nodes. Only the random policies use the seed.
+    /// Creates a balancer without nodes. Give each client its own seed, so that they begin at different nodes.
     #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
-        let policy = match policy {
-            Policy::Random => PolicyState::Random(Rng::new(seed)),
-            Policy::RoundRobin => PolicyState::RoundRobin(None),
-            Policy::SmoothWeighted => PolicyState::SmoothWeighted,
-            Policy::TwoChoices => PolicyState::TwoChoices(Rng::new(seed)),
-            Policy::PeakEwma => PolicyState::PeakEwma(Rng::new(seed)),
-            Policy::LeastLoaded => PolicyState::LeastLoaded(None),
-        };
         Self {
             policy,
+            rng: Rng::new(seed),
+            last_picked: None,
             targets: Default::default(),
             max_ejected_percent: 10,
             ejected_until: Instant::default(),
@@ -121,18 +115,13 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         if weight == 0 {
             return Err(Refusal::ZeroWeight(node));
         }
-        let target = BalancedTarget {
-            node,
-            weight,
-            load: 0,
-            current_weight: 0,
-            latency: None,
-            health: Health::default(),
-        };
+        // A node that joins later gets a random place in the round. So it has a chance, however short its stay.
+        let credit =
+            self.last_picked.map_or(0, |_| self.rng.below(REQUEST_CREDIT as u64) as i64 - REQUEST_CREDIT / 2);
+        let target =
+            BalancedTarget { node, weight, load: 0, credit, latency: None, health: Health::default() };
         let fits = self.targets.insert(at, target);
-        fits.map_err(|target| Refusal::TooManyNodes(target.node))?;
-        self.reset_weights();
-        Ok(())
+        fits.map_err(|target| Refusal::TooManyNodes(target.node))
     }
 
     /// Removes a node with its load.
@@ -142,11 +131,13 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     pub fn remove(&mut self, node: N) -> Result<(), Refusal<N>> {
         let at = self.search(node).map_err(|_| Refusal::NotFound(node))?;
         self.targets.remove(at);
-        self.reset_weights();
+        if self.targets.is_empty() {
+            self.last_picked = None;
+        }
         Ok(())
     }
 
-    /// Changes the weight of a node. Its load stays.
+    /// Changes the weight of a node. Its load and its turn stay.
     ///
     /// # Errors
     /// Fails if the node does not exist, or the weight is 0.
@@ -156,11 +147,10 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         }
         let target = self.target_mut(node).ok_or(Refusal::NotFound(node))?;
         target.weight = weight;
-        self.reset_weights();
         Ok(())
     }
 
-    /// Sets the maximum share of ejected nodes. With the default of 10 %, fewer than ten nodes eject none.
+    /// Sets the maximum share of ejected nodes, 10 % by default. Each share but 0 allows one node.
     pub const fn set_max_ejected(&mut self, percent: u32) {
         self.max_ejected_percent = percent;
     }
@@ -168,32 +158,27 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Chooses a node for a request, which counts towards its load until it is [`done`](Self::done), has
     /// [`succeeded`](Self::succeeded) or has [`failed`](Self::failed). Returns `None` if there are no nodes.
     pub fn pick(&mut self, now: Instant) -> Option<N> {
+        if self.last_picked.is_none() {
+            self.begin_at_random();
+        }
         let skips_ejected = self.skips_ejected(now);
-        let targets = &mut *self.targets;
+        let (targets, rng) = (&mut *self.targets, &mut self.rng);
         let is_usable = |target: &BalancedTarget<N>| !(skips_ejected && target.health.is_ejected(now));
-        let at = match &mut self.policy {
-            PolicyState::Random(rng) => pick_weighted_random(rng, targets, |_, target| is_usable(target)),
-            PolicyState::RoundRobin(last_picked) => round_robin_order(targets, *last_picked)
+        let at = match self.policy {
+            Policy::Random => pick_weighted_random(rng, targets, |_, target| is_usable(target)),
+            Policy::RoundRobin => round_robin_order(targets, self.last_picked)
                 .find(|(_, target)| is_usable(target))
                 .map(|(at, _)| at),
-            PolicyState::SmoothWeighted => smooth_weighted(targets, is_usable),
-            PolicyState::TwoChoices(rng) => two_choices(rng, targets, is_usable, cmp_load),
-            PolicyState::PeakEwma(rng) => {
+            Policy::SmoothWeighted => smooth_weighted(targets, is_usable),
+            Policy::TwoChoices => two_choices(rng, targets, is_usable, cmp_load),
+            Policy::PeakEwma => {
                 two_choices(rng, targets, is_usable, |one, other| cmp_latency(one, other, now))
             }
-            PolicyState::LeastLoaded(turn) => least_loaded(targets, *turn, is_usable),
+            Policy::LeastLoaded => least_loaded(rng, targets, self.last_picked, is_usable),
         };
         let target = targets.get_mut(at?)?;
         target.load = target.load.saturating_add(1);
-        match &mut self.policy {
-            PolicyState::RoundRobin(turn) | PolicyState::LeastLoaded(turn) => {
-                *turn = Some(target.node.number())
-            }
-            PolicyState::Random(_)
-            | PolicyState::SmoothWeighted
-            | PolicyState::TwoChoices(_)
-            | PolicyState::PeakEwma(_) => {}
-        }
+        self.last_picked = Some(target.node.number());
         Some(target.node)
     }
 
@@ -266,7 +251,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     }
 
     fn allows_ejected(&self, count: usize) -> bool {
-        count as u64 * 100 <= self.targets.len() as u64 * u64::from(self.max_ejected_percent)
+        let percent = u64::from(self.max_ejected_percent);
+        count as u64 <= (self.targets.len() as u64 * percent / 100).max(percent.min(1))
     }
 
     fn search(&self, node: N) -> Result<usize, usize> {
@@ -278,9 +264,17 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         self.targets.get_mut(at)
     }
 
-    /// Resets the current weights, which have no meaning after a change of nodes or weights.
-    fn reset_weights(&mut self) {
-        self.targets.iter_mut().for_each(|target| target.current_weight = 0);
+    /// Moves to a random turn of the round, so that clients do not move in step.
+    fn begin_at_random(&mut self) {
+        let count = self.targets.len();
+        let before = self.targets.get(self.rng.below(count as u64) as usize);
+        self.last_picked = before.map(|target| target.node.number());
+        if self.policy == Policy::SmoothWeighted {
+            let round: u64 = self.targets.iter().map(|target| u64::from(target.weight)).sum();
+            for _ in 0..self.rng.below(round.min(MAX_FIRST_TURNS.max(count) as u64)) {
+                smooth_weighted(&mut self.targets, |_| true);
+            }
+        }
     }
 }
 
@@ -314,24 +308,25 @@ fn round_robin_order<N: PlacementTarget>(
     targets.iter().enumerate().skip(start).chain(targets.iter().enumerate().take(start))
 }
 
-/// Adds its weight to the current weight of each usable target. Chooses the first target with the highest
-/// current weight, and subtracts the total weight from it.
+/// Divides the credit of a request among the usable targets by weight. The first target with the highest credit
+/// is chosen, and pays for the request.
 fn smooth_weighted<N>(
     targets: &mut [BalancedTarget<N>],
     is_usable: impl Fn(&BalancedTarget<N>) -> bool,
 ) -> Option<usize> {
-    let mut total = 0;
+    let total: i64 =
+        targets.iter().filter(|target| is_usable(target)).map(|target| i64::from(target.weight)).sum();
+    let per_weight = REQUEST_CREDIT.checked_div(total)?.max(1);
     for target in targets.iter_mut().filter(|target| is_usable(target)) {
-        target.current_weight += i64::from(target.weight);
-        total += i64::from(target.weight);
+        target.credit = target.credit.saturating_add(per_weight * i64::from(target.weight));
     }
     let usable = targets.iter_mut().enumerate().rev().filter(|(_, target)| is_usable(target));
-    let chosen = usable.max_by_key(|(_, target)| target.current_weight)?;
-    chosen.1.current_weight -= total;
+    let chosen = usable.max_by_key(|(_, target)| target.credit)?;
+    chosen.1.credit = chosen.1.credit.saturating_sub(per_weight * total);
     Some(chosen.0)
 }
 
-/// Draws two usable targets by weight, and chooses the lesser one.
+/// Draws two usable targets by weight, and chooses the second if it is lesser and fails no more often.
 fn two_choices<N>(
     rng: &mut Rng,
     targets: &[BalancedTarget<N>],
@@ -342,24 +337,36 @@ fn two_choices<N>(
     let second = pick_weighted_random(rng, targets, |at, target| at != first && is_usable(target));
     let Some(second) = second else { return Some(first) };
     let (one, other) = (targets.get(first)?, targets.get(second)?);
-    Some(if cmp(other, one).is_lt() { second } else { first })
+    Some(if cmp(other, one).is_lt() && is_as_reliable(other, one) { second } else { first })
 }
 
+/// Chooses the least loaded of the usable targets that fail no more often than one that is drawn by weight.
 fn least_loaded<N: PlacementTarget>(
+    rng: &mut Rng,
     targets: &[BalancedTarget<N>],
     last_picked: LastPicked,
     is_usable: impl Fn(&BalancedTarget<N>) -> bool,
 ) -> Option<usize> {
-    let usable = round_robin_order(targets, last_picked).filter(|(_, target)| is_usable(target));
-    usable.min_by(|(_, one), (_, other)| cmp_load(one, other)).map(|(at, _)| at)
+    let usable = || round_robin_order(targets, last_picked).filter(|(_, target)| is_usable(target));
+    let (at, least) = usable().min_by(|(_, one), (_, other)| cmp_load(one, other))?;
+    if least.health.recent_failures() == 0 {
+        return Some(at);
+    }
+    let drawn = targets.get(pick_weighted_random(rng, targets, |_, target| is_usable(target))?)?;
+    let reliable = usable().filter(|(_, target)| is_as_reliable(target, drawn));
+    reliable.min_by(|(_, one), (_, other)| cmp_load(one, other)).map(|(at, _)| at)
+}
+
+const fn is_as_reliable<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>) -> bool {
+    one.health.recent_failures() <= other.health.recent_failures()
 }
 
 /// Compares the latency, multiplied by the requests that a node would have, per weight.
 fn cmp_latency<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>, now: Instant) -> Ordering {
-    let (one_latency, other_latency) = match (one.latency, other.latency) {
-        (Some(one), Some(other)) => (one.micros(now), other.micros(now)),
-        (None, _) | (_, None) => (1, 1),
+    let Some((one_latency, other_latency)) = one.latency.zip(other.latency) else {
+        return cmp_load(one, other);
     };
+    let (one_latency, other_latency) = (one_latency.micros(now), other_latency.micros(now));
     // At most 2^45 * 2^32 * 2^32.
     let weighed = |latency: u64, load: u32, weight: u32| {
         u128::from(latency) * (u128::from(load) + 1) * u128::from(weight)

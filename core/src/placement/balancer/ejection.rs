@@ -15,6 +15,8 @@ const MAX_FACTOR: u32 = 10;
 pub(super) struct Health {
     /// Failures since the last success.
     failures: u32,
+    /// A bit for each of the last eight requests, set if it failed.
+    history: u8,
     /// Duration of the last ejection, as a multiple of the first.
     factor: u32,
     /// End of the last ejection.
@@ -26,6 +28,11 @@ impl Health {
         self.failures >= MAX_FAILURES
     }
 
+    /// Failures among the last eight requests.
+    pub(super) const fn recent_failures(&self) -> u32 {
+        self.history.count_ones()
+    }
+
     pub(super) fn is_ejected(&self, now: Instant) -> bool {
         now < self.ejected_until
     }
@@ -33,11 +40,13 @@ impl Health {
     /// Records a success, which ends an ejection.
     pub(super) fn succeeded(&mut self, now: Instant) {
         self.failures = 0;
+        self.history <<= 1;
         self.ejected_until = self.ejected_until.min(now);
     }
 
     pub(super) const fn failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
+        self.history = self.history << 1 | 1;
     }
 
     /// Ejects the node, and returns the end of the ejection. The factor starts again if the node was in use
