@@ -1,7 +1,7 @@
 //! Stores of a counter come and go, and their actors retire.
 
 use quickcheck::quickcheck;
-use quorate::crdt::{Actor, BoundedCounter, Counter, Document, Full, Replica, Standing, Versions};
+use quorate::crdt::{Actor, BoundedCounter, Counter, Document, Full, Message, Replica, Standing, Versions};
 use quorate::space::Fixed;
 use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
 use serde::{Deserialize, Serialize};
@@ -91,6 +91,7 @@ struct Cluster {
     stores: [Vec<Vec<u8>>; 3],
     in_flight: VecDeque<Sent>,
     delivered: Vec<Sent>,
+    loses_digests: bool,
 }
 
 impl Cluster {
@@ -137,8 +138,9 @@ impl Cluster {
             self.now = self.now.after(INTERVAL);
             nodes.iter().for_each(|&at| self.handle(at, Input::Wake));
             while let Some((from, to, bytes)) = self.in_flight.pop_front() {
-                if nodes.contains(&from) && nodes.contains(&to) {
-                    let message = Node::decode_message(&bytes).expect("a message");
+                let message = Node::decode_message(&bytes).expect("a message");
+                let is_lost = self.loses_digests && matches!(message, Message::Digest(_));
+                if nodes.contains(&from) && nodes.contains(&to) && !is_lost {
                     self.handle(to, Input::Message { from: NodeId::new(from as u64), message });
                     self.delivered.push((from, to, bytes));
                 }
@@ -195,6 +197,20 @@ fn retirement_waits_for_a_node_that_is_away() {
     cluster.run(ALL, 20);
     assert_eq!(cluster.values(), [107; 3]);
     assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
+}
+
+#[test]
+fn retirement_waits_until_all_nodes_have_the_totals() {
+    let mut cluster = Cluster::new();
+    cluster.count(0, 100);
+    cluster.run(&[0, 1], 4);
+    let lost = cluster.node(0).actor();
+    cluster.replace(0);
+    for loses_digests in [true, false] {
+        cluster.loses_digests = loses_digests;
+        cluster.run(ALL, 4);
+        assert_eq!(cluster.node(0).document().0.is_retired(lost), !loses_digests);
+    }
 }
 
 #[test]

@@ -193,6 +193,9 @@ impl Operator {
             "each change is counted once",
             || format!("{value} is not within {least} and {greatest}"),
         )?;
+        let spender =
+            self.published.keys().find(|&&actor| quota.is_retired(actor) && quota.permissions(actor) > 0);
+        ensure(spender.is_none(), "a retired actor has no permissions", || format!("{spender:?}"))?;
         let left: u64 = machines.iter().map(|(_, machine)| quota.permissions(machine.actor())).sum();
         ensure(self.spent + left <= self.accepted + self.forgiven, "the quota is never overspent", || {
             format!("{} are spent and {left} left of {}", self.spent, self.accepted)
