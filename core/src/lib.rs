@@ -176,8 +176,8 @@ pub use durable::{Pending, Receipt, Write};
 #[cfg(feature = "alloc")]
 pub use durable_machine::FrozenSnapshot;
 pub use durable_machine::{
-    DurableMachine, RecordKind, Records, RestoreError, Retained, Snapshot, SnapshotId, SnapshotRequest,
-    SnapshotResult, StoredState, Unrestored,
+    DurableMachine, Membership, RecordKind, Records, RestoreError, Retained, Snapshot, SnapshotId,
+    SnapshotRequest, SnapshotResult, StoredState, Unrestored,
 };
 pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
 #[cfg(feature = "alloc")]

@@ -99,7 +99,8 @@ impl<M: Driven> Service for Bare<M> {
 }
 
 impl<M: Driven, R: Runtime> Running<Bare<M>, R> {
-    /// Configures a node of a cluster whose members are fixed. `settings` are those of the machine.
+    /// Configures a node with a fixed ID. `settings` are those of the machine, whose
+    /// [`Membership`](quorate::Membership) decides which peers it takes, and what follows if it loses its data.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<Bare<M>, R> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }

@@ -2,7 +2,8 @@
 //!
 //! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
 //! it has dialled. The peer sends nothing on them but its part of the handshake. So each direction has its
-//! own connections, and either end may drop its own at any time. `docs/wire.md` describes the bytes.
+//! own connections, and either end may drop its own at any time. `docs/wire.md` describes the bytes. A node
+//! with open membership dials [on demand](on_demand) instead.
 
 mod accept;
 pub(crate) mod admission;
@@ -13,6 +14,7 @@ pub(crate) mod error;
 pub(crate) mod frames;
 pub(crate) mod handshake;
 pub(crate) mod lane;
+mod on_demand;
 pub(crate) mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -32,6 +34,7 @@ use dial::{Peer, Reached};
 use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use lane::Lane;
+use on_demand::{AddressBook, MAX_SILENCE};
 use stream::{Security, Stream};
 
 /// Names a connection. A node uses no number twice.
@@ -63,8 +66,10 @@ pub(crate) struct Network {
     security: Option<Arc<dyn Security>>,
     now: Instant,
     rng: Rng,
-    /// By address ID. The machine bounds them.
+    /// By address ID. The machine bounds them, or `MAX_LINKS`.
     peers: BTreeMap<NodeId, Peer>,
+    /// Empty unless the membership is open.
+    book: AddressBook,
     /// Bounded by the peers, the handshakes, the clients and `MAX_CALLERS`.
     connections: BTreeMap<ConnectionId, Connection>,
     last_id: u64,
@@ -89,7 +94,7 @@ struct Connection {
     address: SocketAddr,
     stream: Stream,
     role: Role,
-    /// The end of the handshake's time.
+    /// The end of the handshake's time, or of the silence of a caller that connects on demand.
     deadline: Option<Instant>,
 }
 
@@ -124,6 +129,7 @@ impl Network {
             now: Instant::default(),
             rng: Rng::new(seed),
             peers: BTreeMap::new(),
+            book: AddressBook::default(),
             connections: BTreeMap::new(),
             last_id: 0,
             handshakes: Handshakes::default(),
@@ -184,6 +190,7 @@ impl Network {
         };
         match self.connection(id).role {
             Role::Receiving(Caller { address_id, .. }) => {
+                self.connection(id).deadline = self.local.is_open.then(|| self.now.after(MAX_SILENCE));
                 Ok(used + self.read_frames(address_id, &bytes[used..], deliver)?)
             }
             Role::Client => {
@@ -196,7 +203,7 @@ impl Network {
     }
 
     fn read_frames(
-        &self,
+        &mut self,
         caller: NodeId,
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
@@ -204,11 +211,14 @@ impl Network {
         let (mut rest, header) = (bytes, self.local.frame_header(self.local.address_id));
         while let Some(frame) = frames::take_frame(&mut rest, self.limits.frame_bytes)? {
             self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
-            let (from, message) =
+            let (from, mut message) =
                 codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
             // Rule network.sender: A connection carries only the frames of the node that has opened it.
             if from != caller {
                 return Err(Malformed::Recipient(from).into());
+            }
+            if self.local.is_open {
+                self.read_introductions(&mut message)?;
             }
             if !self.cuts.contains(&from) {
                 deliver(Sender::Peer(from), message)?;
@@ -250,17 +260,20 @@ impl Network {
         let Some(peer) = peers.get_mut(&to).filter(|_| !cuts.contains(&to)) else {
             return metrics.dropped_unreachable.add(1);
         };
+        peer.used_at = self.now;
+        let may_reach_alias = is_greeting || local.is_open;
         // Rule network.alias: A node that may be the wrong one gets only greetings.
-        let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || is_greeting);
+        let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
         let buffer = match link.and_then(|link| connections.get_mut(&link.lanes[lane])) {
             Some(connection) if connection.stream.unsent_bytes() >= limits.outgoing_bytes => {
                 return metrics.dropped_full.add(1);
             }
             Some(connection) => connection.stream.buffer(),
             None if is_greeting => {
-                peer.greeting.clear();
-                &mut peer.greeting
+                peer.waiting.clear();
+                &mut peer.waiting
             }
+            None if local.is_open && peer.waiting.len() < limits.outgoing_bytes => &mut peer.waiting,
             None => return metrics.dropped_unreachable.add(1),
         };
         match frames::append_frame(buffer, local.frame_header(to), limits.frame_bytes, encode) {

@@ -109,7 +109,8 @@ impl<S: Service> Node<S> {
         now: Instant,
     ) -> Result<Self, StartError> {
         let Setup { settings, limits, security, resolver, metrics, application } = setup;
-        let (local, mut rng) = (LocalNode::new(&settings.members, application), Rng::new(seed));
+        let (local, mut rng) =
+            (LocalNode::new(&settings.members, S::Machine::MEMBERSHIP, application), Rng::new(seed));
         if let Some(damage) = contents.damage.take_if(|_| local.has_fixed_peers()) {
             return Err(StartError::Storage(damage));
         }

@@ -118,12 +118,15 @@ impl<M: DurableMachine> Settings<M> {
         contents: Contents,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
-        let record = contents.node.unwrap_or_else(|| NodeRecord::new(identity.clone()));
+        let mut record = contents.node.unwrap_or_else(|| NodeRecord::new(identity.clone()));
         if record.identity != identity {
             return Err(RestoreError::InvalidSettings("the log belongs to another node or another cluster"));
         }
         if let Some(loss) = record.loss.or(self.is_log_damaged.then_some(Loss::Damaged)) {
             return Ok(State::Stopped(Some(Stop::Lost(loss))));
+        }
+        if !Cluster::<M>::HAS_VOTERS {
+            record.lineage.confirm([]);
         }
         let machine = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
         Ok(State::Member(Box::new(Member::new(record, peers, None, now)), machine))
@@ -290,6 +293,12 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
             Message::Machine { message, .. } => M::is_urgent(message),
             // These are small, and must not wait behind the data of the application.
             Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => true,
+        }
+    }
+
+    fn for_each_named_node(message: &Self::Message<'_>, visit: impl FnMut(NodeId)) {
+        if let Message::Machine { message, .. } = message {
+            M::for_each_named_node(message, visit);
         }
     }
 

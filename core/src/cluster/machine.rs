@@ -12,7 +12,9 @@ use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
 use crate::multi_raft::GroupMachine;
 use crate::replicated::output::ReplicatedPlan;
-use crate::{DurableMachine, Input, Instant, Machine, NodeId, Output, OutputOf, SplitPoll, Write};
+use crate::{
+    DurableMachine, Input, Instant, Machine, Membership, NodeId, Output, OutputOf, SplitPoll, Write,
+};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -98,6 +100,9 @@ enum Plan<T> {
 }
 
 impl<M: DurableMachine> Cluster<M> {
+    /// Only voters exchange greetings and have sessions. The messages of other machines pass as they are.
+    pub(super) const HAS_VOTERS: bool = matches!(M::MEMBERSHIP, Membership::Voters);
+
     pub(super) fn new(settings: Settings<M>, now: Instant) -> Self {
         Self {
             now,
@@ -220,7 +225,7 @@ impl<M: DurableMachine> Cluster<M> {
 
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
-        let sender = |number| member.node.sender(from, number);
+        let sender = |number| if Self::HAS_VOTERS { member.node.sender(from, number) } else { Some(from) };
         match message {
             Message::Greeting(_) => {}
             Message::Machine { session, message } => {
@@ -297,7 +302,7 @@ impl<M: DurableMachine> Cluster<M> {
         if self.hand_over.take_if(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)).is_some() {
             return Some(Plan::Completed(Ticket::HandOver, Ok(())));
         }
-        self.plan_greeting()
+        if Self::HAS_VOTERS { self.plan_greeting() } else { None }
     }
 
     fn plan_greeting(&mut self) -> Option<Plan<M::Ticket>> {
@@ -432,7 +437,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
     fn handle(&mut self, now: Instant, input: Input<Self::Message<'_>>) {
         self.now = self.now.max(now);
         match input {
-            Input::Message { from, message: Message::Greeting(greeting) } => {
+            Input::Message { from, message: Message::Greeting(greeting) } if Self::HAS_VOTERS => {
                 self.on_greeting(from, *greeting)
             }
             Input::Message { from, message } => self.on_message(now, from, message),
@@ -462,7 +467,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
         Some(match machine.poll()? {
             Output::Save(write) => Output::Save(write.map(Record::Machine)),
             Output::Send { to, message } => {
-                let (to, session) = address(member, to);
+                let (to, session) = if Self::HAS_VOTERS { address(member, to) } else { (to, 0) };
                 Output::Send { to, message: Message::Machine { session, message } }
             }
             Output::Event(event) => Output::Event(Event::Machine(event)),

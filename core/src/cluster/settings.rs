@@ -29,7 +29,8 @@ pub struct Settings<M: DurableMachine> {
 }
 
 impl<M: DurableMachine> Settings<M> {
-    /// Settings for nodes that never change. A node that has lost its data stops, and does not start again.
+    /// Settings for nodes with fixed IDs. A [voter](crate::Membership) that has lost its data stops, and does not
+    /// start again.
     pub fn fixed(
         cluster: ClusterId,
         id: NodeId,
@@ -67,8 +68,8 @@ impl<M: DurableMachine> Clone for Settings<M> {
 /// Who the other nodes are.
 #[derive(Clone, Debug)]
 pub enum Members {
-    /// The nodes never change, so any machine can run on them. There is no table and no file of identity. A
-    /// node with new storage waits until all its peers have answered.
+    /// The IDs never change, so any machine can run on them. There is no table and no file of identity. A
+    /// [voter](crate::Membership) with new storage waits until all its peers have answered.
     Fixed {
         /// The same on all nodes.
         cluster: ClusterId,

@@ -339,6 +339,18 @@ impl SnapshotResult<'_> {
     }
 }
 
+/// Which nodes a machine talks to, and what follows if one of them loses its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership {
+    /// The peers rely on what a node has stored, such as its votes. A new store takes part after its cluster has
+    /// accepted it, and a node that has lost data does not take part under its ID.
+    Voters,
+    /// The listed nodes take part at once, with whatever data they have. The machine copes with their loss.
+    Listed,
+    /// The same for any node. The listed ones are only the first contacts, and the driver connects on demand.
+    Open,
+}
+
 /// A machine that a driver can run without knowing its protocol.
 ///
 /// The functions with a default are for machines that write checkpoints or snapshots, or that host many groups.
@@ -348,6 +360,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     type Settings: Clone;
     /// The outcome of an accepted request; [`Infallible`](core::convert::Infallible) if requests have none.
     type Outcome: fmt::Debug + 'static;
+
+    /// The rules that a node applies to its peers. The default is safe for any machine.
+    const MEMBERSHIP: Membership = Membership::Voters;
 
     /// Creates a machine that still lacks its stored state. Call [`restore`](Self::restore) or use
     /// [`Unrestored`] instead: both restore it exactly once.
@@ -384,6 +399,10 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     fn is_urgent(_message: &Self::Message<'_>) -> bool {
         false
     }
+
+    /// Visits the nodes to which the recipient of a message may want to send. With [`Membership::Open`], a driver
+    /// passes their addresses along.
+    fn for_each_named_node(_message: &Self::Message<'_>, _visit: impl FnMut(NodeId)) {}
 
     /// Encodes a record for the log. Snapshot chunks are stored as they are, so they have no encoding here.
     ///

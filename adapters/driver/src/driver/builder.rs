@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate::cluster::{Members, Settings};
-use quorate::{Machine, NodeId};
+use quorate::{DurableMachine, Machine, Membership, NodeId};
 
 use super::clock::random_seed;
 use super::handle::Shared;
@@ -112,8 +112,9 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         Self { setup, service, listen, runtime: PhantomData }
     }
 
-    /// Adds the addresses of the nodes, as `host:port`. Ignores an entry for the node itself. A managed
-    /// cluster knows the IDs better, and only tries the addresses.
+    /// Adds the addresses of the nodes, as `host:port`. A managed cluster knows the IDs better, and only tries
+    /// the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node itself is the
+    /// address that the others learn. The default for that is the address of its listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),
@@ -181,13 +182,19 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Running<S, R>, StartError> {
-        let (Self { setup, service, listen, .. }, clock) = (self, R::clock());
+        let (Self { mut setup, service, listen, .. }, clock) = (self, R::clock());
         let restore = move || {
             let (listener, limits) = (listen.map(Listen::open::<R>).transpose()?.flatten(), setup.limits);
+            let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+            if let (Membership::Open, Members::Fixed { id, peers, .. }) =
+                (S::Machine::MEMBERSHIP, &mut setup.settings.members)
+                && let Some(address) = address.filter(|address| !address.ip().is_unspecified())
+            {
+                peers.entry(*id).or_insert_with(|| address.to_string());
+            }
             let mut storage = open().map_err(StartError::Storage)?;
             let contents = storage.load().map_err(StartError::Storage)?;
             let node = Box::new(Node::new(setup, service, (storage, contents), R::seed(), clock.now())?);
-            let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
             Ok(Launch { listener, limits, node, shared })
         };

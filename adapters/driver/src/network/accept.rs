@@ -66,6 +66,10 @@ impl Network {
         self.connection(id).stream.buffer().extend(reply);
         let caller = caller?;
         self.make_room_for(&caller);
+        if self.local.is_open {
+            // A node that has moved knows its address better than those that introduce it.
+            self.book.learn(self.now, caller.address_id, &caller.address).clone_from(&caller.address);
+        }
         self.handshakes.remove(id);
         self.metrics.connections.add(1);
         // Other connections may come and go at any rate, and stay out of the log.
@@ -125,7 +129,7 @@ impl Network {
     }
 
     fn is_peer(&self, caller: &Caller) -> bool {
-        self.peers.contains_key(&caller.address_id) && !caller.uses_alias
+        self.peers.contains_key(&caller.address_id) && !caller.uses_alias && !self.local.is_open
     }
 
     /// The connections that have completed their handshake, oldest first.

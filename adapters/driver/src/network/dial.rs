@@ -28,7 +28,8 @@ use super::lane::{Lane, PerLane};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
 
-/// The time after which a link to an alias ends, and between two look-ups of a peer that is connected.
+/// The time after which a link to an alias or an idle link on demand ends, and between two look-ups of a
+/// peer that is connected.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Look-ups in progress. A resolver that hangs keeps those of former peers.
 const MAX_LOOK_UPS: usize = 256;
@@ -39,12 +40,14 @@ const MAX_ADDRESSES: usize = 16;
 pub(super) struct Peer {
     pub(super) address: String,
     pub(super) link: Option<Link>,
-    /// The frame of the latest greeting, while there is no link.
-    pub(super) greeting: Vec<u8>,
+    /// The frame of the latest greeting, or the frames for a link on demand, while there is no link.
+    pub(super) waiting: Vec<u8>,
+    /// The time of the last message.
+    pub(super) used_at: Instant,
     attempt: Attempt,
     backoff: Backoff,
     /// The peer itself has answered an attempt.
-    has_answered: bool,
+    pub(super) has_answered: bool,
     /// A connection from the peer existed when the present attempt began.
     was_calling: bool,
     /// It has opened one since.
@@ -121,29 +124,39 @@ impl Peer {
 }
 
 impl Network {
-    /// Connects to these addresses, and to no others.
+    /// Connects to these addresses, and to no others. With open membership, they are only the first contacts.
     pub(crate) fn dial(&mut self, addresses: &BTreeMap<NodeId, String>) {
         for former in Vec::from_iter(self.peers.keys().copied().filter(|id| !addresses.contains_key(id))) {
-            self.end_link(former);
-            self.end_attempt(former);
+            self.remove_peer(former);
             self.close_calls_of(former);
-            self.peers.remove(&former);
         }
-        for (id, address) in addresses {
-            self.peers.entry(*id).or_insert_with(|| Peer {
-                address: address.clone(),
-                link: None,
-                greeting: Vec::new(),
-                attempt: Attempt::Paused { earliest: self.now, until: self.now },
-                backoff: Backoff::new(&self.limits, self.rng.next()),
-                has_answered: false,
-                was_calling: false,
-                has_called: false,
-                aliases: 0,
-                error: None,
-            });
+        if self.local.is_open {
+            return self.book.contacts.clone_from(addresses);
         }
+        addresses.iter().for_each(|(id, address)| _ = self.add_peer(*id, address));
         self.begin_due_attempts();
+    }
+
+    pub(super) fn add_peer(&mut self, id: NodeId, address: &str) -> &mut Peer {
+        self.peers.entry(id).or_insert_with(|| Peer {
+            address: address.into(),
+            link: None,
+            waiting: Vec::new(),
+            used_at: self.now,
+            attempt: Attempt::Paused { earliest: self.now, until: self.now },
+            backoff: Backoff::new(&self.limits, self.rng.next()),
+            has_answered: false,
+            was_calling: false,
+            has_called: false,
+            aliases: 0,
+            error: None,
+        })
+    }
+
+    pub(super) fn remove_peer(&mut self, id: NodeId) {
+        self.end_link(id);
+        self.end_attempt(id);
+        self.peers.remove(&id);
     }
 
     pub(super) fn begin_due_attempts(&mut self) {
@@ -152,6 +165,9 @@ impl Network {
     }
 
     fn begin_attempt(&mut self, id: NodeId) {
+        if self.local.is_open && self.now.since(self.peers[&id].used_at) >= RECHECK_INTERVAL {
+            return self.remove_peer(id);
+        }
         if self.peer(id).link.as_ref().is_some_and(|link| link.reached == Reached::Alias) {
             return self.on_link_lost(id, &ConnectionError::TimedOut);
         }
@@ -193,7 +209,7 @@ impl Network {
                 let turn = peer.aliases.checked_rem(named.len()).unwrap_or_default();
                 named.rotate_left(turn);
                 // Otherwise a node could join under an address that nobody can reach.
-                let may_bypass = is_fixed || peer.has_answered;
+                let may_bypass = (is_fixed || peer.has_answered) && !self.local.is_open;
                 named.extend(calling.filter(|calling| may_bypass && !named.contains(calling)));
             }
         }
@@ -206,10 +222,10 @@ impl Network {
         let Some(address) = others.pop() else { return self.end_failed_attempt(id, error) };
         let name = &self.peers[&id].address;
         let session = || self.security.as_ref().map(|security| security.connect(name)).transpose();
-        match session().and_then(|data| Ok((data, session()?))) {
+        match session().and_then(|data| Ok((data, (!self.local.is_open).then(session).transpose()?))) {
             Ok((data, urgent)) => {
                 let data = self.open(id, Lane::Data, address, Stream::new(data));
-                let urgent = self.open(id, Lane::Urgent, address, Stream::new(urgent));
+                let urgent = urgent.map_or(data, |it| self.open(id, Lane::Urgent, address, Stream::new(it)));
                 let (lanes, answers) = (PerLane { data, urgent }, PerLane::default());
                 self.peer(id).attempt = Attempt::Dialling { address, lanes, answers, others };
             }
@@ -249,7 +265,9 @@ impl Network {
         let since = self.now;
         if let Attempt::Dialling { address, lanes, answers, .. } = &mut self.peer(id).attempt {
             answers[lane] = Some(reached);
-            if let Some(reached) = answers.data.min(answers.urgent) {
+            let of_both =
+                if lanes.data == lanes.urgent { answers.data } else { answers.data.min(answers.urgent) };
+            if let Some(reached) = of_both {
                 let link = Link { lanes: *lanes, reached, address: *address, since };
                 self.begin_link(id, link);
             }
@@ -260,10 +278,13 @@ impl Network {
     fn begin_link(&mut self, id: NodeId, link: Link) {
         self.end_link(id);
         self.handshakes.on_peer_reached(link.address.ip());
-        let mut greeting = std::mem::take(&mut self.peer(id).greeting);
-        self.connection(link.lanes.urgent).stream.buffer().append(&mut greeting);
-        let (now, peer) = (self.now, self.peer(id));
+        let mut waiting = std::mem::take(&mut self.peer(id).waiting);
+        self.connection(link.lanes.urgent).stream.buffer().append(&mut waiting);
+        self.book.errors.remove(&id);
+        let (now, is_open, peer) = (self.now, self.local.is_open, self.peer(id));
         match link.reached {
+            // Links on demand come and go all the time, and stay out of the log.
+            Reached::Peer if is_open => {}
             Reached::Peer => {
                 peer.has_answered = true;
                 info!(peer = peer.address, address = %link.address, "connected");
@@ -289,6 +310,9 @@ impl Network {
     }
 
     fn on_link_lost(&mut self, id: NodeId, error: &ConnectionError) {
+        if self.local.is_open {
+            return self.remove_peer(id);
+        }
         let Some(link) = self.end_link(id) else { return };
         let (now, peer) = (self.now, self.peer(id));
         if link.reached == Reached::Peer {
@@ -306,10 +330,18 @@ impl Network {
         if peer.link.is_some() {
             return;
         }
-        if peer.error.replace(error.to_string()) == peer.error {
-            debug!(peer = peer.address, "cannot connect: {error}");
+        let (address, error) = (peer.address.clone(), error.to_string());
+        let mut is_news = peer.error.replace(error.clone()) != peer.error;
+        if self.local.is_open {
+            // The next message begins another attempt. Members are expected to fail, and contacts are not.
+            self.remove_peer(id);
+            is_news = self.book.contacts.contains_key(&id)
+                && self.book.errors.insert(id, error.clone()).as_ref() != Some(&error);
+        }
+        if is_news {
+            warn!(code = "Q301", peer = address, "cannot connect: {error}");
         } else {
-            warn!(code = "Q301", peer = peer.address, "cannot connect: {error}");
+            debug!(peer = address, "cannot connect: {error}");
         }
     }
 
@@ -336,7 +368,9 @@ impl Network {
     /// The addresses to which this node cannot connect at the moment, each with the cause.
     pub(crate) fn connection_errors(&self) -> Vec<(String, String)> {
         let errors = self.peers.values().filter_map(|peer| Some((peer.address.clone(), peer.error.clone()?)));
-        Vec::from_iter(BTreeMap::from_iter(errors))
+        let of_contact =
+            |(id, error): (_, &String)| Some((self.book.contacts.get(id)?.clone(), error.clone()));
+        Vec::from_iter(BTreeMap::from_iter(errors.chain(self.book.errors.iter().filter_map(of_contact))))
     }
 
     fn peer(&mut self, id: NodeId) -> &mut Peer {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate::cluster::{Members, address_id};
 use quorate::codec::FrameHeader;
-use quorate::{ClusterId, NodeId};
+use quorate::{ClusterId, Membership, NodeId};
 
 use super::error::ConnectionError;
 use super::lane::Lane;
@@ -36,11 +36,13 @@ pub(crate) struct LocalNode {
     /// address.
     pub(super) address_id: NodeId,
     /// Its address for peers. May be empty if the members are fixed.
-    address: String,
+    pub(super) address: String,
     /// If the members are managed, a number for the application, or zero.
     cluster: ClusterId,
-    /// The only nodes that may connect, with their addresses. `None` if the members are managed.
+    /// The listed nodes, with their addresses. `None` if the members are managed.
     fixed_peers: Option<BTreeMap<NodeId, String>>,
+    /// Nodes that are not listed may connect too.
+    pub(crate) is_open: bool,
 }
 
 /// The first message on a connection.
@@ -90,7 +92,7 @@ enum Verdict {
 
 impl LocalNode {
     /// A managed node connects only to those with the same number for their `application`.
-    pub(crate) fn new(members: &Members, application: u64) -> Self {
+    pub(crate) fn new(members: &Members, membership: Membership, application: u64) -> Self {
         let (address_id, address, cluster, fixed_peers) = match members {
             Members::Fixed { cluster, id, peers } => {
                 let mut peers = peers.clone();
@@ -101,7 +103,7 @@ impl LocalNode {
                 (address_id(address), address.clone(), ClusterId::new(application), None)
             }
         };
-        Self { address_id, address, cluster, fixed_peers }
+        Self { address_id, address, cluster, fixed_peers, is_open: membership == Membership::Open }
     }
 
     /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its
@@ -112,6 +114,19 @@ impl LocalNode {
 
     pub(crate) const fn has_fixed_peers(&self) -> bool {
         self.fixed_peers.is_some()
+    }
+
+    /// Returns true if nodes need not be listed, and answer under other names than their own.
+    const fn allows_aliases(&self) -> bool {
+        self.is_open || !self.has_fixed_peers()
+    }
+
+    /// Returns true if an address may be that of a node that is not listed. If the address ID of this node is
+    /// the hash of its address, those of all others have to be.
+    pub(super) fn may_belong(&self, address: &str, to: NodeId) -> bool {
+        // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
+        let is_bound = address_id(address) == to || address_id(&self.address) != self.address_id;
+        is_bound && (1..=u8::MAX.into()).contains(&address.len())
     }
 
     /// The first message on a connection to `to`.
@@ -172,17 +187,13 @@ impl LocalNode {
         let [lane, length, address @ ..] = hello.tail.ok_or(ConnectionError::NotQuorate)?;
         let lane =
             Lane::ALL.into_iter().find(|known| *known as u8 == *lane).ok_or(ConnectionError::NotQuorate)?;
-        let address = match &self.fixed_peers {
-            Some(_) if to != self.address_id => {
-                return Err(ConnectionError::Misaddressed { from, addressee: to });
-            }
-            Some(peers) => peers.get(&from).map(String::as_str),
-            // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
-            None => {
-                str::from_utf8(&address[..usize::from(*length)]).ok().filter(|own| address_id(own) == from)
-            }
-        };
-        let address = address.ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
+        if !self.allows_aliases() && to != self.address_id {
+            return Err(ConnectionError::Misaddressed { from, addressee: to });
+        }
+        let listed = self.fixed_peers.as_ref().and_then(|peers| peers.get(&from)).map(String::as_str);
+        let claimed = str::from_utf8(&address[..usize::from(*length)]).ok();
+        let claimed = claimed.filter(|address| self.allows_aliases() && self.may_belong(address, from));
+        let address = listed.or(claimed).ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
         if session.is_some_and(|session| !session.covers(&address)) {
             return Err(ConnectionError::WrongCredential(address));
@@ -198,7 +209,7 @@ impl LocalNode {
     ) -> Result<NodeId, ConnectionError> {
         let [head @ .., verdict] = reply;
         let Head { from, .. } = self.check_head(Head::decode(head)?)?;
-        if self.fixed_peers.is_some() && from != to {
+        if !self.allows_aliases() && from != to {
             return Err(ConnectionError::WrongNode { found: from, expected: to });
         }
         if *verdict == Verdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
@@ -208,7 +219,7 @@ impl LocalNode {
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
         // A managed node may be dialled under another name than its own. Its messages name their receiver
         // themselves.
-        let to = if self.fixed_peers.is_some() { to } else { NodeId::default() };
+        let to = if self.allows_aliases() { NodeId::default() } else { to };
         FrameHeader { cluster: self.cluster, from: self.address_id, to }
     }
 
@@ -305,12 +316,16 @@ mod tests {
     }
 
     fn managed(address: &str) -> LocalNode {
-        LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), 0)
+        LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Membership::Voters, 0)
     }
 
     fn fixed(id: u64) -> LocalNode {
         let peers = [1, 2].map(|id| (NodeId::new(id), format!("host{id}:1"))).into();
-        LocalNode::new(&Members::Fixed { cluster: ClusterId::new(7), id: NodeId::new(id), peers }, 0)
+        LocalNode::new(
+            &Members::Fixed { cluster: ClusterId::new(7), id: NodeId::new(id), peers },
+            Membership::Voters,
+            0,
+        )
     }
 
     fn answer(node: &LocalNode, hello: &[u8], certificate: &'static str) -> Result<Caller, ConnectionError> {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use quorate::Membership;
 use quorate::cluster::{Config, Members, Start, address_id};
 
 use super::handshake::Hello;
 use super::*;
 
 fn local(address: &str) -> LocalNode {
-    LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), 0)
+    LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Membership::Voters, 0)
 }
 
 fn host(last: u8) -> SocketAddr {
@@ -155,4 +156,62 @@ fn oldest_strangers_and_then_aliases_make_room() {
     };
     assert_eq!(open_after(0..509), [true; 3]);
     assert_eq!([open_after(509..510), open_after(510..511)], [[true, true, false], [true, false, false]]);
+}
+
+fn open_node(address: &str) -> LocalNode {
+    let id = address_id(address);
+    let members =
+        Members::Fixed { cluster: quorate::ClusterId::new(0), id, peers: [(id, address.into())].into() };
+    LocalNode::new(&members, Membership::Open, 0)
+}
+
+fn open_network() -> Network {
+    Network::new(open_node("a:1"), Limits::default(), Arc::default(), None, 1)
+}
+
+/// Sends a message to a member. Returns the connection that this opens.
+fn send_on_demand(network: &mut Network, to: &str, named: &[NodeId]) -> Option<ConnectionId> {
+    network.book.learn(network.now, address_id(to), to);
+    network.send_on_demand(address_id(to), named, |bytes| quorate::codec::Sink::put(bytes, b"!"));
+    std::iter::from_fn(|| network.poll())
+        .find_map(|it| if let NetworkAction::Connect(id, _) = it { Some(id) } else { None })
+}
+
+fn answer_as(network: &mut Network, id: ConnectionId, address: &str) {
+    let hello = take_unsent(network, id);
+    let hello = Hello::decode(&hello).ok().flatten().expect("a hello");
+    network.on_received(id, &open_node(address).answer(&hello, None).0, &mut |_, _| Ok(()));
+}
+
+#[test]
+fn connections_on_demand_carry_introductions_and_end_when_idle() {
+    let mut network = open_network();
+    network.book.learn(network.now, NodeId::new(7), "c:1");
+    let id = send_on_demand(&mut network, "10.0.0.2:1", &[7, 8].map(NodeId::new)).expect("it dials");
+    answer_as(&mut network, id, "10.0.0.2:1");
+    assert_eq!(messages(&mut network, id), [b"\x01\x07\x03c:1!"]);
+    let silent = call(&mut network, "d:1", "a:1");
+    assert!(network.is_receiving(silent));
+    network.set_time(network.now.after(MAX_SILENCE));
+    network.on_wake();
+    assert_eq!((network.peers.len(), network.is_receiving(silent)), (0, false));
+}
+
+#[test]
+fn message_for_a_member_does_not_reach_another_one() {
+    let mut network = open_network();
+    let id = send_on_demand(&mut network, "10.0.0.2:1", &[]).expect("it dials");
+    answer_as(&mut network, id, "other:1");
+    assert!(network.unsent(id).is_empty());
+}
+
+#[test]
+fn attempts_and_addresses_on_demand_are_bounded() {
+    let mut network = open_network();
+    let addresses = Vec::from_iter((0..8200).map(|port| format!("10.0.0.2:{port}")));
+    let dialled = addresses.iter().filter_map(|to| send_on_demand(&mut network, to, &[])).count();
+    assert_eq!(
+        (dialled, addresses.iter().filter_map(|at| network.address_of(address_id(at))).count()),
+        (256, 8192)
+    );
 }

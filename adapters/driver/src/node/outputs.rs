@@ -64,7 +64,13 @@ impl<S: Service> Outputs<S> {
             Output::Send { to, message } => {
                 let lane = if Cluster::<S::Machine>::is_urgent(&message) { Lane::Urgent } else { Lane::Data };
                 let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(&message, buffer);
-                self.network.send(to, lane, matches!(message, Message::Greeting(_)), encode);
+                if self.network.local.is_open {
+                    let mut named = Vec::new();
+                    Cluster::<S::Machine>::for_each_named_node(&message, |node| named.push(node));
+                    self.network.send_on_demand(to, &named, encode);
+                } else {
+                    self.network.send(to, lane, matches!(message, Message::Greeting(_)), encode);
+                }
             }
             Output::Event(event) => {
                 let handled = self.on_event(&event);

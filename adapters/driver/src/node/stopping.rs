@@ -61,7 +61,7 @@ impl<S: Service> Node<S> {
         let is_handing_over = self.outputs.is_handing_over() && self.has_peer();
         // Rule node.shutdown.answers: A node that shuts down answers the requests that it has taken.
         let is_drained = !is_handing_over && !self.outputs.has_operation() && self.outputs.service.is_idle();
-        if is_drained || self.now >= until {
+        if is_drained && !self.outputs.network.is_flushing() || self.now >= until {
             self.stop(StopReason::Shutdown);
         }
     }
