@@ -27,16 +27,13 @@
 //!   (unknown) ---------> Alive           it sends a message, or another member reports it
 //!   Alive -------------> Suspect         a probe fails, directly and through other members
 //!   Suspect -----------> Dead            it does not refute the suspicion in time
+//!   Alive, Suspect ----> Dead            it leaves
 //!   Suspect, Dead -----> Alive           it refutes or starts again, with a higher incarnation
 //!   Dead --------------> (unknown)       after `forget_after`, or if a full table needs the place
 //! ```
 //!
 //! The greater of two claims about a member wins, by incarnation and then by state in the order above. So the
 //! members agree in the end, in whatever order they hear the claims.
-//!
-//! # Limits
-//!
-//! A member cannot say that it leaves: one that stops on purpose is noticed like one that fails.
 
 mod absent;
 mod config;
@@ -91,6 +88,7 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     gossip_at: Instant,
     /// Lifeguard's local health multiplier, less 1. It rises when this node seems to be slow or cut off.
     health_score: u8,
+    has_left: bool,
     outbox: S::Requests<(NodeId, MessageKind)>,
     /// Contents of the last message, and its number.
     updates: S::RequestSlots<Update>,
@@ -116,6 +114,11 @@ enum ProbeStage {
     /// Other members were asked to probe the target. `silent` of them have not confirmed that.
     Indirect { asked: u8, silent: u8 },
 }
+
+/// The request to leave the fleet. The member reports its own death to three others, and is silent until its next
+/// start. If these messages are lost, it is noticed like a member that fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leave;
 
 /// The status of a member changed, or it has restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +159,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             round: 0,
             gossip_at: now,
             health_score: 0,
+            has_left: false,
             outbox: S::Requests::default(),
             updates: S::RequestSlots::default(),
             last_message: 0,
@@ -511,6 +515,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             if member.is_long_dead() && member.id != to {
                 update.status = Status::Suspect;
             }
+            if self.has_left && member.id == own {
+                update.status = Status::Dead;
+            }
             // Rule swim.message: A message does not exceed its limit.
             let Some(left) = room.checked_sub(update.encoded_bytes()) else { return };
             if self.updates.push(update).is_err() {
@@ -524,21 +531,24 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 }
 
 impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
-    type Request = Infallible;
-    type Ticket = Infallible;
+    type Request = Leave;
+    type Ticket = ();
     type Refusal = Infallible;
     type Message<'a> = Message<'a>;
     /// Number of starts of the node.
     type Record<'a> = u32;
     type Event<'a> = Event;
 
-    fn request(&mut self, _: Instant, request: Infallible) -> Result<Infallible, Infallible> {
-        Ok(request)
+    fn request(&mut self, _: Instant, Leave: Leave) -> Result<(), Infallible> {
+        self.has_left = true;
+        self.send_to_some(MessageKind::Gossip, self.config.id);
+        Ok(())
     }
 
     fn handle(&mut self, now: Instant, input: Input<Message<'_>>) {
         self.advance(now);
         match input {
+            Input::Message { .. } | Input::Wake if self.has_left => {}
             Input::Message { from, .. } if from == self.config.id => self.counters.invalid_messages += 1,
             Input::Message { from, message } => self.on_message(from, &message),
             Input::Saved(receipt) => _ = self.ledger.accept(receipt),
@@ -568,7 +578,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        if !self.ledger.is_durable(self.ledger.epoch()) {
+        if self.has_left || !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }
         let running = self.running();
