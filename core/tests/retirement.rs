@@ -242,3 +242,72 @@ fn new_stores_that_reach_only_each_other_lose_nothing() {
     cluster.run(ALL, 4);
     assert_eq!(cluster.values(), [10; 3]);
 }
+
+impl Cluster {
+    /// Starts a node on a store as a `Node` does, and counts 1 before any message.
+    fn put_back(&mut self, at: usize, store: Vec<Vec<u8>>) {
+        self.stores[at] = store;
+        self.restart(at);
+        self.node(at).distrust_store();
+        self.count(at, 1);
+    }
+
+    /// Gives the first node five stores, one after the other.
+    fn age(&mut self) {
+        for _ in 0..5 {
+            self.replace(0);
+            self.run(ALL, 4);
+        }
+    }
+}
+
+#[test]
+fn old_copy_resumes_its_actor_only_if_all_peers_answer() {
+    for reached in [ALL, &[0, 1], &[0]] {
+        let mut cluster = Cluster::new();
+        let (actor, copy) = (cluster.node(0).actor(), cluster.stores[0].clone());
+        cluster.count(0, 100);
+        cluster.run(&[0, 2], 4);
+        cluster.put_back(0, copy);
+        cluster.run(reached, 12);
+        cluster.run(ALL, 4);
+        assert_eq!((cluster.values(), cluster.node(0).actor() == actor), ([104; 3], reached == ALL));
+    }
+}
+
+#[test]
+fn old_copy_follows_the_store_that_has_replaced_it() {
+    let mut cluster = Cluster::new();
+    let copy = cluster.stores[0].clone();
+    cluster.replace(0);
+    cluster.run(&[0, 1], 4);
+    let successor = cluster.node(0).actor();
+    cluster.put_back(0, copy);
+    cluster.run(ALL, 8);
+    assert!(cluster.node(2).document().0.is_retired(successor));
+}
+
+#[test]
+fn new_store_does_not_take_its_place_from_an_old_copy() {
+    let mut cluster = Cluster::new();
+    let copy = cluster.stores[1].clone();
+    cluster.age();
+    cluster.put_back(1, copy);
+    cluster.replace(0);
+    cluster.run(&[0, 1], 4);
+    cluster.run(ALL, 8);
+    assert_eq!(cluster.values(), [10; 3]);
+}
+
+#[test]
+fn private_actors_report_the_retired_ones() {
+    let mut cluster = Cluster::new();
+    cluster.age();
+    for at in [1, 2] {
+        cluster.put_back(at, cluster.stores[at].clone());
+        cluster.run(&[at], 12);
+    }
+    cluster.replace(0);
+    cluster.run(ALL, 8);
+    assert_eq!(cluster.values(), [11; 3]);
+}

@@ -125,10 +125,11 @@ impl<M: DurableMachine> Settings<M> {
         if let Some(loss) = record.loss.or(self.is_log_damaged.then_some(Loss::Damaged)) {
             return Ok(State::Stopped(Some(Stop::Lost(loss))));
         }
+        let mut machine: M = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
         if !Cluster::<M>::HAS_VOTERS {
+            machine.distrust_store();
             record.lineage.confirm([]);
         }
-        let machine = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
         Ok(State::Member(Box::new(Member::new(record, peers, None, now)), machine))
     }
 

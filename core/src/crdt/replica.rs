@@ -127,7 +127,7 @@ pub enum Message<D: Document> {
         /// The versions of the sender, if it lacks changes too.
         versions: Option<D::Versions>,
     },
-    /// Asks for a `Report`. The sender has a new store, or wants to retire an actor.
+    /// Asks for a `Report`. The sender has a new or a distrusted store, or wants to retire an actor.
     Survey {
         /// Identifies the question.
         round: u64,
@@ -136,9 +136,9 @@ pub enum Message<D: Document> {
     Report {
         /// Copied from the question.
         round: u64,
-        /// The actor of the sender.
+        /// The actor of the sender. A permanent one stands in for it while the sender resumes.
         incarnation: u32,
-        /// The durable document of the sender. Empty if its actor is private.
+        /// The durable document of the sender, without the counts of its actor if that is private.
         document: D,
     },
 }
@@ -208,6 +208,8 @@ pub struct Replica<D: Document, S: Space> {
     exchange_at: Instant,
     is_exchange_due: bool,
     survey: Option<Survey>,
+    /// The actor comes from the store, so an earlier start may have used it.
+    is_actor_restored: bool,
     counters: Counters,
 }
 
@@ -285,7 +287,8 @@ impl<D: Document, S: Space> Replica<D, S> {
 
     /// Executes the waiting commands. Returns false if there are none.
     fn apply_commands(&mut self) -> bool {
-        if self.pending.is_empty() {
+        // Rule crdt.resume: An actor from a distrusted store changes nothing before it has its changes back.
+        if self.pending.is_empty() || self.is_resuming() {
             return false;
         }
         let before = self.document.versions();

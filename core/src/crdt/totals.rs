@@ -229,6 +229,9 @@ pub trait Actors {
 
     /// Renames an actor that no other state knows.
     fn rename(&mut self, from: Actor, to: Actor);
+
+    /// Removes the totals of such an actor.
+    fn remove(&mut self, actor: Actor);
 }
 
 impl<K: Key, S: Space, const TOTALS: usize> Actors for Totals<K, S, TOTALS> {
@@ -244,6 +247,10 @@ impl<K: Key, S: Space, const TOTALS: usize> Actors for Totals<K, S, TOTALS> {
 
     fn retire(&mut self, actor: Actor) -> Result<(), Full> {
         Self::retire(self, actor)
+    }
+
+    fn remove(&mut self, actor: Actor) {
+        self.totals = S::Items::from_items(self.totals.iter().filter(|total| total.actor != actor).copied());
     }
 
     fn rename(&mut self, from: Actor, to: Actor) {

@@ -448,6 +448,10 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         Ok(machine)
     }
 
+    /// Reports that the store may be an old copy. A node calls this after the restore of a machine that has no
+    /// [voters](Membership::Voters), since it does not detect such copies for that.
+    fn distrust_store(&mut self) {}
+
     /// Returns the place where a record is stored.
     fn record_kind<'r>(_record: &'r Self::Record<'_>) -> RecordKind<'r> {
         RecordKind::Log

@@ -7,7 +7,8 @@ use crate::crdt::Actor;
 use crate::durable::Ledger;
 use crate::space::List;
 use crate::{
-    ClusterConfig, DurableMachine, Instant, RecordKind, Records, RestoreError, Rng, Space, StoredState,
+    ClusterConfig, DurableMachine, Instant, Membership, RecordKind, Records, RestoreError, Rng, Space,
+    StoredState,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -18,6 +19,8 @@ where
 {
     type Settings = ClusterConfig<S>;
     type Outcome = D::Reply;
+
+    const MEMBERSHIP: Membership = Membership::Listed;
 
     fn unrestored(config: &ClusterConfig<S>, now: Instant) -> Self {
         let peers = config.nodes.iter().filter(|&&id| id != config.id);
@@ -41,6 +44,7 @@ where
             exchange_at: now,
             is_exchange_due: false,
             survey: None,
+            is_actor_restored: true,
             counters: Counters::default(),
             config: config.clone(),
         }
@@ -74,6 +78,10 @@ where
 
     fn outcome(event: Self::Event<'_>) -> Result<(u64, D::Reply), Self::Event<'_>> {
         Ok((event.ticket, event.reply))
+    }
+
+    fn distrust_store(&mut self) {
+        self.begin_resuming();
     }
 
     fn record_kind<'r>(record: &'r Record<D>) -> RecordKind<'r> {

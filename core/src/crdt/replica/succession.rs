@@ -12,9 +12,13 @@
 //!
 //! An actor is retired after a survey in which all peers know it. Each later ordered store has merged the
 //! document of an ordered one, or those of all. So it knows the actor too, and takes a higher incarnation.
+//!
+//! A store that [may be an old copy](crate::DurableMachine::distrust_store) *resumes* its actor after a survey,
+//! which returns all changes that the peers know. If commands wait for too long, it goes on as a new actor.
 
 use super::{Actor, Document, Message, Replica};
 use crate::rng::mix;
+use crate::space::Window;
 use crate::{NodeId, Space};
 use core::ops::Range;
 
@@ -26,6 +30,8 @@ const PRIVATE: Range<u32> = PERMANENT.end..u32::MAX;
 const STEP: Range<u32> = 1..1 << 16;
 /// Timeouts for which a private actor waits for the other peers, once one has reported.
 const JOIN_TIMEOUTS: u8 = 10;
+/// Timeouts after a start for which commands wait until the actor has resumed.
+const RESUME_TIMEOUTS: u8 = 10;
 
 /// The kind of actor that a [`Replica`] has. The actor changes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +60,7 @@ impl Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
     Join,
+    Resume,
     Retire(Actor),
 }
 
@@ -62,7 +69,7 @@ pub(super) struct Survey {
     goal: Goal,
     /// Random, so that no report to an earlier round or store counts.
     round: u64,
-    /// Timeouts since the first report.
+    /// Timeouts since the first report, or since the start if the actor resumes.
     timeouts: Option<u8>,
 }
 
@@ -119,6 +126,20 @@ impl<D: Document, S: Space> Replica<D, S> {
     pub(super) fn become_new_actor(&mut self) {
         let incarnations = if self.retires_actors() { PRIVATE } else { PERMANENT };
         self.actor.incarnation = self.draw(incarnations);
+        (self.is_actor_restored, self.survey) = (false, None);
+    }
+
+    pub(super) fn begin_resuming(&mut self) {
+        if self.is_actor_restored {
+            self.survey = Some(Survey { goal: Goal::Resume, round: self.rng.next(), timeouts: Some(0) });
+            self.advance_survey();
+        }
+    }
+
+    /// Returns true while this node waits for all peers to return the changes of its actor. A command waits too,
+    /// until ten timeouts after the start. Then it gets a new actor, which has no permissions of a quota.
+    pub fn is_resuming(&self) -> bool {
+        self.survey.is_some_and(|survey| survey.goal == Goal::Resume)
     }
 
     /// Begins, continues or ends the survey, as the document and the reports require.
@@ -130,6 +151,7 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
         let goal = match Standing::of(self.actor) {
             Standing::Private => Some(Goal::Join),
+            Standing::Ordered | Standing::Permanent if self.is_resuming() => Some(Goal::Resume),
             Standing::Ordered | Standing::Permanent => {
                 lineage.first_unretired.filter(|&first| first < self.actor).map(Goal::Retire)
             }
@@ -154,6 +176,9 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
         match survey.goal {
             Goal::Join => self.become_ordered(None),
+            // Only a later actor can retire the one that has followed this copy.
+            Goal::Resume if lineage.last > Some(self.actor) => self.become_new_actor(),
+            Goal::Resume => self.survey = None,
             Goal::Retire(actor) => self.retire(actor),
         }
     }
@@ -174,6 +199,7 @@ impl<D: Document, S: Space> Replica<D, S> {
                     return self.become_ordered(last);
                 }
             }
+            Goal::Resume => {}
             Goal::Retire(actor) => {
                 // Rule crdt.retire.agreed: An actor is retired when all nodes know it, and have the same totals for it.
                 if last < Some(actor)
@@ -191,11 +217,14 @@ impl<D: Document, S: Space> Replica<D, S> {
     pub(super) fn on_survey_timeout(&mut self) {
         let silent = self.peers.iter_mut().filter(|peer| peer.respondent.reported.is_none());
         silent.for_each(|peer| peer.respondent.is_asked = false);
-        if let Some(Survey { goal: Goal::Join, timeouts: Some(timeouts), .. }) = &mut self.survey {
-            *timeouts += 1;
-            if *timeouts > JOIN_TIMEOUTS {
-                self.become_permanent();
+        let Some(Survey { goal, timeouts: Some(timeouts), .. }) = &mut self.survey else { return };
+        *timeouts = timeouts.saturating_add(1);
+        match goal {
+            Goal::Join if *timeouts > JOIN_TIMEOUTS => self.become_permanent(),
+            Goal::Resume if *timeouts > RESUME_TIMEOUTS && !self.pending.is_empty() => {
+                self.become_new_actor()
             }
+            Goal::Join | Goal::Resume | Goal::Retire(_) => {}
         }
     }
 
@@ -233,11 +262,14 @@ impl<D: Document, S: Space> Replica<D, S> {
         if let Some((to, round)) =
             self.peers.iter_mut().find_map(|peer| Some((peer.id, peer.owed_report.take()?)))
         {
-            let document = match Standing::of(self.actor) {
-                Standing::Private => D::default(),
-                Standing::Ordered | Standing::Permanent => self.document.delta_since(&D::Versions::default()),
-            };
-            return Some((to, Message::Report { round, incarnation: self.actor.incarnation, document }));
+            let mut document = self.document.delta_since(&D::Versions::default());
+            if Standing::of(self.actor) == Standing::Private {
+                document.for_each_counter(|counter| counter.remove(self.actor));
+            }
+            // An old copy may not know all retired actors, so it does not report as an ordered one.
+            let stand_in = PERMANENT.start + self.actor.incarnation % (PERMANENT.end - PERMANENT.start);
+            let incarnation = if self.is_resuming() { stand_in } else { self.actor.incarnation };
+            return Some((to, Message::Report { round, incarnation, document }));
         }
         let round = self.survey?.round;
         let peer = self.peers.iter_mut().find(|peer| !peer.respondent.is_asked)?;
