@@ -31,6 +31,12 @@ pub struct Bare<M: Driven> {
     metrics: Arc<Metrics>,
 }
 
+impl<M: Driven> Bare<M> {
+    pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
+        Self { pending: HashMap::new(), observer: Box::new(|_| {}), metrics }
+    }
+}
+
 impl<M: Driven> Service for Bare<M> {
     type Machine = M;
     type Request = (M::Request, Reply<RequestResult<M>>);
@@ -121,8 +127,8 @@ impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
     /// the usual ones.
     pub fn new(settings: Settings<M>) -> Self {
         let setup = Setup::new(settings);
-        let (observer, metrics) = (Box::new(|_: M::Event<'_>| {}), Arc::clone(&setup.metrics));
-        Self::with_service(setup, Bare { pending: HashMap::new(), observer, metrics })
+        let service = Bare::new(Arc::clone(&setup.metrics));
+        Self::with_service(setup, service)
     }
 
     /// Sets a callback for events other than outcomes. The node waits for it, so it must return quickly.

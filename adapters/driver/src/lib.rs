@@ -9,6 +9,7 @@
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
 //! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a node on one.
+//! - The [`doors`] are typed handles for the other engines.
 //! - [`Storage`] keeps records and snapshots.
 //!
 //! The features `tls`, `prometheus` and `backup` add the modules with these names, and `redb` adds one to
@@ -20,6 +21,7 @@
 #[cfg(feature = "backup")]
 pub mod backup;
 mod bare;
+pub mod doors;
 mod driver;
 mod limits;
 mod monitoring;

@@ -14,7 +14,7 @@ mod applier;
 mod backlog;
 #[cfg(feature = "backup")]
 mod backup;
-mod builder;
+pub(crate) mod builder;
 mod call;
 mod client;
 mod comparisons;

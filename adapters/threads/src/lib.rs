@@ -80,6 +80,7 @@ pub use client::{ClientHandle, LockGuard};
 pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
+pub use quorate_driver::doors;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
@@ -110,6 +111,12 @@ pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Threa
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].
 pub type Client<S> = quorate_driver::replica::Client<S, Threads>;
+
+/// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].
+pub type Registers<V> = doors::Registers<V, Threads>;
+
+/// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
+pub type Mutex = doors::Mutex<Threads>;
 
 /// A node that runs any machine `M`.
 ///

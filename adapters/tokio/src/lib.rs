@@ -78,6 +78,7 @@ mod runtime;
 pub use cluster::TestCluster;
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
+pub use quorate_driver::doors;
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
 #[cfg(feature = "redb")]
@@ -111,6 +112,12 @@ pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Tokio
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].
 pub type Client<S> = quorate_driver::replica::Client<S, Tokio>;
+
+/// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].
+pub type Registers<V> = doors::Registers<V, Tokio>;
+
+/// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
+pub type Mutex = doors::Mutex<Tokio>;
 
 /// A node that runs any machine `M`.
 ///

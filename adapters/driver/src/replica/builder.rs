@@ -368,11 +368,8 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
             )));
         } else if self.is_alone && !self.nodes.is_empty() {
             return Err(Error::setup("a node cannot be `alone` and have a `cluster`: remove one of the two"));
-        } else if !self.is_alone && ["0.0.0.0:", "[::]:"].iter().any(|any| self.address.starts_with(any)) {
-            let address = &self.address;
-            return Err(Error::setup(format!(
-                "no node can reach {address}: name this host, and pass {address} to `listen`"
-            )));
+        } else if !self.is_alone {
+            check_reachable(&self.address)?;
         }
         let nodes = (1..).map(NodeId::new).zip(self.nodes.iter().cloned());
         let start = match nodes.clone().find(|(_, address)| *address == self.address) {
@@ -411,14 +408,23 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
     }
 }
 
-pub(super) fn check_address(address: &str) -> Result<(), Error> {
+pub(crate) fn check_reachable(address: &str) -> Result<(), Error> {
+    if ["0.0.0.0:", "[::]:"].iter().any(|any| address.starts_with(any)) {
+        return Err(Error::setup(format!(
+            "no node can reach {address}: name this host, and pass {address} to `listen`"
+        )));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_address(address: &str) -> Result<(), Error> {
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     port.map(drop)
         .ok_or_else(|| Error::setup(format!("'{address}' is not an address: write it as HOST:PORT")))
 }
 
 /// The number that names an application in a handshake.
-pub(super) fn application_id(name: &str) -> u64 {
+pub(crate) fn application_id(name: &str) -> u64 {
     SnapshotId::of(Position::ORIGIN, name.as_bytes()).digest
 }
 
@@ -428,7 +434,7 @@ fn first_identity<R: Runtime>(address: &str, version: u8) -> Identity {
 }
 
 /// Creates a data directory for an application, or checks that it belongs to that one.
-pub(super) fn claim_directory(directory: &Path, name: &str) -> Result<(), Error> {
+pub(crate) fn claim_directory(directory: &Path, name: &str) -> Result<(), Error> {
     if check_directory(directory, name)? {
         return Ok(());
     }
@@ -471,6 +477,11 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
     let shown = directory.display();
     match std::fs::read_to_string(directory.join(NAME_FILE)) {
         Ok(found) if found.trim_end() == name => Ok(true),
+        // A door puts its engine before its name.
+        Ok(found) if found.contains(": ") || name.contains(": ") => Err(Error::setup(format!(
+            "{shown} has the data of '{}', and this is '{name}': choose another directory, or that engine and `name`",
+            found.trim_end()
+        ))),
         Ok(found) => Err(Error::setup(format!(
             "{shown} has the data of the application '{0}', and this is '{name}': choose another directory, or set \
              `name(\"{0}\")` if you have renamed the type",

@@ -111,11 +111,11 @@ impl Error {
         )
     }
 
-    pub(super) fn lock_lost(reason: impl fmt::Display) -> Self {
+    pub(crate) fn lock_lost(reason: impl fmt::Display) -> Self {
         Self::new(ErrorKind::LockLost, format!("the lock is not held: {reason}"))
     }
 
-    pub(super) fn setup(message: impl fmt::Display) -> Self {
+    pub(crate) fn setup(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Setup, message)
     }
 

@@ -1,0 +1,139 @@
+//! Typed handles for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
+//!
+//! Each runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same [`Builder`]. The
+//! [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what follows a loss of data.
+
+/// Adds what all doors have to a type whose field is an `Arc<Door>`.
+macro_rules! door {
+    ($name:ident $(<$value:ident: $bound:path>)?) => {
+        impl<$($value: $bound,)? R: Runtime> $name<$($value,)? R> {
+            /// Configures the node that the others reach at `address`, as `host:port`, with its data in
+            /// `directory`.
+            pub fn at(address: impl Into<String>, directory: impl Into<std::path::PathBuf>) -> Builder<Self> {
+                Builder::new(stringify!($name), address.into(), directory.into())
+            }
+
+            /// Refuses further requests, answers those that the node has taken, and closes the files. Fails if the
+            /// node had stopped before for another reason, or if its disk hangs.
+            pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
+                let door = std::sync::Arc::clone(&self.0);
+                R::wait(async move {
+                    door.node.handle.shutdown().await;
+                    door.node.clone().stopped().await
+                })
+            }
+
+            /// Waits until the node has stopped and closed its files. Fails unless it was shut down.
+            pub fn stopped(&self) -> R::Output<Result<(), Error>> {
+                R::wait(self.0.node.clone().stopped())
+            }
+        }
+
+        /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+        impl<$($value: $bound,)? R: Runtime> Clone for $name<$($value,)? R> {
+            fn clone(&self) -> Self {
+                Self(std::sync::Arc::clone(&self.0))
+            }
+        }
+
+        impl<$($value: $bound,)? R: Runtime> std::fmt::Debug for $name<$($value,)? R> {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                write!(f, "{}({})", stringify!($name), self.0.node.handle.id())
+            }
+        }
+    };
+}
+
+mod builder;
+mod mutex;
+mod registers;
+
+pub use builder::Builder;
+pub use mutex::{Mutex, MutexGuard, SilentNode};
+pub use registers::{RegisterGuard, RegisterValue, Registers};
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::NodeId;
+
+use crate::replica::{Error, ErrorKind};
+use crate::{Bare, Driven, Handle, RequestError, Running, Runtime, Service, StopReason};
+
+/// Keeps a node running. `T` is what the clones of a door share besides.
+struct Door<S: Service, R: Runtime, T = ()> {
+    node: Arc<Port<S>>,
+    shared: T,
+    _running: Running<S, R>,
+}
+
+/// The way to the node of a door. It does not keep the node running.
+struct Port<S: Service> {
+    handle: Handle<S>,
+    /// The other listed nodes.
+    peers: BTreeMap<NodeId, String>,
+    timeout: Duration,
+    /// What a person has to do after the node has lost data.
+    remedy: &'static str,
+}
+
+impl<S: Service> Port<S> {
+    async fn stopped(self: Arc<Self>) -> Result<(), Error> {
+        match self.handle.stopped().await {
+            StopReason::Shutdown => Ok(()),
+            reason => Err(self.explain(reason)),
+        }
+    }
+
+    fn explain(&self, reason: StopReason) -> Error {
+        let StopReason::DataLost(loss) = reason else { return reason.into() };
+        Error::new(ErrorKind::Stopped, format!("{loss}; {}", self.remedy))
+    }
+
+    /// Waits until the node has stopped, and returns the reason.
+    async fn stop_error(&self) -> Error {
+        self.explain(self.handle.stopped().await)
+    }
+
+    /// Returns `None` if the future does not end in time. Fails if the node stops before.
+    async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<Option<T>, Error> {
+        let deadline = self.handle.now().after(limit);
+        match self.handle.tasks().until(deadline, future).await {
+            None if self.handle.now() < deadline => Err(self.stop_error().await),
+            output => Ok(output),
+        }
+    }
+
+    /// An error that names the peers without a connection.
+    fn unavailable(&self, failure: &str) -> Error {
+        let absent = self.peers.iter().filter(|(id, _)| !self.handle.is_connected(**id));
+        let absent = Vec::from_iter(absent.map(|(_, address)| address.as_str())).join(", ");
+        let advice = match absent.as_str() {
+            "" => "try again".into(),
+            absent => format!("start {absent} with the same `cluster` and `name`, or check the network"),
+        };
+        Error::new(ErrorKind::Unavailable, format!("{failure}: {advice}"))
+    }
+}
+
+impl<M: Driven> Port<Bare<M>> {
+    /// Waits for room in the machine, and then for the outcome.
+    async fn request(&self, request: M::Request) -> Result<M::Outcome, Error> {
+        let result = self.within(self.timeout.saturating_mul(2), self.handle.request(request)).await;
+        match result.map_err(Error::in_doubt)? {
+            Some(Ok(outcome)) => Ok(outcome),
+            // A node with a fixed ID is no member only while it stops.
+            Some(Err(RequestError::NotTaken { reason: StopReason::NotMember, .. })) => {
+                Err(self.stop_error().await)
+            }
+            Some(Err(RequestError::NotTaken { reason, .. })) => Err(self.explain(reason)),
+            Some(Err(RequestError::Stopped(reason))) => Err(self.explain(reason).in_doubt()),
+            Some(Err(refusal)) => Err(Error::new(ErrorKind::Refused, refusal)),
+            None => {
+                let message = "this node has not answered in time: check its disk, or send fewer requests";
+                Err(Error::new(ErrorKind::Unavailable, message).in_doubt())
+            }
+        }
+    }
+}

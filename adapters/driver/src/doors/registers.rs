@@ -1,0 +1,144 @@
+//! Small values and locks without a leader.
+
+mod lock;
+
+pub use lock::RegisterGuard;
+
+use std::fmt::{self, Debug};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use quorate::codec::encoded_bytes;
+use quorate::paxos::Change;
+use quorate::paxos::lock::{Lock, LockChange};
+use quorate::paxos::register::{self, Config, Outcome, Request};
+use quorate::space::Heap;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::builder::{MAX_NODES, MAX_REQUESTS};
+use super::{Builder, Door, Port};
+use crate::replica::{Error, ErrorKind};
+use crate::{Bare, Runtime};
+
+/// All registers have to fit into one checkpoint.
+const REGISTERS: usize = 1024;
+const MAX_VALUE_BYTES: usize = 4096;
+const REMEDY: &str = "it has forgotten its promises, and must not take part: put its latest directory back, or copy \
+                      the values from the other nodes to new registers with another `name`";
+
+type Space = Heap<MAX_NODES, { MAX_NODES * MAX_REQUESTS }, 1, MAX_REQUESTS>;
+type Service<V> = Bare<register::Registers<Edit<V>, Space, REGISTERS>>;
+
+/// A type that [`Registers`] can hold. Its encoding may have up to 4 KiB.
+pub trait RegisterValue:
+    Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + 'static> RegisterValue for V {}
+
+/// One node of 1,024 linearizable registers, numbered from 0. Each has a value and a [lock](Self::lock).
+///
+/// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its data
+/// stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
+#[must_use = "dropping the node stops it as in a crash"]
+pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, AtomicU64>>);
+
+door!(Registers<V: RegisterValue>);
+
+impl<V: RegisterValue, R: Runtime> Builder<Registers<V, R>> {
+    /// Starts the node.
+    pub fn start(self) -> R::Output<Result<Registers<V, R>, Error>> {
+        let request_timeout = self.timeout;
+        let config = move |id, nodes: &[_]| Config { request_timeout, ..Config::new(id, nodes) };
+        R::wait(async move { self.launch(config, Bare::new, REMEDY, R::seed().into()).await.map(Registers) })
+    }
+}
+
+impl<V: RegisterValue, R: Runtime> Registers<V, R> {
+    /// Reads a value. It is the default until its first change.
+    pub fn get(&self, register: u16) -> R::Output<Result<V, Error>> {
+        let node = Arc::clone(&self.0.node);
+        R::wait(async move { Ok(node.read(register).await?.0) })
+    }
+
+    /// Replaces a value.
+    pub fn set(&self, register: u16, value: V) -> R::Output<Result<(), Error>> {
+        let node = Arc::clone(&self.0.node);
+        R::wait(async move { node.update(register, Arc::new(move |_| Some(value.clone()))).await.map(drop) })
+    }
+
+    /// Computes the new value from the present one, atomically, and returns it. If the function returns `None`, the
+    /// value stays. The node may call it several times, so it has to be short and without side effects.
+    pub fn update(
+        &self,
+        register: u16,
+        update: impl Fn(&V) -> Option<V> + Send + Sync + 'static,
+    ) -> R::Output<Result<Option<V>, Error>> {
+        let node = Arc::clone(&self.0.node);
+        R::wait(async move { node.update(register, Arc::new(update)).await })
+    }
+}
+
+impl<V: RegisterValue> Port<Service<V>> {
+    async fn read(&self, register: u16) -> Result<(V, Lock), Error> {
+        let (Ok(contents) | Err(contents)) = self.run(register, None).await?;
+        Ok(contents)
+    }
+
+    async fn update(&self, register: u16, update: Update<V>) -> Result<Option<V>, Error> {
+        match self.run(register, Some(Edit::Value(Arc::clone(&update)))).await? {
+            Ok((value, _)) => Ok(Some(value)),
+            Err((present, _)) if update(&present).is_none() => Ok(None),
+            Err(_) => {
+                let message =
+                    format!("the value has more than {MAX_VALUE_BYTES} bytes: keep it in a `Replica`");
+                Err(Error::new(ErrorKind::Refused, message))
+            }
+        }
+    }
+
+    /// The contents of the register are `Ok` if the edit has made them, and `Err` if they are unchanged.
+    async fn run(&self, register: u16, edit: Option<Edit<V>>) -> Result<Result<(V, Lock), (V, Lock)>, Error> {
+        const NO_MAJORITY: &str = "no majority has answered, or the nodes are new and have not all met";
+        if usize::from(register) >= REGISTERS {
+            let message = format!("there is no register {register}: choose one below {REGISTERS}");
+            return Err(Error::new(ErrorKind::Refused, message));
+        }
+        let request = edit.map_or(Request::Get { register }, |change| Request::Change { register, change });
+        match self.request(request).await? {
+            Outcome::Applied(contents) => Ok(Ok(contents)),
+            Outcome::Current(contents) => Ok(Err(contents)),
+            Outcome::TimedOut => Err(self.unavailable(NO_MAJORITY)),
+            Outcome::Unknown => Err(self.unavailable(NO_MAJORITY).in_doubt()),
+            Outcome::Refused(error) => Err(Error::new(ErrorKind::Refused, error)),
+        }
+    }
+}
+
+type Update<V> = Arc<dyn Fn(&V) -> Option<V> + Send + Sync>;
+
+/// A change of one half of a register.
+enum Edit<V> {
+    Value(Update<V>),
+    Lock(LockChange),
+}
+
+impl<V: RegisterValue> Change for Edit<V> {
+    type Value = (V, Lock);
+
+    fn apply(&self, (value, lock): &(V, Lock)) -> Option<(V, Lock)> {
+        Some(match self {
+            Self::Value(update) => {
+                (update(value).filter(|new| encoded_bytes(new) <= MAX_VALUE_BYTES)?, *lock)
+            }
+            Self::Lock(change) => (value.clone(), change.apply(lock)?),
+        })
+    }
+}
+
+impl<V> Debug for Edit<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Edit").finish_non_exhaustive()
+    }
+}
