@@ -5,7 +5,7 @@
 
 /// Adds what all doors have to a type whose field is an `Arc<Door>`.
 macro_rules! door {
-    ($name:ident $(<$value:ident: $bound:path>)?) => {
+    ($name:ident $(<$value:ident: $bound:path>)? $(, before_shutdown: $before:ident)?) => {
         impl<$($value: $bound,)? R: Runtime> $name<$($value,)? R> {
             /// Configures the node that the others reach at `address`, as `host:port`, with its data in
             /// `directory`.
@@ -18,6 +18,7 @@ macro_rules! door {
             pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
                 let door = std::sync::Arc::clone(&self.0);
                 R::wait(async move {
+                    $(door.node.$before().await;)?
                     door.node.handle.shutdown().await;
                     door.node.clone().stopped().await
                 })
@@ -45,10 +46,14 @@ macro_rules! door {
 }
 
 mod builder;
+mod counters;
+mod fleet;
 mod mutex;
 mod registers;
 
 pub use builder::Builder;
+pub use counters::{Quota, SharedCounter};
+pub use fleet::{Fleet, FleetChanges, FleetMember};
 pub use mutex::{Mutex, MutexGuard, SilentNode};
 pub use registers::{RegisterGuard, RegisterValue, Registers};
 
@@ -84,6 +89,13 @@ impl<S: Service> Port<S> {
             StopReason::Shutdown => Ok(()),
             reason => Err(self.explain(reason)),
         }
+    }
+
+    async fn inspect<T: Send + 'static>(
+        self: Arc<Self>,
+        read: impl FnOnce(&S::Machine) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.handle.inspect(read).await.map_err(|reason| self.explain(reason))
     }
 
     fn explain(&self, reason: StopReason) -> Error {

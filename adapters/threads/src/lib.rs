@@ -34,6 +34,8 @@
 //! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and each replica grants
 //! [locks](ClientHandle::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
+//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
+//!
 //! # Features
 //!
 //! | feature | adds |
@@ -117,6 +119,15 @@ pub type Registers<V> = doors::Registers<V, Threads>;
 
 /// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
 pub type Mutex = doors::Mutex<Threads>;
+
+/// One member of a fleet, which knows the others that are running. See [`doors::Fleet`].
+pub type Fleet = doors::Fleet<Threads>;
+
+/// One node of a counter that needs no agreement. See [`doors::SharedCounter`].
+pub type SharedCounter = doors::SharedCounter<Threads>;
+
+/// One node of a quota, of which each node spends its part alone. See [`doors::Quota`].
+pub type Quota = doors::Quota<Threads>;
 
 /// A node that runs any machine `M`.
 ///

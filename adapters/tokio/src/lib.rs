@@ -36,6 +36,8 @@
 //! disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`] commits to several
 //! databases together. `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
 //!
+//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
+//!
 //! # Features
 //!
 //! | feature | adds |
@@ -118,6 +120,15 @@ pub type Registers<V> = doors::Registers<V, Tokio>;
 
 /// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
 pub type Mutex = doors::Mutex<Tokio>;
+
+/// One member of a fleet, which knows the others that are running. See [`doors::Fleet`].
+pub type Fleet = doors::Fleet<Tokio>;
+
+/// One node of a counter that needs no agreement. See [`doors::SharedCounter`].
+pub type SharedCounter = doors::SharedCounter<Tokio>;
+
+/// One node of a quota, of which each node spends its part alone. See [`doors::Quota`].
+pub type Quota = doors::Quota<Tokio>;
 
 /// A node that runs any machine `M`.
 ///

@@ -73,11 +73,8 @@ impl<R: Runtime> Mutex<R> {
     /// The nodes that have not agreed to the last request of this one.
     pub fn silent_nodes(&self) -> R::Output<Result<Vec<SilentNode>, Error>> {
         let node = Arc::clone(&self.0.node);
-        R::wait(async move {
-            let silent = node.handle.inspect(|machine| Vec::from_iter(machine.silent_peers())).await;
-            let silent = silent.map_err(|reason| node.explain(reason))?.into_iter();
-            Ok(silent.map(|peer| SilentNode { address: node.peers[&peer.node].clone(), peer }).collect())
-        })
+        let named = move |peer: SilentPeer| SilentNode { address: node.peers[&peer.node].clone(), peer };
+        R::wait(self.0.node.clone().inspect(|machine| machine.silent_peers().map(named).collect()))
     }
 
     /// Lets this node go on without another one, until one of the two restarts. **Make certain that it has stopped**,

@@ -4,7 +4,7 @@ use std::io;
 
 use quorate::cluster::{Cluster, DiskSpace};
 use quorate::codec::Malformed;
-use quorate::{DurableMachine, Instant, Machine, WallTime};
+use quorate::{DurableMachine, Instant, Machine, NodeId, WallTime};
 
 use super::reason::StopReason;
 use super::store::Store;
@@ -32,8 +32,8 @@ pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 /// Turns the requests of callers into those of a machine, and its events into replies. It is part of the
 /// [`Node`](crate::Node), so no method blocks.
 ///
-/// There are three: [`Bare`](crate::Bare) for any machine, that of a [`Replica`](crate::replica::Replica),
-/// and the front of the server.
+/// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some [doors](crate::doors) and
+/// the front of the server have their own.
 #[allow(unused_variables, reason = "the names of the parameters document them")]
 pub trait Service: Sized + Send + 'static {
     /// The machine.
@@ -170,6 +170,12 @@ impl Conditions<'_> {
     #[must_use]
     pub fn connection_errors(&self) -> Vec<(String, String)> {
         self.network.connection_errors()
+    }
+
+    /// The address of a node, if the [membership](quorate::Membership) is open.
+    #[must_use]
+    pub fn address_of(&self, node: NodeId) -> Option<&str> {
+        self.network.address_of(node)
     }
 
     /// Returns true while a job encodes or writes a snapshot.
