@@ -73,7 +73,7 @@ fn known_violations_are_found() {
 #[test]
 fn lost_synced_writes_are_detected() {
     for_each_machine(|machine| {
-        for seed in (0..10).filter(|_| !machine.exempt.contains(&Fault::RecordsLost)) {
+        for seed in (0..10).filter(|_| machine.meets(Fault::NAMES[Fault::RecordsLost as usize])) {
             let mut faults = random_faults(seed);
             faults.disk.loses_synced_writes = true;
             let outcome = run(machine, seed, 3, faults);

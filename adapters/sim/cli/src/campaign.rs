@@ -53,8 +53,7 @@ impl Summary {
 
     /// Declared faults, rare paths and known violations that never occurred, except for the exempt faults.
     fn unreached(&self, machine: &SimulatedMachine) -> Vec<&'static str> {
-        let is_exempt = |name| machine.exempt.iter().any(|fault| Fault::NAMES[*fault as usize] == name);
-        let faults = self.faults.unreached().filter(|name| !is_exempt(*name));
+        let faults = self.faults.unreached().filter(|name| machine.meets(name));
         let violation = machine.known_violation.filter(|_| self.known_violations.is_empty());
         faults.chain(self.paths.iter().flat_map(Coverage::unreached)).chain(violation).collect()
     }

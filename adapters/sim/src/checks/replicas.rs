@@ -13,6 +13,8 @@
 
 mod aimed;
 mod clients;
+#[cfg(feature = "workloads")]
+pub(crate) mod doors;
 mod executor;
 mod host;
 mod laggards;

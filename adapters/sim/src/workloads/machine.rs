@@ -23,7 +23,9 @@ pub struct SimulatedMachine {
     /// One line for `quorate-sim --help`.
     pub about: &'static str,
     /// Faults that it cannot meet, or hardly ever.
-    pub exempt: &'static [Fault],
+    exempt: &'static [Fault],
+    /// The faults that it meets, if these are few.
+    only: Option<&'static [Fault]>,
     /// The invariant that the protocol is known to violate. A run that violates it is no failure, but it is
     /// one if no run of many does.
     pub known_violation: Option<&'static str>,
@@ -45,6 +47,7 @@ impl SimulatedMachine {
             name,
             about,
             exempt: &[],
+            only: None,
             known_violation: None,
             path: None,
             prepare: |run| run,
@@ -78,6 +81,19 @@ impl SimulatedMachine {
     /// The same machine, of which these faults are not expected.
     pub(crate) const fn without(self, exempt: &'static [Fault]) -> Self {
         Self { exempt, ..self }
+    }
+
+    /// The same machine, of which no other faults are expected.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) const fn only_with(self, faults: &'static [Fault]) -> Self {
+        Self { only: Some(faults), ..self }
+    }
+
+    /// Returns true if many runs have to meet the fault with this name.
+    #[must_use]
+    pub fn meets(&self, name: &str) -> bool {
+        let has = |faults: &[Fault]| faults.iter().any(|fault| Fault::NAMES[*fault as usize] == name);
+        !has(self.exempt) && self.only.is_none_or(has)
     }
 
     /// Lets `quorate-sim explore` search the schedules of this machine.

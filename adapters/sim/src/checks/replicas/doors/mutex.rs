@@ -1,0 +1,72 @@
+//! Callers that take turns, and give up their wait at any moment.
+
+use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
+use crate::{Check, ensure};
+use futures_util::future::try_join_all;
+use quorate_driver::doors::Mutex;
+use quorate_driver::replica::Error;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+#[derive(Default)]
+pub(super) struct Clients {
+    /// Each holder has a clone, which a crash drops.
+    resource: Rc<()>,
+}
+
+impl World<Clients> {
+    async fn take_turn(&self, door: &Mutex<Simulated>) -> Check {
+        let (_guard, resource) =
+            (succeeds("a caller gets the mutex", door.lock().await)?, Rc::clone(&self.engine.resource));
+        ensure(Rc::strong_count(&resource) == 2, "one guard holds the mutex", String::new)?;
+        self.tasks.sleep(self.below(SECOND / 50)).await;
+        Ok(())
+    }
+}
+
+impl Engine for Clients {
+    type Door = Mutex<Simulated>;
+    const SURVIVES_LOSS: bool = false;
+
+    fn start(world: &World<Self>, at: usize) -> Call<Result<Self::Door, Error>> {
+        world.listed(at, Self::Door::at).start()
+    }
+
+    async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
+        let caller = async || {
+            while !world.is_calm() {
+                let wait = world.below(world.choose(&[SECOND / 100, SECOND]));
+                if world.tasks.within(wait, world.take_turn(&door)).await.transpose()?.is_none() {
+                    world.reach(Path::Cancelled);
+                }
+                world.tasks.sleep(1 + world.below(SECOND / 4)).await;
+            }
+            Ok(())
+        };
+        try_join_all([caller(), caller()]).await.map(drop)
+    }
+
+    async fn trials(world: &Rc<World<Self>>) -> Check {
+        try_join_all(world.all().map(async |at| world.take_turn(&world.door(at)).await)).await?;
+        world.tasks.sleep(2 * SECOND).await;
+        let (door, last, served, began) = (world.door(0), world.all().len() - 1, Cell::new(0), world.now());
+        try_join_all((0..8).map(async |caller| {
+            world.take_turn(&door).await?;
+            ensure(served.replace(caller + 1) == caller, "callers are served in their order", String::new)
+        }))
+        .await?;
+        ensure(world.now() < began + SECOND / 2, "a dropped guard releases at once", String::new)?;
+        if last == 0 {
+            return Ok(());
+        }
+        world.try_lost_voter(last, |door| door.lock()).await?;
+        let guard = succeeds("a wait ends", door.lock_within(Duration::from_secs(3)).await)?;
+        let silent = succeeds("a node lists its peers", door.silent_nodes().await)?;
+        ensure(guard.is_none() && silent.len() == 1, "a silent node blocks the mutex", || {
+            format!("{silent:?}")
+        })?;
+        succeeds("a silent node can be declared gone", door.declare_gone(&silent[0]).await)?;
+        world.take_turn(&door).await
+    }
+}
