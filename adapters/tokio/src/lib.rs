@@ -165,3 +165,10 @@ pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/library.md")]
 struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/protocols/paxos.md")]
+#[doc = include_str!("../../../docs/protocols/mutex.md")]
+#[doc = include_str!("../../../docs/protocols/membership.md")]
+#[doc = include_str!("../../../docs/protocols/counters.md")]
+struct DoorPages;
