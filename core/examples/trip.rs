@@ -79,7 +79,7 @@ fn main() {
         let steps = SERVICES.map(|queue| Step { queue: text(queue), payload: text("for two") });
         let (saga, steps, keep) =
             (text(&format!("trip {number}")), steps.into_iter().collect(), Duration::MAX);
-        assert_eq!(apply(Command::Start { saga, steps, pivot: None, keep }), Reply::Started);
+        assert_eq!(apply(Command::Start { saga, steps, pivot: None, timeout: None, keep }), Reply::Started);
     }
 
     let mut services = SERVICES.map(Service::new);

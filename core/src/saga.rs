@@ -11,7 +11,10 @@
 //! - Each saga ends: all its actions took effect, or each action that may have taken effect was compensated.
 //! - Actions run in order, and compensations in reverse. A saga has at most one valid token at a time.
 //! - The token of an attempt is the index of its log entry. The tokens of a saga strictly increase.
-//! - Only a final failure or an abort makes a saga compensate. A compensation is repeated until it is done.
+//! - Only a final failure, an abort or its deadline makes a saga compensate. A compensation is repeated until it is
+//!   done.
+//! - A saga that has neither ended nor started its pivot at its deadline is undone. Its compensation waits at most
+//!   for the lease that a worker has then.
 //! - A repeated command has no further effect, except [`Command::Claim`].
 //!
 //! # Assumptions
@@ -25,7 +28,7 @@
 //!             claim               done                   done, last step
 //!   waiting --------> running ------------> next action ----------------> done
 //!      ^                 |
-//!      |  retry, or      | final failure, or abort
+//!      |  retry, or      | final failure, abort, or deadline
 //!      +- lease expired -+
 //!                        v       done                        done, first step
 //!             last started step -------> previous compensation ---------------> undone
@@ -33,7 +36,7 @@
 //!
 //! # Limits
 //!
-//! Steps of a saga do not run in parallel. There are no timers, and no steps that depend on earlier results.
+//! Steps of a saga do not run in parallel. No step waits for a time, or depends on earlier results.
 
 mod command;
 mod progress;

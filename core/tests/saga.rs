@@ -17,6 +17,8 @@ type InlineTable = SagaTable<Fixed<4, 64>, Name, 6, 3>;
 type SagaCommand = Command<Name, 3>;
 
 const TTL: Duration = Duration::from_secs(10);
+/// Shorter than a lease.
+const TIMEOUT: Duration = Duration::from_secs(4);
 const KEEP: Duration = Duration::from_secs(60);
 /// Longer than the pause after any failure.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -26,8 +28,12 @@ fn text(text: &str) -> Name {
 }
 
 fn start(saga: &str, queues: &[&str], pivot: Option<u32>) -> SagaCommand {
+    start_with(saga, queues, pivot, None)
+}
+
+fn start_with(saga: &str, queues: &[&str], pivot: Option<u32>, timeout: Option<Duration>) -> SagaCommand {
     let steps = queues.iter().map(|queue| Step { queue: text(queue), payload: text("in") }).collect();
-    Command::Start { saga: text(saga), steps, pivot, keep: KEEP }
+    Command::Start { saga: text(saga), steps, pivot, timeout, keep: KEEP }
 }
 
 fn claim(work: Work) -> SagaCommand {
@@ -47,6 +53,13 @@ impl Script {
     fn of(queues: &[&str], pivot: Option<u32>) -> Self {
         let mut script = Self::default();
         assert_eq!(script.apply(start("s", queues, pivot)), Reply::Started);
+        script
+    }
+
+    /// A table with the saga "s", which has a deadline.
+    fn with_timeout(queues: &[&str], pivot: Option<u32>) -> Self {
+        let mut script = Self::default();
+        assert_eq!(script.apply(start_with("s", queues, pivot, Some(TIMEOUT))), Reply::Started);
         script
     }
 
@@ -89,6 +102,14 @@ impl Script {
 
     fn failed(&mut self, token: Token) {
         assert_eq!(self.answer(token, Answer::Failed(text("no"))), Reply::Accepted);
+    }
+
+    fn renew(&mut self, token: Token) -> Reply {
+        self.apply(Command::Renew { saga: text("s"), token, ttl: Ttl::MAX })
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.table.sagas().any(|saga| saga.has_timed_out)
     }
 
     fn abort(&mut self) -> Reply {
@@ -231,6 +252,47 @@ fn saga_only_goes_forward_after_its_pivot() {
 }
 
 #[test]
+fn saga_without_a_worker_is_undone_at_its_deadline() {
+    let mut script = Script::with_timeout(&["a", "b"], Some(1));
+    let token = script.claimed("a", Operation::Action);
+    script.wait(TIMEOUT / 2).done(token);
+    assert_eq!(script.apply(start_with("s", &["a", "b"], Some(1), Some(TIMEOUT))), Reply::Started);
+    assert_eq!(script.table.deadline(), Some(Timestamp::default().after(TIMEOUT)), "the first start counts");
+    assert_eq!(script.wait(TIMEOUT / 2).claim("b"), None);
+    let token = script.claimed("a", Operation::Compensation);
+    script.done(token);
+    assert_eq!((script.status(), script.has_timed_out()), (Some(SagaStatus::Undone), true));
+}
+
+#[test]
+fn action_that_answers_after_the_deadline_is_compensated() {
+    let mut script = Script::with_timeout(&["a"], None);
+    let token = script.claimed("a", Operation::Action);
+    assert_eq!(script.wait(TIMEOUT).claim("a"), None, "the action keeps its lease");
+    script.done(token);
+    let task = script.claim("a").expect("it waits for a worker");
+    assert_eq!((task.operation, task.result), (Operation::Compensation, Some(text("out"))));
+}
+
+#[test]
+fn only_compensations_are_renewed_after_the_deadline() {
+    let mut script = Script::with_timeout(&["a"], None);
+    let action = script.claimed("a", Operation::Action);
+    assert_eq!(script.wait(TIMEOUT).renew(action), Reply::TooLate);
+    let compensation = script.wait(TTL - TIMEOUT).claimed("a", Operation::Compensation);
+    assert_eq!(script.renew(compensation), Reply::Accepted);
+}
+
+#[test]
+fn deadline_lapses_when_the_pivot_starts() {
+    let mut script = Script::with_timeout(&["a"], Some(0));
+    let token = script.claimed("a", Operation::Action);
+    assert_eq!(script.wait(TIMEOUT).renew(token), Reply::Accepted);
+    script.done(token);
+    assert_eq!((script.status(), script.has_timed_out()), (Some(SagaStatus::Done), false));
+}
+
+#[test]
 fn failed_pivot_is_not_compensated() {
     let mut script = Script::of(&["a", "pivot"], Some(1));
     let token = script.claimed("a", Operation::Action);
@@ -327,7 +389,10 @@ fn command_and_reply_bytes_are_stable() {
     let ttl = Ttl::new(Duration::from_millis(1)).expect("within the limits");
     let worker = text("w");
     let commands: [(SagaCommand, &[u8]); 7] = [
-        (start("s", &["a"], Some(0)), &[0, 1, b's', 1, 1, b'a', 2, b'i', b'n', 1, 0, 60, 0]),
+        (
+            start_with("s", &["a"], Some(0), Some(TIMEOUT)),
+            &[0, 1, b's', 1, 1, b'a', 2, b'i', b'n', 1, 0, 1, 4, 0, 60, 0],
+        ),
         (
             Command::Claim { worker: worker.clone(), ttl, work: Work::Queue(text("a")) },
             &[1, 1, b'w', 0xE8, 7, 0, 1, b'a'],
@@ -376,8 +441,8 @@ fn snapshot(table: &impl Application) -> Vec<u8> {
 /// The saga "s" with a step in each of two queues. A worker has claimed the first one.
 const STATE: &[u8] = &[
     1, 1, // version, number of sagas
-    1, b's', 0, 60, 0, 0, 1,
-    0, // name, pivot, time to keep it (seconds and nanoseconds), operation, attempts, last answer
+    1, b's', 0, 1, 0x80, 0x92, 0xF4, 1, // name, pivot, deadline
+    60, 0, 0, 1, 0, // time to keep it (seconds and nanoseconds), operation, attempts, last answer
     1, 0, 1, b'w', 2, 0x80, 0xAD, 0xE2, 4, // running: operation, worker, token, end of the lease
     2, // number of steps
     1, b'a', 2, b'i', b'n', 1, 0, 0, // queue, payload, status, result, error
@@ -386,7 +451,7 @@ const STATE: &[u8] = &[
 
 #[test]
 fn snapshot_bytes_are_stable_and_damage_is_detected() {
-    let mut script = Script::of(&["a", "b"], None);
+    let mut script = Script::with_timeout(&["a", "b"], None);
     script.claimed("a", Operation::Action);
     assert_eq!(snapshot(&script.table), STATE);
     assert_eq!(snapshot(&Table::restore(STATE).expect("a state")), STATE);
@@ -404,7 +469,7 @@ fn snapshot_bytes_are_stable_and_damage_is_detected() {
     // It can be undone, but not performed, after all steps were undone.
     let first_status = STATE.len() - 11;
     assert_eq!((changed(first_status, 2), changed(first_status, 9)), (None, Some(Malformed::Content)));
-    let ended = [&STATE[..10], &[3, 0], &STATE[19..]].concat();
+    let ended = [&STATE[..15], &[3, 0], &STATE[24..]].concat();
     assert_eq!(Table::restore(&ended).err(), Some(Malformed::Content), "it has ended before its steps");
     let twice = [&[1, 2], &STATE[2..], &STATE[2..]].concat();
     assert_eq!(Table::restore(&twice).err(), Some(Malformed::Content), "two have one name");
@@ -424,7 +489,8 @@ impl Arbitrary for Entry {
             0..2 => {
                 let queues: Vec<_> = (0..u8::arbitrary(g) % 4).map(|_| choose(g, &["a", "b"])).collect();
                 let name = choose(g, &["s", "t", "u"]);
-                start(name, &queues, Option::<u8>::arbitrary(g).map(|pivot| u32::from(pivot % 3)))
+                let pivot = Option::<u8>::arbitrary(g).map(|pivot| u32::from(pivot % 3));
+                start_with(name, &queues, pivot, bool::arbitrary(g).then_some(TIMEOUT))
             }
             2..5 => claim(Work::Queue(text(queue))),
             5 => claim(Work::Saga(saga)),

@@ -107,7 +107,7 @@ def run(arguments, directory):
     try:
         for trip in trips:
             steps = [part for name in SERVICES for part in ("STEP", name, "for two")]
-            call(client, "SAGA.START", trip, *steps)
+            call(client, "SAGA.START", trip, "TIMEOUT", 600_000, *steps)
         print("started", flush=True)
         calm, end, kills = time.monotonic() + arguments.seconds, time.monotonic() + arguments.seconds + 60, 0
         while None in trips.values() and time.monotonic() < end:

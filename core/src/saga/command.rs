@@ -23,6 +23,9 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         steps: Vec<Step<T>, LENGTH>,
         /// Position of the step that cannot be undone. After it, the saga is always completed.
         pivot: Option<u32>,
+        /// Time after which the saga is [aborted](Self::Abort), unless that is too late. A repeated command does
+        /// not move this deadline.
+        timeout: Option<Duration>,
         /// Time for which the saga stays in the table after its end.
         keep: Duration,
     },
@@ -36,7 +39,7 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         /// The work that the worker can do.
         work: Work<T>,
     },
-    /// Renews the lease of a step: [`Reply::Accepted`] or [`Reply::Stale`].
+    /// Renews the lease of a step: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`].
     Renew {
         /// The saga.
         saga: T,
@@ -132,7 +135,8 @@ pub enum Reply<T = Name> {
     Accepted,
     /// The token is not valid any more, or the saga does not exist. The command had no effect.
     Stale,
-    /// The saga is completed, or its pivot was started. The command had no effect.
+    /// The command had no effect. For an abort: the saga is completed, or its pivot was started. For a renewal: the
+    /// saga has timed out, and the action has to answer within its present lease.
     TooLate,
     /// The table has no room for these steps. The command had no effect.
     Full,

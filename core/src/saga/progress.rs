@@ -1,6 +1,6 @@
 //! Rules for a single saga.
 
-use super::{Answer, Operation, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Text};
+use super::{Answer, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Text};
 use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::lock_service::snapshot::SnapshotRow;
 use crate::lock_service::{Token, Ttl};
@@ -21,6 +21,7 @@ pub(super) struct Saga<S: Space, T: Text, const LENGTH: usize> {
     pub(super) name: T,
     pub(super) steps: S::Items<StepState<T>, LENGTH>,
     pivot: Option<u32>,
+    deadline: Deadline,
     keep: Duration,
     /// The direction of the saga: all steps are performed in order, or those with effects are undone in reverse.
     operation: Operation,
@@ -29,6 +30,15 @@ pub(super) struct Saga<S: Space, T: Text, const LENGTH: usize> {
     /// Token of the last attempt that was answered, so that a repeated answer gets the same reply.
     answered: Option<Token>,
     pub(super) state: State<T>,
+}
+
+/// The time limit of a saga.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Deadline {
+    Never,
+    At(Timestamp),
+    /// The deadline has aborted the saga.
+    Missed,
 }
 
 /// The event that a saga waits for.
@@ -50,12 +60,14 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         name: &T,
         steps: &[Step<T>],
         pivot: Option<u32>,
+        timeout: Option<Duration>,
         keep: Duration,
     ) -> Self {
         let mut saga = Self {
             name: name.clone(),
             steps: S::Items::from_items(steps.iter().cloned().map(StepState::new)),
             pivot,
+            deadline: timeout.map_or(Deadline::Never, |timeout| Deadline::At(now.time.after(timeout))),
             keep,
             operation: Operation::Action,
             attempts: 0,
@@ -99,14 +111,20 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         Some(task)
     }
 
-    /// Extends the lease of an attempt. Returns false if it has ended.
-    pub(super) fn renew(&mut self, now: EntryMeta, token: Token, ttl: Ttl) -> bool {
+    /// Extends the lease of an attempt.
+    pub(super) fn renew(&mut self, now: EntryMeta, token: Token, ttl: Ttl) -> Reply<T> {
         match &mut self.state {
-            State::Running { token: valid, expires_at, .. } if *valid == token => {
+            State::Running { operation, token: valid, expires_at, .. } if *valid == token => {
+                // Rule saga.deadline.renewal: An action that hangs cannot put off the compensation by renewing its lease.
+                if self.deadline == Deadline::Missed && *operation == Operation::Action {
+                    return Reply::TooLate;
+                }
                 *expires_at = now.time.after(ttl.duration()).max(*expires_at);
-                true
+                Reply::Accepted
             }
-            State::Running { .. } | State::Ready { .. } | State::Paused { .. } | State::Ended { .. } => false,
+            State::Running { .. } | State::Ready { .. } | State::Paused { .. } | State::Ended { .. } => {
+                Reply::Stale
+            }
         }
     }
 
@@ -120,13 +138,18 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.answered == Some(token)
     }
 
-    /// Turns the saga round. Returns false if it is too late for that.
-    pub(super) fn abort(&mut self, now: EntryMeta) -> bool {
+    /// Returns true if the saga goes forward, and can still be turned round.
+    fn can_abort(&self) -> bool {
         let pivot = self.pivot.and_then(|pivot| self.steps.get(usize::try_from(pivot).ok()?));
         // Rule saga.abort.pivot: A pivot that may have taken effect is never undone.
         let is_pivot_started = pivot.is_some_and(StepState::may_have_effect);
         let is_ended = matches!(self.state, State::Ended { .. });
-        if self.operation == Operation::Action && !is_pivot_started && !is_ended {
+        self.operation == Operation::Action && !is_pivot_started && !is_ended
+    }
+
+    /// Turns the saga round. Returns false if it is too late for that.
+    pub(super) fn abort(&mut self, now: EntryMeta) -> bool {
+        if self.can_abort() {
             self.operation = Operation::Compensation;
             // Rule saga.abort.lease: A step is not compensated while a worker performs its action.
             if !matches!(self.state, State::Running { .. }) {
@@ -135,6 +158,19 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             }
         }
         self.operation == Operation::Compensation
+    }
+
+    /// The time at which the saga times out; `None` if it cannot.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        let Deadline::At(at) = self.deadline else { return None };
+        // Rule saga.deadline.lapses: Only a saga that can be aborted times out.
+        if self.can_abort() { Some(at) } else { None }
+    }
+
+    pub(super) fn on_deadline(&mut self, now: EntryMeta) {
+        self.deadline = Deadline::Missed;
+        // Rule saga.deadline: A saga that misses its deadline is undone.
+        self.abort(now);
     }
 
     /// Continues after the end of a lease or a pause.
@@ -213,7 +249,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             State::Running { worker, .. } => Some(worker.clone()),
             State::Ready { .. } | State::Paused { .. } | State::Ended { .. } => None,
         };
-        SagaSummary { saga: self.name.clone(), status, attempts: self.attempts, worker }
+        let has_timed_out = self.deadline == Deadline::Missed;
+        SagaSummary { saga: self.name.clone(), status, attempts: self.attempts, worker, has_timed_out }
     }
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
@@ -234,14 +271,15 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
 impl<S: Space, T: Text, const LENGTH: usize> SnapshotRow for Saga<S, T, LENGTH> {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let Self { name, steps, pivot, keep, operation, attempts, answered, state } = self;
-        codec::encode(&(name, pivot, keep, operation, attempts, answered, state, &**steps), sink)
+        let Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state } = self;
+        codec::encode(&(name, pivot, deadline, keep, operation, attempts, answered, state, &**steps), sink)
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
-        let (name, pivot, keep, operation, attempts, answered, state, steps) = codec::decode(input)?;
+        let (name, pivot, deadline, keep, operation, attempts, answered, state, steps) =
+            codec::decode(input)?;
         let steps: heapless::Vec<_, LENGTH> = steps;
         let steps = S::Items::from_items(steps);
-        Ok(Self { name, steps, pivot, keep, operation, attempts, answered, state })
+        Ok(Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state })
     }
 }

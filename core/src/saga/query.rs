@@ -52,6 +52,8 @@ pub struct SagaSummary<T = Name> {
     pub attempts: u32,
     /// The worker that has the current step.
     pub worker: Option<T>,
+    /// True if its deadline has aborted the saga.
+    pub has_timed_out: bool,
 }
 
 /// Status of a saga.

@@ -33,7 +33,8 @@ use heapless::Vec;
 /// let answer = |task: Task, answer| Command::Answer { saga: task.saga, token: task.token, answer };
 ///
 /// let steps = [step("flights"), step("hotels")].into_iter().collect();
-/// let start = Command::Start { saga: text("trip:17"), steps, pivot: None, keep: Duration::from_secs(60) };
+/// let keep = Duration::from_secs(60);
+/// let start = Command::Start { saga: text("trip:17"), steps, pivot: None, timeout: None, keep };
 /// assert_eq!(apply(start), Reply::Started);
 /// assert_eq!(apply(claim("hotels")), Reply::Idle, "the flight comes first");
 /// let Reply::Claimed(flight) = apply(claim("flights")) else { panic!("it waits for a worker") };
@@ -56,6 +57,8 @@ pub struct SagaTable<
     sagas: S::Items<Saga<S, T, LENGTH>, STEPS>,
     /// One place for each saga, sorted.
     agenda: S::Items<Place<T>, STEPS>,
+    /// Deadlines and names of the sagas that can still time out, sorted.
+    deadlines: S::Items<(Timestamp, T), STEPS>,
     /// Number of steps of all sagas.
     step_count: usize,
     /// Queues of the steps that became ready in the last entry.
@@ -80,6 +83,10 @@ impl<T: Text> Place<T> {
             | State::Ended { until: at } => Self::Due { at: *at, saga: name.clone() },
         }
     }
+}
+
+fn deadline_of<S: Space, T: Text, const LENGTH: usize>(saga: &Saga<S, T, LENGTH>) -> Option<(Timestamp, T)> {
+    saga.deadline().map(|at| (at, saga.name.clone()))
 }
 
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T, STEPS, LENGTH> {
@@ -109,6 +116,12 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         if self.agenda.len() != self.sagas.len() || !self.sagas.iter().all(is_planned) {
             return Err("each saga has one place in the agenda");
         }
+        let mut deadlines = self.sagas.iter().filter_map(deadline_of);
+        if self.deadlines.len() != deadlines.clone().count()
+            || !deadlines.all(|deadline| self.deadlines.binary_search(&deadline).is_ok())
+        {
+            return Err("the deadlines are those of the sagas that can time out");
+        }
         self.sagas.iter().try_for_each(Saga::check_invariants)
     }
 
@@ -120,12 +133,17 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             }
             Err(_) if self.step_count + saga.steps.len() > STEPS => Reply::Full,
             Err(at) => {
-                let (place, count) = (Place::of(&saga), saga.steps.len());
+                let (place, deadline, count) = (Place::of(&saga), deadline_of(&saga), saga.steps.len());
                 if self.sagas.insert(at, saga).is_err() {
                     return Reply::Full;
                 }
                 self.step_count += count;
                 self.plan(place);
+                if let Some(deadline) = deadline {
+                    let at = self.deadlines.partition_point(|other| *other < deadline);
+                    let planned = self.deadlines.insert(at, deadline);
+                    assert!(planned.is_ok(), "a saga has at most one deadline");
+                }
                 Reply::Started
             }
         }
@@ -140,8 +158,13 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     ) -> Option<R> {
         let at = self.find(name).ok()?;
         let saga = self.sagas.get_mut(at)?;
-        let before = Place::of(saga);
+        let (before, deadline) = (Place::of(saga), deadline_of(saga));
         let result = change(saga);
+        if let (Some(lapsed), None) = (deadline, saga.deadline())
+            && let Ok(place) = self.deadlines.binary_search(&lapsed)
+        {
+            let _ = self.deadlines.remove(place);
+        }
         let (after, count) = (Place::of(saga), saga.steps.len());
         let is_over = matches!(saga.state, State::Ended { until } if until <= now.time);
         if before == after && !is_over {
@@ -214,6 +237,12 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 
     fn tick(&mut self, now: EntryMeta) {
         self.ready.clear();
+        while let Some((at, saga)) = self.deadlines.first()
+            && *at <= now.time
+        {
+            let saga = saga.clone();
+            self.update(now, &saga, |saga| saga.on_deadline(now));
+        }
         while let Some(Place::Due { at, saga }) = self.agenda.first()
             && *at <= now.time
         {
@@ -223,10 +252,9 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<T, LENGTH>) -> Reply<T> {
-        let accepted = |accepted| if accepted { Reply::Accepted } else { Reply::Stale };
         let reply = match command {
-            Command::Start { saga, steps, pivot, keep } => {
-                self.start(Saga::new(now, saga, steps, *pivot, *keep))
+            Command::Start { saga, steps, pivot, timeout, keep } => {
+                self.start(Saga::new(now, saga, steps, *pivot, *timeout, *keep))
             }
             Command::Claim { worker, ttl, work } => {
                 let saga = match work {
@@ -238,10 +266,13 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
                 task.flatten().map_or(Reply::Idle, Reply::Claimed)
             }
             Command::Renew { saga, token, ttl } => {
-                accepted(self.update(now, saga, |saga| saga.renew(now, *token, *ttl)) == Some(true))
+                self.update(now, saga, |saga| saga.renew(now, *token, *ttl)).unwrap_or(Reply::Stale)
             }
             Command::Answer { saga, token, answer } => {
-                accepted(self.update(now, saga, |saga| saga.answer(now, *token, answer)) == Some(true))
+                match self.update(now, saga, |saga| saga.answer(now, *token, answer)) {
+                    Some(true) => Reply::Accepted,
+                    Some(false) | None => Reply::Stale,
+                }
             }
             Command::Abort { saga } => match self.update(now, saga, |saga| saga.abort(now)) {
                 Some(true) => Reply::Accepted,
@@ -259,10 +290,11 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        match self.agenda.first()? {
+        let due = match self.agenda.first()? {
             Place::Due { at, .. } => Some(*at),
             Place::Ready { .. } => None,
-        }
+        };
+        due.into_iter().chain(self.deadlines.first().map(|(at, _)| *at)).min()
     }
 
     fn query(&self, _: Timestamp, query: &Query<T>) -> QueryReply<T, LENGTH> {
@@ -276,7 +308,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
         }
     }
 
-    /// The snapshot has a version, and the sagas with their steps. The agenda follows from them.
+    /// The snapshot has a version, and the sagas with their steps. Agenda and deadlines follow from them.
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&VERSION, sink)?;
         encode_rows(&self.sagas, sink)
@@ -296,6 +328,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
         self.step_count = self.sagas.iter().map(|saga| saga.steps.len()).sum();
         self.agenda = S::Items::from_items(self.sagas.iter().map(Place::of));
         self.agenda.sort_unstable();
+        self.deadlines = S::Items::from_items(self.sagas.iter().filter_map(deadline_of));
+        self.deadlines.sort_unstable();
         self.check_invariants().map_err(|_| Malformed::Content)
     }
 }
@@ -305,6 +339,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Default for Sag
         Self {
             sagas: S::Items::default(),
             agenda: S::Items::default(),
+            deadlines: S::Items::default(),
             step_count: 0,
             ready: S::Items::default(),
         }

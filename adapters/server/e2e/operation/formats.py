@@ -134,7 +134,8 @@ def fill(node, part):
     node.waiting = node.raw()  # still when the node is copied
     node.waiting.sendall(f"LOCK.ACQUIRE {waiter} {part}-lock\r\n".encode())
     until("it waits", lambda: run("LOCK.LIST", f"{part}-lock")[0][3] == 1, TIMEOUT)
-    run("SAGA.START", f"{part}-saga", "STEP", f"{part}-seats", "seat 9", "PIVOT", "STEP", f"{part}-cars", "car 4")
+    steps = ["STEP", f"{part}-seats", "seat 9", "PIVOT", "STEP", f"{part}-cars", "car 4"]
+    run("SAGA.START", f"{part}-saga", "TIMEOUT", LEASE, *steps)
     _, _, _, step, *_ = run("SAGA.CLAIM", f"{part}-seats", "worker", LEASE)
     run("SAGA.DONE", f"{part}-saga", step, "booked")
     return [

@@ -271,6 +271,7 @@ impl Scenario for Trips {
                     saga: name(&format!("trip {}", self.trips)),
                     steps,
                     pivot: None,
+                    timeout: None,
                     keep: Duration::from_secs(60),
                 }
             }

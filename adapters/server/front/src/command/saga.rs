@@ -41,10 +41,10 @@ pub(crate) enum SagaRequest {
     List(Option<SagaStatus>),
 }
 
-/// `SAGA.START saga [KEEP ms] STEP queue payload [PIVOT] [STEP ...]`
+/// `SAGA.START saga [TIMEOUT ms] [KEEP ms] STEP queue payload [PIVOT] [STEP ...]`
 pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let (saga, mut steps, mut pivot) = (name(request, 1, "saga name")?, Vec::new(), None);
-    let (mut keep, mut at) = (DEFAULT_KEEP, 2);
+    let (mut timeout, mut keep, mut at) = (None, DEFAULT_KEEP, 2);
     while at < request.len() {
         let arguments = request.len() - at - 1;
         if request.is(at, "step") && arguments >= 2 {
@@ -54,6 +54,9 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         } else if request.is(at, "pivot") && !steps.is_empty() && pivot.is_none() {
             pivot = u32::try_from(steps.len() - 1).ok();
             at += 1;
+        } else if request.is(at, "timeout") && arguments >= 1 {
+            timeout = Some(millis(request, at + 1, "timeout")?);
+            at += 2;
         } else if request.is(at, "keep") && arguments >= 1 {
             keep = millis(request, at + 1, "time to keep the saga")?;
             at += 2;
@@ -61,11 +64,15 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
             return Err(syntax_error());
         }
     }
+    // In other commands, 0 means no limit. Here it would undo each saga.
+    if timeout == Some(Duration::ZERO) {
+        return Err(Value::error("ERR timeout must be positive; leave TIMEOUT out for no deadline"));
+    }
     match steps.len() {
         0 => Err(syntax_error()),
         1..=SAGA_LENGTH => {
             let steps = steps.into_iter().collect();
-            let start = Command::Start { saga: saga.clone(), steps, pivot, keep };
+            let start = Command::Start { saga: saga.clone(), steps, pivot, timeout, keep };
             Ok(ParsedCommand::Saga(SagaRequest::Start(saga, Box::new(start))))
         }
         _ => Err(Value::error(format!("ERR a saga has at most {SAGA_LENGTH} steps"))),
@@ -175,18 +182,19 @@ pub(crate) fn saga_value(
         let (result, error) = (optional(result), optional(error));
         Value::Array(vec![Value::Bulk(queue), Value::Bulk(payload), Value::text(status), result, error])
     };
-    let SagaSummary { status, attempts, worker, .. } = summary;
+    let SagaSummary { status, attempts, worker, has_timed_out, .. } = summary;
     Value::Array(vec![
         Value::text(status_name(status)),
         Value::integer(attempts.into()),
         optional(worker),
         Value::Array(steps.into_iter().map(step).collect()),
+        Value::integer(has_timed_out.into()),
     ])
 }
 
 /// An element of the reply to `SAGA.LIST`.
 pub(crate) fn summary_value(summary: SagaSummary<Blob>) -> Value {
-    let SagaSummary { saga, status, attempts, worker } = summary;
+    let SagaSummary { saga, status, attempts, worker, .. } = summary;
     let (status, attempts) = (Value::text(status_name(status)), Value::integer(attempts.into()));
     Value::Array(vec![Value::Bulk(saga), status, attempts, optional(worker)])
 }

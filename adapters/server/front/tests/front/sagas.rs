@@ -28,7 +28,7 @@ fn refused_step_undoes_the_saga() {
     client
         .assert_replies(&[
             ("SAGA.CLAIM flights w 1000", "nil"),
-            ("SAGA.GET trip", "[\"running\" 1 \"w\" [[\"flights\" \"2\" \"started\" nil nil] [\"hotels\" \"3\" \"waiting\" nil nil]]]"),
+            ("SAGA.GET trip", "[\"running\" 1 \"w\" [[\"flights\" \"2\" \"started\" nil nil] [\"hotels\" \"3\" \"waiting\" nil nil]] 0]"),
             (&format!("SAGA.RENEW trip {token} 5000"), "1"),
         ]);
     server.advance(Duration::from_secs(4));
@@ -60,6 +60,20 @@ fn refused_step_undoes_the_saga() {
 }
 
 #[test]
+fn timeout_undoes_a_saga_whose_action_hangs() {
+    let (server, mut client) = start();
+    client.assert_replies(&[("SAGA.START s TIMEOUT 3000 STEP q x", "OK")]);
+    let (_, _, token) = claim(&mut client, "SAGA.CLAIM q w 5000");
+    server.advance(Duration::from_secs(4));
+    client.assert_replies(&[
+        (&format!("SAGA.RENEW s {token} 5000"), "0"),
+        ("SAGA.GET s", "[\"compensating\" 1 \"w\" [[\"q\" \"x\" \"started\" nil nil]] 1]"),
+    ]);
+    server.advance(Duration::from_secs(2));
+    assert_eq!(claim(&mut client, "SAGA.CLAIM q w 5000").1, "compensation");
+}
+
+#[test]
 fn invalid_saga_requests_get_precise_errors() {
     let (_server, mut client) = start();
     let (long, longer) = ("x".repeat(65), "x".repeat(1025));
@@ -71,6 +85,11 @@ fn invalid_saga_requests_get_precise_errors() {
         (&format!("SAGA.START s{steps}"), "ERR a saga has at most 16 steps"),
         (&format!("SAGA.START {long} STEP q x"), "ERR saga name is longer than 64 bytes"),
         (&format!("SAGA.START s STEP q {longer}"), "ERR payload is longer than 1024 bytes"),
+        ("SAGA.START s STEP q x TIMEOUT", "ERR syntax error"),
+        (
+            "SAGA.START s TIMEOUT 0 STEP q x",
+            "ERR timeout must be positive; leave TIMEOUT out for no deadline",
+        ),
         ("SAGA.CLAIM q w 0", "ERR lease TTL must be between 1 and 86400000 milliseconds"),
         ("SAGA.CLAIM q w soon", "ERR lease TTL must be an integer from 0 to 9223372036854775807"),
         ("SAGA.FAIL s 1 MAYBE", "ERR syntax error"),

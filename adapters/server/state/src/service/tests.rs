@@ -51,7 +51,13 @@ fn service() -> Service {
 fn start_saga(name: &str) -> Command {
     let steps = [saga::Step { queue: "flights".into(), payload: "two seats".into() }].into_iter().collect();
     let keep = Duration::from_secs(7);
-    Command::Saga(Box::new(saga::Command::Start { saga: name.into(), steps, pivot: None, keep }))
+    Command::Saga(Box::new(saga::Command::Start {
+        saga: name.into(),
+        steps,
+        pivot: None,
+        timeout: None,
+        keep,
+    }))
 }
 
 fn snapshot(service: &Service) -> Vec<u8> {

@@ -48,14 +48,20 @@ pub(super) struct Client {
     pub(super) pending: Option<PendingCommand>,
 }
 
-/// A random saga with one to three steps.
+/// A random saga with one to three steps. One in three has a deadline, which may be all that ends it.
 pub(super) fn random_saga(saga: Name, rng: &mut SimRng) -> SagaCommand {
     let count = 1 + rng.below(LENGTH as u64);
-    let steps = (0..count)
+    let mut steps: Vec<_> = (0..count)
         .map(|_| Step { queue: queue(rng.below(QUEUES) as usize), payload: saga.clone() })
         .collect();
     let pivot = (rng.below(3) == 0).then(|| rng.below(count) as u32);
-    Command::Start { saga, steps, pivot, keep: KEEP }
+    let timeout = (rng.below(3) == 0).then(|| Duration::from_millis(rng.below(3_000)));
+    if timeout.is_some() && rng.below(3) == 0 {
+        // No worker serves this queue. The step is the pivot at the latest.
+        steps[rng.below(pivot.map_or(count, |pivot| u64::from(pivot) + 1)) as usize].queue =
+            queue(QUEUES as usize);
+    }
+    Command::Start { saga, steps: steps.into_iter().collect(), pivot, timeout, keep: KEEP }
 }
 
 fn queue(number: usize) -> Name {

@@ -32,7 +32,15 @@ pub(super) fn random_request(model: &SagaModel, rng: &mut SimRng) -> Request<Tab
                 (0..=rng.below(LENGTH as u64)).map(|_| Step { queue: queue(rng), payload: value.clone() });
             let steps = steps.collect();
             let pivot = rng.choose(&[None, None, Some(0), Some(1), Some(2)]);
-            Command::Start { saga, steps, pivot, keep: Duration::from_millis(rng.choose(&[0, 100, 500])) }
+            let timeout =
+                rng.choose(&[None, None, None, Some(0), Some(300), Some(1_000)]).map(Duration::from_millis);
+            Command::Start {
+                saga,
+                steps,
+                pivot,
+                timeout,
+                keep: Duration::from_millis(rng.choose(&[0, 100, 500])),
+            }
         }
         3..7 => Command::Claim { worker: value, ttl, work: Work::Queue(queue(rng)) },
         7..11 => Command::Claim { worker: value, ttl, work: Work::Saga(saga) },

@@ -25,6 +25,8 @@ enum Phase {
 struct Saga {
     steps: Vec<StepState>,
     pivot: Option<usize>,
+    times_out_at: Option<Timestamp>,
+    has_timed_out: bool,
     keep: Duration,
     operation: Operation,
     attempts: u32,
@@ -92,7 +94,7 @@ impl SagaModel {
     fn apply(&mut self, now: EntryMeta, command: &SagaCommand) -> Reply {
         let accepted = |is_accepted| if is_accepted { Reply::Accepted } else { Reply::Stale };
         match command {
-            Command::Start { saga: name, steps, pivot, keep } => {
+            Command::Start { saga: name, steps, pivot, timeout, keep } => {
                 let pivot = pivot.map(|pivot| pivot as usize);
                 if let Some(saga) = self.0.get(name) {
                     let is_same = saga.steps.iter().map(|state| &state.step).eq(steps) && saga.pivot == pivot;
@@ -105,7 +107,17 @@ impl SagaModel {
                 let (steps, phase) =
                     (steps.iter().cloned().map(state).collect(), Phase::Ready { since: now.index });
                 let operation = Operation::Action;
-                let saga = Saga { steps, pivot, keep: *keep, operation, attempts: 0, answered: None, phase };
+                let saga = Saga {
+                    steps,
+                    pivot,
+                    times_out_at: timeout.map(|timeout| now.time.after(timeout)),
+                    has_timed_out: false,
+                    keep: *keep,
+                    operation,
+                    attempts: 0,
+                    answered: None,
+                    phase,
+                };
                 self.0.insert(name.clone(), saga);
                 Reply::Started
             }
@@ -118,13 +130,20 @@ impl SagaModel {
                 let task = name.and_then(|name| self.0.get_mut(&name)?.claim(name, now, worker, until));
                 task.map_or(Reply::Idle, Reply::Claimed)
             }
-            Command::Renew { saga, token, ttl } => match self.0.get_mut(saga).map(|saga| &mut saga.phase) {
-                Some(Phase::Running { token: valid, until, .. }) if valid == token => {
-                    *until = now.time.after(ttl.duration()).max(*until);
-                    Reply::Accepted
+            Command::Renew { saga, token, ttl } => {
+                match self.0.get_mut(saga).map(|saga| (&mut saga.phase, saga.has_timed_out)) {
+                    Some((Phase::Running { token: valid, operation: Operation::Action, .. }, true))
+                        if valid == token =>
+                    {
+                        Reply::TooLate
+                    }
+                    Some((Phase::Running { token: valid, until, .. }, _)) if valid == token => {
+                        *until = now.time.after(ttl.duration()).max(*until);
+                        Reply::Accepted
+                    }
+                    _ => Reply::Stale,
                 }
-                _ => Reply::Stale,
-            },
+            }
             Command::Answer { saga, token, answer } => {
                 accepted(self.0.get_mut(saga).is_some_and(|saga| saga.answer(now, *token, answer)))
             }
@@ -175,11 +194,22 @@ impl Saga {
         self.current().map(|at| &self.steps[at].step.queue)
     }
 
-    const fn deadline(&self) -> Option<Timestamp> {
-        match self.phase {
+    fn is_too_late_to_abort(&self) -> bool {
+        let is_pivot_started =
+            self.pivot.and_then(|pivot| self.steps.get(pivot)).is_some_and(may_have_effect);
+        is_pivot_started || self.current().is_none()
+    }
+
+    fn pending_timeout(&self) -> Option<Timestamp> {
+        self.times_out_at.filter(|_| self.operation == Operation::Action && !self.is_too_late_to_abort())
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        let due = match self.phase {
             Phase::Ready { .. } => None,
             Phase::Running { until, .. } | Phase::Paused { until } | Phase::Ended { until } => Some(until),
-        }
+        };
+        due.into_iter().chain(self.pending_timeout()).min()
     }
 
     fn tick(&mut self, now: EntryMeta) {
@@ -191,6 +221,10 @@ impl Saga {
                 self.phase = Phase::Ready { since: now.index };
             }
             _ => {}
+        }
+        if self.pending_timeout().is_some_and(|at| at <= now.time) {
+            self.has_timed_out = true;
+            self.abort(now);
         }
     }
 
@@ -248,9 +282,7 @@ impl Saga {
 
     fn abort(&mut self, now: EntryMeta) -> Reply {
         if self.operation == Operation::Action {
-            let is_pivot_started =
-                self.pivot.and_then(|pivot| self.steps.get(pivot)).is_some_and(may_have_effect);
-            if is_pivot_started || self.current().is_none() {
+            if self.is_too_late_to_abort() {
                 return Reply::TooLate;
             }
             self.operation = Operation::Compensation;
@@ -271,7 +303,13 @@ impl Saga {
         };
         let worker =
             if let Phase::Running { worker, .. } = &self.phase { Some(worker.clone()) } else { None };
-        SagaSummary { saga: name.clone(), status, attempts: self.attempts, worker }
+        SagaSummary {
+            saga: name.clone(),
+            status,
+            attempts: self.attempts,
+            worker,
+            has_timed_out: self.has_timed_out,
+        }
     }
 }
 

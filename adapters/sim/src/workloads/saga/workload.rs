@@ -52,6 +52,10 @@ crate::paths! {
         Aborted = "saga: aborted",
         /// A saga could not be aborted any more.
         TooLate = "saga: abort refused",
+        /// A saga was undone because of its deadline.
+        TimedOut = "saga: timed out",
+        /// An action could not renew its lease after the deadline.
+        RenewalRefused = "saga: renewal refused after the deadline",
         /// A worker lost its step because its lease had expired.
         Stale = "saga: stale token refused",
         /// A service executed an operation for the second time.
@@ -200,6 +204,7 @@ impl Clients {
                     job.dozes = true;
                 }
             }
+            (Command::Renew { .. }, Reply::TooLate) => self.hit(Path::RenewalRefused),
             (Command::Answer { .. }, reply) => {
                 if reply == Reply::Stale {
                     self.hit(Path::Stale);
@@ -352,6 +357,7 @@ impl ReplicatedClients<16> for Clients {
         for saga in machines.iter().take(1).flat_map(|(_, machine)| machine.application().sagas()) {
             match saga.status {
                 SagaStatus::Done => self.hit(Path::Done),
+                SagaStatus::Undone if saga.has_timed_out => self.hit(Path::TimedOut),
                 SagaStatus::Undone => self.hit(Path::Undone),
                 SagaStatus::Stuck => self.hit(Path::Stuck),
                 SagaStatus::Running | SagaStatus::Compensating => {}
