@@ -50,6 +50,7 @@ mod counters;
 mod fleet;
 mod mutex;
 mod registers;
+pub mod sagas;
 
 pub use builder::Builder;
 pub use counters::{Quota, SharedCounter};

@@ -82,7 +82,7 @@ pub use client::{ClientHandle, LockGuard};
 pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
-pub use quorate_driver::doors;
+pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
@@ -109,6 +109,9 @@ pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Threads
 
 /// The settings of a node of [`Transactions`], which are those of a [`ReplicaBuilder`].
 pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Threads>;
+
+/// One node of a cluster that runs [`sagas`] and their workers. Begin with `at`, as for a [`Replica`].
+pub type Sagas = sagas::Sagas<Threads>;
 
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].

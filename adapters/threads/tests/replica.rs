@@ -4,8 +4,9 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::{EntryMeta, State};
+use quorate_threads::sagas::{Queue, Saga, Task};
 use quorate_threads::tls::Authority;
-use quorate_threads::{Change, Client, Locks, Replica, redb};
+use quorate_threads::{Change, Client, Locks, Replica, Sagas, redb};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -168,4 +169,23 @@ fn views_of_a_state_in_redb_block() -> redb::Result<()> {
     node.command(2)?;
     assert_eq!((first.get(LAST, &())?, node.view()?.get(LAST, &())?), (Some(1), Some(2)));
     Ok(node.shutdown()?)
+}
+
+#[test]
+fn saga_worker_keeps_its_lease_while_its_handler_blocks() {
+    const LEASE: Duration = Duration::from_secs(2);
+    const SQUARES: Queue<u32, u32> = Queue::new("squares").lease(LEASE);
+    let root = TempDir::new().expect("a directory");
+    let sagas = Sagas::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start().expect("it starts");
+    // Without renewals, each answer would be stale, and the saga would time out.
+    let square = |task: Task<u32>| {
+        std::thread::sleep(LEASE * 3 / 2);
+        Ok(task.payload.pow(2))
+    };
+    let node = sagas.clone();
+    let worker = std::thread::spawn(move || node.work_blocking(SQUARES, square, |_, _| Ok(())));
+    sagas.start("seven", Saga::default().step(SQUARES, 7).timeout(TIMEOUT)).expect("it starts");
+    assert_eq!(sagas.ended("seven").and_then(|saga| saga.results(SQUARES)), Ok(vec![49]));
+    sagas.shutdown().expect("it runs");
+    assert_eq!(worker.join().expect("no panic"), Ok(()));
 }

@@ -80,7 +80,7 @@ mod runtime;
 pub use cluster::TestCluster;
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
-pub use quorate_driver::doors;
+pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "prometheus")]
 pub use quorate_driver::prometheus;
 #[cfg(feature = "redb")]
@@ -110,6 +110,9 @@ pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Tokio>;
 
 /// The settings of a node of [`Transactions`], which are those of a [`ReplicaBuilder`].
 pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Tokio>;
+
+/// One node of a cluster that runs [`sagas`] and their workers. Begin with `at`, as for a [`Replica`].
+pub type Sagas = sagas::Sagas<Tokio>;
 
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
 /// requests are those of a [`ClientHandle`].
@@ -171,4 +174,5 @@ struct Guide;
 #[doc = include_str!("../../../docs/protocols/mutex.md")]
 #[doc = include_str!("../../../docs/protocols/membership.md")]
 #[doc = include_str!("../../../docs/protocols/counters.md")]
+#[doc = include_str!("../../../docs/protocols/saga.md")]
 struct DoorPages;

@@ -12,5 +12,6 @@ mod locks;
 mod nodes;
 mod redb;
 mod resources;
+mod sagas;
 mod transactions;
 mod upgrades;

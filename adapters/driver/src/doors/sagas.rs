@@ -1,0 +1,351 @@
+//! Sagas with typed steps, and the loop of their workers.
+//!
+//! [`Sagas`] is a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes join, leave
+//! and heal as those of any replica. `docs/protocols/saga.md` begins with a program.
+
+use std::borrow::Borrow;
+use std::marker::PhantomData;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{Either, select};
+use quorate::lock_service::Ttl;
+use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, Step, StepState, Work};
+use quorate::{Application, Timestamp, codec, space::Heap};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::replica::{Error, ErrorKind, Handle, Replica, StateService};
+use crate::{Runtime, StopReason};
+
+pub use quorate::saga::SagaStatus;
+
+const MAX_STEPS: usize = 16;
+const MAX_TEXT_BYTES: usize = 1024;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The replicated state. It has room for 16,384 steps, including those of ended sagas that are kept.
+pub type Table = saga::SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
+
+/// One node of a cluster that runs sagas. Begin with [`at`](Replica::at).
+pub type Sagas<R> = Replica<Table, R>;
+
+/// The payload or the result of a step. Its encoding has at most 1 KiB.
+pub trait Value: Serialize + DeserializeOwned + Send + 'static {}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> Value for T {}
+
+/// A queue of steps with the payload `P`, whose actions return `T`. Usually a constant.
+#[derive(Debug)]
+pub struct Queue<P, T = ()> {
+    name: &'static str,
+    lease: Duration,
+    types: PhantomData<fn(P) -> T>,
+}
+
+impl<P, T> Queue<P, T> {
+    /// A queue whose steps pass to another worker 10 s after the last renewal of their lease.
+    pub const fn new(name: &'static str) -> Self {
+        Self { name, lease: Duration::from_secs(10), types: PhantomData }
+    }
+
+    /// Sets another lease, from 1 ms to a day. A worker renews it after each third.
+    #[must_use]
+    pub const fn lease(mut self, lease: Duration) -> Self {
+        self.lease = lease;
+        self
+    }
+}
+
+/// The plan of a saga, with up to 16 steps.
+#[derive(Clone, Debug, Default)]
+#[must_use = "a saga does nothing until it is started"]
+pub struct Saga {
+    steps: Vec<Result<Step<Bytes>, Error>>,
+    pivot: Option<u32>,
+    timeout: Option<Duration>,
+    keep: Option<Duration>,
+}
+
+impl Saga {
+    /// Adds a step.
+    pub fn step<P: Value, T>(mut self, queue: Queue<P, T>, payload: P) -> Self {
+        self.steps.push(encode(&payload).map(|payload| Step { queue: queue.name.into(), payload }));
+        self
+    }
+
+    /// Adds a step that cannot be undone. Once it has taken effect, the saga is always completed.
+    pub fn pivot<P: Value, T>(self, queue: Queue<P, T>, payload: P) -> Self {
+        Self { pivot: self.pivot.or(self.steps.len().try_into().ok()), ..self }.step(queue, payload)
+    }
+
+    /// Undoes the saga unless it ends or starts its pivot in this time.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Keeps the ended saga for this time instead of ten minutes. A later start runs it again.
+    pub fn keep(self, keep: Duration) -> Self {
+        Self { keep: Some(keep), ..self }
+    }
+}
+
+/// An attempt at a step. Attempts can be repeated or late, so pass `saga` and `step` to the barrier of the service.
+#[derive(Clone, Debug)]
+pub struct Task<P> {
+    /// Name of the saga.
+    pub saga: String,
+    /// Position of the step, from 0.
+    pub step: u32,
+    /// Fencing token, which rises with each attempt.
+    pub token: u64,
+    /// Input of the step.
+    pub payload: P,
+}
+
+/// The reason why an attempt has failed. `?` turns any error into a retry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The operation may have taken effect. It is repeated after a pause.
+    Retry(String),
+    /// The action had no effect and cannot succeed, so the saga is undone. A compensation, and an action after
+    /// the pivot, is repeated instead.
+    Final(String),
+}
+
+impl<E: std::error::Error> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::Retry(error.to_string())
+    }
+}
+
+/// The state of a saga.
+#[derive(Clone, Debug)]
+pub struct Progress {
+    /// `Done` or `Undone` if the saga has ended.
+    pub status: SagaStatus,
+    /// True if its deadline has aborted the saga.
+    pub has_timed_out: bool,
+    /// The steps, each with its status and the reason for its last failure.
+    pub steps: Vec<StepState<Bytes>>,
+}
+
+impl Progress {
+    /// The results that the actions of a queue have returned, in the order of the steps.
+    ///
+    /// Fails if a worker has returned another type.
+    pub fn results<P, T: Value>(&self, queue: Queue<P, T>) -> Result<Vec<T>, Error> {
+        let steps = self.steps.iter().filter(|state| state.step.queue == queue.name);
+        steps.filter_map(|state| state.result.as_deref()).map(decode).collect()
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.status, SagaStatus::Done | SagaStatus::Undone)
+    }
+}
+
+impl<R: Runtime> Sagas<R> {
+    /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
+    ///
+    /// Fails if the name has other steps, a limit is exceeded, or no majority has answered in time.
+    pub fn start(&self, name: &str, saga: Saga) -> R::Output<Result<(), Error>> {
+        let (table, name, Saga { steps, pivot, timeout, keep }) = (self.table(), limited(name.into()), saga);
+        R::wait(async move {
+            if steps.len() > MAX_STEPS {
+                return Err(refused("a saga has at most 16 steps: split it"));
+            }
+            let steps = steps.into_iter().collect::<Result<_, _>>()?;
+            let keep = keep.unwrap_or(Duration::from_secs(600));
+            let full = "the saga table is full: add workers, or keep ended sagas for a shorter time";
+            match table.command(Command::Start { saga: name?, steps, pivot, timeout, keep }).await? {
+                Reply::Started => Ok(()),
+                Reply::Full => Err(Error::new(ErrorKind::Unavailable, full)),
+                _ => Err(refused("a saga with this name and other steps exists: choose another name")),
+            }
+        })
+    }
+
+    /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
+    pub fn abort(&self, name: &str) -> R::Output<Result<bool, Error>> {
+        let (table, saga) = (self.table(), name.to_owned().into());
+        R::wait(async move { Ok(table.command(Command::Abort { saga }).await? == Reply::Accepted) })
+    }
+
+    /// The state of a saga; `None` if it was never started, or is no longer kept. This is linearizable.
+    pub fn progress(&self, name: &str) -> R::Output<Result<Option<Progress>, Error>> {
+        let (table, find) = (self.table(), finder(name));
+        R::wait(async move { table.read(find).await })
+    }
+
+    /// Waits without a limit, also through outages, until a saga is done or undone.
+    ///
+    /// Fails if the saga does not exist, or this node has stopped.
+    pub fn ended(&self, name: &str) -> R::Output<Result<Progress, Error>> {
+        let (table, node, find) = (self.table(), self.node().borrow().clone(), finder(name));
+        R::wait(async move {
+            // Bounded by the life of the node. Its own table may be behind, so only a read proves an absence.
+            loop {
+                let look = find.clone();
+                let is_over =
+                    move |table: &Table| look(table).is_none_or(|saga| saga.has_ended()).then_some(());
+                retry(&node, || table.wait_for(is_over.clone())).await?;
+                match retry(&node, || table.read(find.clone())).await? {
+                    Some(progress) if progress.has_ended() => return Ok(progress),
+                    Some(_) => {}
+                    None => return Err(refused("no saga has this name: start it, or keep it for longer")),
+                }
+            }
+        })
+    }
+
+    /// Performs the steps of a queue, one at a time, until this node is shut down. A compensation gets the result
+    /// of its action, or `None` if that has not answered: it may still have taken effect.
+    ///
+    /// The node renews the lease while a handler runs. The handler is dropped if its step is lost.
+    ///
+    /// Fails if the lease is not valid, or the node has stopped for another reason.
+    pub fn work<P: Value, T: Value, A, C>(
+        &self,
+        queue: Queue<P, T>,
+        mut action: impl FnMut(Task<P>) -> A + Send + 'static,
+        mut compensation: impl FnMut(Task<P>, Option<T>) -> C + Send + 'static,
+    ) -> R::Output<Result<(), Error>>
+    where
+        A: Future<Output = Result<T, Failure>> + Send,
+        C: Future<Output = Result<(), Failure>> + Send,
+    {
+        let (table, node) = (self.table(), self.node().borrow().clone());
+        R::wait(async move {
+            let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
+            let worker = Worker { table, node, queue: limited(queue.name.into())?, ttl };
+            while let Ok(claimed) = retry(&worker.node, || worker.claim()).await {
+                let Reply::Claimed(claimed) = claimed else { continue };
+                let attempt = async {
+                    let (saga, payload) = (String::from_utf8_lossy(&claimed.saga), decode(&claimed.payload)?);
+                    let task =
+                        Task { saga: saga.into(), step: claimed.step, token: claimed.token.get(), payload };
+                    let result = claimed.result.as_deref().map(decode).transpose()?;
+                    match claimed.operation {
+                        Operation::Action => Ok(encode(&action(task).await?)?),
+                        Operation::Compensation => compensation(task, result).await.map(|()| Bytes::new()),
+                    }
+                };
+                select(worker.keep_lease(&claimed), pin!(worker.answer(&claimed, attempt))).await;
+            }
+            let reason = worker.node.stopped().await;
+            if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
+        })
+    }
+
+    /// As [`work`](Self::work), with handlers that block. They run to their end, even if their step is lost.
+    pub fn work_blocking<P: Value, T: Value>(
+        &self,
+        queue: Queue<P, T>,
+        action: impl Fn(Task<P>) -> Result<T, Failure> + Send + Sync + 'static,
+        compensation: impl Fn(Task<P>, Option<T>) -> Result<(), Failure> + Send + Sync + 'static,
+    ) -> R::Output<Result<(), Error>> {
+        let (action, compensation) = (Arc::new(action), Arc::new(compensation));
+        let action = move |task| {
+            let action = Arc::clone(&action);
+            R::unblock(move || action(task))
+        };
+        self.work(queue, action, move |task, result| {
+            let compensation = Arc::clone(&compensation);
+            R::unblock(move || compensation(task, result))
+        })
+    }
+
+    fn table(&self) -> Handle<Table> {
+        (**self).borrow().clone()
+    }
+}
+
+type Node = crate::Handle<StateService<Table>>;
+
+#[derive(Clone)]
+struct Worker {
+    table: Handle<Table>,
+    node: Node,
+    queue: Bytes,
+    ttl: Ttl,
+}
+
+impl Worker {
+    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another may be faster.
+    async fn claim(&self) -> Result<Reply<Bytes>, Error> {
+        let (query, ready) = (Query::Ready { queue: self.queue.clone() }, QueryReply::Ready(true));
+        self.table
+            .wait_for(move |table| (table.query(Timestamp::default(), &query) == ready).then_some(()))
+            .await?;
+        let (worker, work) = (format!("node {}", self.node.id()).into(), Work::Queue(self.queue.clone()));
+        self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
+    }
+
+    /// Renews a lease on the task of the node, until the result is dropped. That is ready once the lease is lost.
+    fn keep_lease(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
+        let ((mut held, lost), Self { table, node, ttl, .. }) = (oneshot::channel(), self.clone());
+        let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };
+        self.node.tasks().spawn(Box::pin(async move {
+            let renewal = || async {
+                node.tasks().sleep(ttl.duration() / 3).await;
+                retry(&node, || table.command(renew.clone())).await.is_ok_and(|reply| reply != Reply::Stale)
+            };
+            while let Either::Right((true, _)) = select(held.cancellation(), pin!(renewal())).await {}
+        }));
+        lost
+    }
+
+    async fn answer(&self, task: &saga::Task<Bytes>, attempt: impl Future<Output = Result<Bytes, Failure>>) {
+        let shortened = |reason: String| reason.bytes().take(MAX_TEXT_BYTES).collect();
+        let answer = match attempt.await {
+            Ok(result) => Answer::Done(result),
+            Err(Failure::Retry(reason)) => Answer::Retry(shortened(reason)),
+            Err(Failure::Final(reason)) => Answer::Failed(shortened(reason)),
+        };
+        let command = Command::Answer { saga: task.saga.clone(), token: task.token, answer };
+        // If the answer is stale or the node has stopped, another worker gets the step.
+        let _ = retry(&self.node, || self.table.command(command.clone())).await;
+    }
+}
+
+/// Repeats a request until it succeeds, or the node has stopped.
+async fn retry<T, F: Future<Output = Result<T, Error>>>(node: &Node, request: impl Fn() -> F) -> F::Output {
+    loop {
+        match request().await {
+            Err(_) if node.stop_reason().is_none() => node.tasks().sleep(RETRY_DELAY).await,
+            result => return result,
+        }
+    }
+}
+
+fn finder(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
+    let query = Query::Saga { saga: name.to_owned().into() };
+    move |table| {
+        let QueryReply::Saga(Some((saga, steps))) = table.query(Timestamp::default(), &query) else {
+            return None;
+        };
+        Some(Progress { status: saga.status, has_timed_out: saga.has_timed_out, steps: steps.to_vec() })
+    }
+}
+
+fn encode(value: &impl Value) -> Result<Bytes, Error> {
+    let mut bytes = Vec::new();
+    codec::encode(&codec::round_trip(value).map_err(refused)?, &mut bytes).map_err(refused)?;
+    limited(bytes)
+}
+
+fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
+    codec::decode_exact(bytes)
+        .map_err(|_| refused("the step has other types: declare its queue alike everywhere"))
+}
+
+fn limited(bytes: Vec<u8>) -> Result<Bytes, Error> {
+    let too_long = "a name, payload or result has more than 1 KiB: store the data elsewhere, and pass a key";
+    if bytes.len() <= MAX_TEXT_BYTES { Ok(bytes.into()) } else { Err(refused(too_long)) }
+}
+
+fn refused(message: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Refused, message)
+}

@@ -1,0 +1,146 @@
+//! Claims about sagas and their workers.
+
+use std::future::{pending, ready as at_once};
+use std::time::Duration;
+
+use quorate_tokio::sagas::{Failure, Queue, Saga, SagaStatus};
+use quorate_tokio::{ErrorKind, Sagas};
+use tokio::sync::{mpsc, watch};
+
+use crate::nodes::{Machines, TIMEOUT, kill, leader, ready, status_where, within};
+
+const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
+const CARS: Queue<()> = Queue::new("cars").lease(Duration::from_secs(2));
+
+/// Runs a worker that books seats. Returns the bookings that it cancels.
+fn book_seats(node: &Sagas) -> mpsc::UnboundedReceiver<Option<String>> {
+    let (cancel, cancelled) = mpsc::unbounded_channel();
+    let compensation = move |_, booking| at_once(cancel.send(booking).map_err(Failure::from));
+    tokio::spawn(node.work(SEATS, async |task| Ok(format!("{} {}", task.saga, task.payload)), compensation));
+    cancelled
+}
+
+/// Runs a worker whose actions never end. Each action sends its token.
+fn hang_on_cars(node: &Sagas) -> mpsc::UnboundedReceiver<u64> {
+    let (begin, begun) = mpsc::unbounded_channel();
+    tokio::spawn(node.work(
+        CARS,
+        move |task| {
+            let _ = begin.send(task.token);
+            pending()
+        },
+        async |_, _| Ok(()),
+    ));
+    begun
+}
+
+#[tokio::test]
+async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
+    let machines = Machines::new();
+    let mut nodes: Vec<Sagas> = machines.three().await;
+    let dying = nodes.remove(leader(&machines, &nodes[0]).await);
+    let (mut cancelled, mut begun) = (book_seats(&nodes[0]), hang_on_cars(&dying));
+    let trip = Saga::default().step(SEATS, 1).step(SEATS, 2).step(CARS, ());
+    dying.start("trip", trip.clone()).await.expect("it starts");
+    within(begun.recv()).await;
+    kill(dying).await;
+
+    nodes[1].start("trip", trip).await.expect("repeating is safe");
+    let cars = tokio::spawn(nodes[1].work(
+        CARS,
+        async |_| Err(Failure::Final("no car".into())),
+        async |_, _| Ok(()),
+    ));
+    let trip = within(nodes[1].ended("trip")).await.expect("it exists");
+    assert_eq!((trip.status, &trip.steps[2].error), (SagaStatus::Undone, &Some("no car".into())));
+    for booking in ["trip 2", "trip 1"] {
+        assert_eq!(cancelled.try_recv(), Ok(Some(booking.into())));
+    }
+    nodes[1].shutdown().await.expect("it runs");
+    assert_eq!(within(cars).await.expect("no panic"), Ok(()));
+}
+
+#[tokio::test]
+async fn answer_outlasts_the_loss_of_the_majority() {
+    let machines = Machines::new();
+    let mut nodes: Vec<Sagas> = machines.three().await;
+    kill(nodes.remove(2)).await;
+    let hasty: Sagas = ready(machines.builder(2).timeout(Duration::from_millis(500))).await;
+    let ((begin, mut begun), (open, gate)) = (mpsc::unbounded_channel(), watch::channel(false));
+    let action = move |_| {
+        let (_, mut gate) = (begin.send(()), gate.clone());
+        async move { Ok(gate.wait_for(|is_open| *is_open).await.map(|_| "4A".into())?) }
+    };
+    tokio::spawn(hasty.work(SEATS.lease(TIMEOUT / 2), action, async |_, _| Ok(())));
+    nodes[0].start("trip", Saga::default().step(SEATS, 1)).await.expect("it starts");
+    within(begun.recv()).await;
+    for node in nodes {
+        kill(node).await;
+    }
+    // Without a leader, the answer reaches no log.
+    status_where(&hasty, |status| status.leader.is_none()).await;
+    open.send_replace(true);
+    let ended = tokio::spawn(hasty.ended("trip"));
+    for _ in 0..3 {
+        hasty.progress("trip").await.expect_err("no majority runs");
+    }
+    let _back: Sagas = ready(machines.builder(0)).await;
+    let trip = within(ended).await.expect("no panic").expect("it exists");
+    assert_eq!((trip.status, trip.results(SEATS)), (SagaStatus::Done, Ok(vec!["4A".into()])));
+    assert!(begun.is_empty(), "the action has run once");
+}
+
+#[tokio::test]
+async fn deadline_frees_a_worker_whose_action_hangs() {
+    let machines = Machines::new();
+    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    let _begun = hang_on_cars(&node);
+    node.start("trip", Saga::default().step(CARS, ()).timeout(Duration::from_secs(1)))
+        .await
+        .expect("it starts");
+    let trip = within(node.ended("trip")).await.expect("it exists");
+    assert_eq!((trip.status, trip.has_timed_out), (SagaStatus::Undone, true));
+
+    let mut changes = node.changes();
+    let next = tokio::time::timeout(Duration::from_secs(1), async {
+        changes.next().await;
+        changes.next().await
+    });
+    assert!(next.await.is_err(), "an idle worker sends no commands, but one renewal may be on its way");
+}
+
+#[tokio::test]
+async fn saga_can_be_aborted_until_its_pivot_starts() {
+    let machines = Machines::new();
+    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    for name in ["early", "late"] {
+        node.start(name, Saga::default().pivot(CARS, ()).pivot(SEATS, 1).keep(Duration::ZERO))
+            .await
+            .expect("it starts");
+    }
+    assert_eq!(node.abort("early").await, Ok(true));
+    assert_eq!(node.ended("early").await.expect_err("it is not kept").kind(), ErrorKind::Refused);
+    within(hang_on_cars(&node).recv()).await;
+    assert_eq!(node.abort("late").await, Ok(false));
+}
+
+#[tokio::test]
+async fn bad_sagas_are_explained_and_do_not_stop_a_worker() {
+    const TEXTS: Queue<String> = Queue::new("seats");
+    let machines = Machines::new();
+    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    node.start("text", Saga::default().step(TEXTS, "window".into())).await.expect("it starts");
+    for (saga, advice) in [
+        (Saga::default().step(SEATS, 1), "choose another name"),
+        (Saga::default().step(TEXTS, "x".repeat(1024)), "pass a key"),
+        ((0..17).fold(Saga::default(), |saga, seat| saga.step(SEATS, seat)), "split it"),
+    ] {
+        let error = node.start("text", saga).await.expect_err("it is refused");
+        assert!(error.to_string().ends_with(advice), "{error}");
+    }
+    let _cancelled = book_seats(&node);
+    node.start("number", Saga::default().step(SEATS, 1)).await.expect("it starts");
+    assert_eq!(within(node.ended("number")).await.expect("it exists").status, SagaStatus::Done);
+    let text = node.progress("text").await.expect("it runs").expect("it exists");
+    assert!(text.steps[0].error.as_ref().is_some_and(|error| error.starts_with(b"the step has other types")));
+}
