@@ -119,7 +119,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             let mut note = MessageBuffer::new(self.node.buffer);
             codec::encode(&self.admission.lineage, &mut note)?;
             // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
-            self.node.flash.write_note(note.filled()).await?;
+            self.node.stores[0].write_note(note.filled()).await?;
             self.admission.is_unsaved = false;
         }
         if self.admission.lineage.has_lost_data() {
@@ -196,7 +196,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// The number of this boot, from 1.
     pub const fn incarnation(&self) -> u32 {
-        self.node.flash.incarnation()
+        self.node.stores[0].incarnation()
     }
 
     /// The number of messages that were dropped because they do not decode, as those of another firmware.

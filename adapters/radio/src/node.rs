@@ -5,7 +5,7 @@ use core::fmt;
 use embedded_storage_async::nor_flash::NorFlash;
 use quorate::codec::{BufferFull, Sink};
 use quorate::{
-    DurableMachine, Input, Instant, NodeId, Output, Pending, RecordKind, RestoreError, SnapshotId,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, Pending, RecordKind, RestoreError, SnapshotId,
     SnapshotRequest, SnapshotResult, StoredState, Unrestored,
 };
 
@@ -89,73 +89,88 @@ pub enum NodeOutput<'o, M: DurableMachine + 'o> {
 /// machine, pass it the messages of a [`Link`](crate::Link), and call [`poll`](Self::poll) after each and at
 /// its deadline.
 ///
-/// The caller keeps the machine, which is too large to be moved, and a buffer for the log and for a whole
+/// The caller keeps the machine, which is too large to be moved, and a buffer for the logs and for a whole
 /// snapshot.
-pub struct Node<'n, M, F> {
+///
+/// Each [log](DurableMachine::record_group) of the machine has a store of its own. Most machines have one log, and
+/// [`two_phase::Node`](quorate::two_phase::Node) has two. Only the first log can have snapshots.
+pub struct Node<'n, M, F, const LOGS: usize = 1> {
     /// The machine.
     pub machine: &'n mut M,
-    pub(crate) flash: Flash<F>,
+    pub(crate) stores: [Flash<F>; LOGS],
     pub(crate) buffer: &'n mut [u8],
 }
 
 /// Work on the flash, once the output that asks for it is no longer borrowed. Lengths refer to the buffer.
 enum Task {
-    Save { pending: Pending, kind: RecordKind<'static>, len: usize },
+    Save { pending: Pending, group: GroupId, kind: RecordKind<'static>, len: usize },
     WriteSnapshot { snapshot: SnapshotId, len: usize },
     ReadSnapshot { to: Option<NodeId>, snapshot: SnapshotId, offset: u64, len: usize },
     Nothing,
 }
 
-impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
-    /// Restores the machine in place. `seed` must differ between boots and between nodes.
+impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS> {
+    /// Restores the machine in place. `seed` must differ between boots and between nodes. Each log is read
+    /// into an equal part of the buffer.
     ///
     /// # Errors
     /// The store is damaged, or the machine cannot be restored from it.
     pub async fn restore(
         memory: &'n mut Unrestored<M>,
-        mut flash: Flash<F>,
+        mut stores: [Flash<F>; LOGS],
         buffer: &'n mut [u8],
         seed: u64,
     ) -> Result<Self, Error<F::Error>> {
-        let records = flash.read_log(buffer).await?;
-        let machine = memory.restore(seed, StoredState { records, snapshots: &flash.snapshots() })?;
-        Ok(Self { machine, flash, buffer })
+        const { assert!(LOGS > 0, "a node needs a store") };
+        let mut logs = [const { None }; LOGS];
+        let (part_bytes, mut rest) = (buffer.len() / LOGS, &mut *buffer);
+        for (log, store) in logs.iter_mut().zip(&mut stores) {
+            *log = Some(store.read_log(rest.split_off_mut(..part_bytes).ok_or(BufferFull)?).await?);
+        }
+        let records = logs.into_iter().flatten().flatten();
+        let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
+        let machine = memory.restore(seed, StoredState { records, snapshots })?;
+        Ok(Self { machine, stores, buffer })
     }
 
     /// Wakes the machine if its deadline has passed, and carries out its next output. Returns whether there
     /// was one.
     ///
     /// # Errors
-    /// The store failed, or a snapshot is invalid. Drop the node, and open the store again.
+    /// A store failed or is missing, or a snapshot is invalid. Drop the node, and open the store again.
     pub async fn poll(
         &mut self,
         now: Instant,
         on_output: impl FnOnce(NodeOutput<'_, M>),
     ) -> Result<bool, Error<F::Error>> {
         let Some(task) = self.next_task(now, on_output)? else { return Ok(false) };
+        // Rule flash.logs: Each log has its own store, because a checkpoint replaces all records of a store.
+        let log = if let Task::Save { group, .. } = &task { group.get() as usize } else { 0 };
+        let missing = "the machine has several logs: give the node a store for each";
+        let flash = self.stores.get_mut(log).ok_or(Error::InvalidConfig(missing))?;
         let result = match task {
             Task::Nothing => return Ok(true),
-            Task::Save { pending, kind, len } => {
+            Task::Save { pending, kind, len, .. } => {
                 let bytes = self.buffer.get(..len).ok_or(BufferFull)?;
                 match kind {
                     RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
-                        self.flash.append(bytes).await?
+                        flash.append(bytes).await?
                     }
-                    RecordKind::Checkpoint { snapshot } => self.flash.checkpoint(bytes, snapshot).await?,
+                    RecordKind::Checkpoint { snapshot } => flash.checkpoint(bytes, snapshot).await?,
                     RecordKind::SnapshotChunk { snapshot, offset, .. } => {
-                        self.flash.write_chunk(snapshot, offset, bytes).await?;
+                        flash.write_chunk(snapshot, offset, bytes).await?;
                     }
                 }
                 self.machine.handle(now, Input::Saved(pending.assert_durable()));
                 return Ok(true);
             }
             Task::WriteSnapshot { snapshot, len } => {
-                self.flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?).await?;
+                flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?).await?;
                 SnapshotResult::Written(snapshot)
             }
             Task::ReadSnapshot { to, snapshot, offset, len } => {
                 let bytes = self.buffer.get_mut(..len).ok_or(BufferFull)?;
-                let is_stored = self.flash.read_snapshot(snapshot, offset, bytes).await?;
+                let is_stored = flash.read_snapshot(snapshot, offset, bytes).await?;
                 match to {
                     _ if !is_stored => return Ok(true),
                     Some(to) => SnapshotResult::Read { to, snapshot, offset, bytes },
@@ -174,8 +189,10 @@ impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
         now: Instant,
         on_output: impl FnOnce(NodeOutput<'_, M>),
     ) -> Result<Option<Task>, BufferFull> {
-        if self.flash.needs_checkpoint() {
-            self.machine.checkpoint(now);
+        for (store, group) in self.stores.iter().zip(0..) {
+            if store.needs_checkpoint() {
+                self.machine.checkpoint_group(now, GroupId::new(group));
+            }
         }
         if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
             self.machine.handle(now, Input::Wake);
@@ -185,6 +202,7 @@ impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
             None => return Ok(None),
             Some(Output::Save(write)) => {
                 let (record, pending) = write.split();
+                let group = M::record_group(&record);
                 let kind = match M::record_kind(&record) {
                     RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
                         RecordKind::Log
@@ -193,11 +211,11 @@ impl<'n, M: DurableMachine, F: NorFlash> Node<'n, M, F> {
                     RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
                         buffer.put(bytes)?;
                         let kind = RecordKind::SnapshotChunk { snapshot, offset, bytes: &[] };
-                        return Ok(Some(Task::Save { pending, kind, len: bytes.len() }));
+                        return Ok(Some(Task::Save { pending, group, kind, len: bytes.len() }));
                     }
                 };
                 M::encode_record(&record, &mut buffer)?;
-                return Ok(Some(Task::Save { pending, kind, len: buffer.filled().len() }));
+                return Ok(Some(Task::Save { pending, group, kind, len: buffer.filled().len() }));
             }
             Some(Output::Send { to, message }) => NodeOutput::Send { to, message },
             Some(Output::Event(event)) => match M::snapshot_request(&event) {

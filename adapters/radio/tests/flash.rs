@@ -2,9 +2,14 @@
 
 use embassy_futures::block_on;
 use embedded_storage::nor_flash::NorFlash;
-use quorate::{ClusterId, Index, NodeId, Position, Rng, SnapshotId, Term};
+use quorate::space::Fixed;
+use quorate::two_phase::{self, ByRole, Message, Participants, Transaction, coordinator, participant};
+use quorate::{
+    Batch, ClusterId, Index, Input, Instant, Machine, NodeId, Position, Rng, SnapshotId, Term, TxId,
+    TxTimestamp, Unrestored,
+};
 use quorate_air::{Nor, NorError};
-use quorate_radio::{Blocking, Flash, FlashError, FlashOptions};
+use quorate_radio::{Blocking, Error, Flash, FlashError, FlashOptions, Node};
 
 type Store<'d, F> = Flash<Blocking<&'d mut F>>;
 type Result<T> = std::result::Result<T, FlashError<NorError>>;
@@ -341,4 +346,42 @@ fn worn_page_is_reported_and_stops_all_writes() {
         (worn, block_on(store.append(&[3]))),
         (Some(FlashError::Worn { page: 2 }), Err(FlashError::Poisoned))
     );
+}
+
+/// Boots a node of two-phase commit, which writes to both of its logs. Returns the number of restored yes votes.
+fn boot<const LOGS: usize>(
+    devices: &mut [Small; LOGS],
+    seed: u64,
+) -> std::result::Result<usize, Error<NorError>> {
+    let (now, nodes, mut buffer) = (Instant::default(), [OPTIONS.node, NodeId::new(4)], [0; 2_000]);
+    let mut memory =
+        Unrestored::<two_phase::Node<u32, Fixed<2, 2>>>::new(&two_phase::Config::new(nodes[0], &nodes), now);
+    let stores = devices.each_mut().map(|device| Flash::open(device, OPTIONS).expect("it opens"));
+    let mut node = block_on(Node::restore(&mut memory, stores, &mut buffer, seed))?;
+    let restored = node.machine.participant().in_doubt().count();
+
+    let begin = coordinator::Request::Begin(Transaction::of([(nodes[1], 1)]).expect("it is valid"));
+    node.machine.request(now, ByRole::Coordinator(begin)).expect("it has room");
+    let tx = TxId { coordinator: nodes[1], number: 1 };
+    let (timestamp, participants) = (TxTimestamp::new(1), Participants::of(&nodes));
+    let (ended_below, is_one_phase, write_set) = (1, false, Batch::from_slice(&[2]));
+    let message = Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set };
+    node.machine.handle(now, Input::Message { from: nodes[1], message });
+    while block_on(node.poll(now, |_| ()))? {
+        // It is accepted once, after the event that asks for it.
+        let _ = node.machine.request(now, ByRole::Participant(participant::Request::VotePrepared(tx)));
+    }
+    Ok(restored)
+}
+
+#[test]
+fn checkpoint_of_one_log_keeps_the_other() {
+    let mut devices = [1, 2].map(|seed| Small::new(32, seed));
+    assert_eq!(boot(&mut devices, 0), Ok(0));
+    (1..20).for_each(|seed| assert_eq!(boot(&mut devices, seed), Ok(1), "boot {seed}"));
+}
+
+#[test]
+fn machine_with_more_logs_than_stores_is_stopped() {
+    assert!(matches!(boot(&mut [Small::new(32, 1)], 0), Err(Error::InvalidConfig(_))));
 }

@@ -122,7 +122,7 @@ async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
         Unrestored::<Board>::new(&ClusterConfig::new(id, &ids, Duration::from_millis(100)), now());
     let (mut buffer, mut frame) = ([0; 2_200], [0; 127]);
     let mut node =
-        Node::restore(&mut memory, flash, &mut buffer, id.get()).await.expect("the store is empty");
+        Node::restore(&mut memory, [flash], &mut buffer, id.get()).await.expect("the store is empty");
     loop {
         let mut on_output = |output: NodeOutput<'_, Board>| match output {
             NodeOutput::Send { to, message } => {

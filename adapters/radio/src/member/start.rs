@@ -109,7 +109,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             self.admission.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
         self.admission.on_boot(rng.next() as u32);
-        let node = Node::restore(&mut self.machine, flash, &mut self.buffer, rng.next()).await?;
+        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next()).await?;
         let founders = membership.founders(Some(config.id));
         if let Joining::Done = joining {
             self.admission.confirm(&founders);
