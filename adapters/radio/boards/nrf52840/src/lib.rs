@@ -16,7 +16,7 @@ use quorate_embassy::{Blocking, Config, Error, Membership, Region, radio::Ieee80
 
 const CLUSTER: u64 = 7;
 /// The records are in the flash from here to its end. The program must end before: see memory.x.
-const RECORDS: u32 = 0xC_0000;
+pub const RECORDS: u32 = 0xC_0000;
 static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
 
 bind_interrupts!(struct Irqs { RADIO => radio::InterruptHandler<RADIO>; });
