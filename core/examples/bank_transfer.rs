@@ -178,9 +178,7 @@ fn on_event(
             println!("  {node} locks the account for {tx} again");
             None
         }
-        ByRole::Participant(
-            Event::Recovered | Event::OrphanDecision { .. } | Event::HeuristicMixed { .. },
-        ) => None,
+        ByRole::Participant(Event::Recovered | Event::HeuristicMixed { .. }) => None,
     }
 }
 

@@ -7,8 +7,8 @@
 //!
 //! A [`Coordinator`] drives the transactions that begin at its node. A [`Participant`] votes and applies
 //! decisions. [`Node`] combines the two. The application locks its keys itself, with a
-//! [`LockManager`](crate::lock_manager::LockManager) for example, or leaves that to a database that can
-//! prepare transactions (`resource`).
+//! [`LockManager`](crate::lock_manager::LockManager) for example. `xa` is for databases that prepare
+//! transactions themselves.
 //!
 //! # Guarantees
 //!
@@ -66,8 +66,6 @@ mod node;
 pub mod participant;
 mod queue;
 mod record;
-#[cfg(feature = "alloc")]
-pub mod resource;
 mod transaction;
 mod transaction_table;
 

@@ -19,14 +19,6 @@ pub struct Config<S: Space> {
     pub resend_interval: Duration,
     /// Largest size of one participant's write set.
     pub write_set_bytes: usize,
-    /// A transaction with one participant commits in one phase. That saves a round trip and two syncs, but
-    /// the application has to remember what it has [applied](super::participant::Request::Acknowledge). The
-    /// default is true.
-    pub allows_one_phase: bool,
-    /// The applications are resources that keep prepared transactions themselves, and may outlive the logs.
-    /// A node then concludes nothing from a record that it lacks, unless its log proves that there was none.
-    /// That costs one more sync for each transaction. It is the same on all nodes, and the default is false.
-    pub has_resources: bool,
 }
 
 impl<S: Space> Config<S> {
@@ -40,8 +32,6 @@ impl<S: Space> Config<S> {
             vote_timeout: Duration::from_millis(500),
             resend_interval: Duration::from_millis(50),
             write_set_bytes: 64 << 10,
-            allows_one_phase: true,
-            has_resources: false,
         }
     }
 
@@ -58,8 +48,6 @@ impl<S: Space> Config<S> {
             "a node is listed twice"
         } else if self.vote_timeout.is_zero() || self.resend_interval.is_zero() {
             "a timeout is zero"
-        } else if self.has_resources && self.allows_one_phase {
-            "resources cannot commit in one phase"
         } else {
             return Ok(());
         };
@@ -89,7 +77,7 @@ pub struct Counters {
     pub unknown_nodes: u64,
     /// Messages that no correct peer sends, such as a vote from a node that does not participate.
     pub invalid_messages: u64,
-    /// Messages about transactions that ended long ago, or that another log has begun.
+    /// Messages about transactions that ended long ago.
     pub stale_messages: u64,
     /// Heuristic decisions that contradict the coordinator's.
     pub heuristic_mixed: u64,

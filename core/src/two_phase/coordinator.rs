@@ -2,7 +2,6 @@
 //! it.
 
 mod messages;
-mod numbers;
 mod output;
 mod recovery;
 
@@ -19,7 +18,6 @@ use crate::quorum::NodeSet;
 use crate::{
     Command, Input, Instant, Machine, NodeId, OutputOf, RestoreError, Space, SplitPoll, TxId, TxTimestamp,
 };
-use numbers::SkippedNumbers;
 use output::MessagePlan;
 
 /// Transaction numbers that one record reserves.
@@ -60,11 +58,6 @@ pub struct Coordinator<W: Command, S: Space> {
     /// Epoch of that reservation.
     reserved_epoch: Epoch,
     is_reserving: bool,
-    skipped: SkippedNumbers,
-    /// The last skipped range is not written.
-    is_skipping: bool,
-    /// This incarnation skips numbers before its first transaction.
-    owes_skip: bool,
     /// All transactions with lower numbers have ended.
     ended_below: u64,
     transactions: TransactionTable<CoordinatorTransaction<W, S>, S>,
@@ -90,8 +83,6 @@ struct CoordinatorTransaction<W: Command, S: Space> {
     timestamp: TxTimestamp,
     participants: S::PeerList<TransactionParticipant<W>>,
     began_at: Instant,
-    /// Epoch of the reservation of its number, until that is durable.
-    reservation: Option<Epoch>,
     /// Last time at which all participants without an answer got a message.
     sent_at: Instant,
     /// Participants whose answer is missing: a vote in the first phase, an acknowledgement in the second.
@@ -104,8 +95,6 @@ struct CoordinatorTransaction<W: Command, S: Space> {
     outcome: Option<Outcome>,
     /// True if the application has an outcome, which may be `Unknown`.
     is_reported: bool,
-    /// See [`Config::allows_one_phase`].
-    allows_one_phase: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,17 +262,10 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     fn begin(&mut self, Transaction { timestamp, participants }: Transaction<W, S>) -> TxId {
         let (at, slots) = (self.transactions.free_slot(), S::REQUESTS as u64);
-        // Rule 2pc.resource.skip: An incarnation reuses no number that a lost part of its log may have used.
-        if core::mem::take(&mut self.owes_skip) {
-            self.next_round = self.skipped.skip(self.reserved_below, self.incarnation()).div_ceil(slots);
-            self.is_skipping = true;
-        }
         let tx = TxId { coordinator: self.config.id, number: self.next_round * slots + at as u64 };
         self.next_round += 1;
         if self.next_round * slots > self.reserved_below {
-            // Rule 2pc.resource.reserve: A copy of the log covers no number that is used after it was taken.
-            let ahead = if self.config.has_resources { 0 } else { RESERVED_NUMBERS };
-            self.reserved_below = (self.next_round + ahead) * slots;
+            self.reserved_below = (self.next_round + RESERVED_NUMBERS) * slots;
             self.is_reserving = true;
             self.reserved_epoch = self.ledger.stage();
         }
@@ -292,10 +274,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         }
         let timestamp = timestamp.unwrap_or(self.latest_timestamp.next());
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
-        let transaction = CoordinatorTransaction {
-            reservation: Some(self.reserved_epoch).filter(|epoch| !self.ledger.is_durable(*epoch)),
-            ..CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, &self.config, self.now)
-        };
+        let transaction = CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, self.now);
         let placed = self.transactions.insert(tx, transaction);
         assert!(placed == Some(at), "the slot is free and matches the transaction number");
         self.ready.push(at);
@@ -321,11 +300,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     fn on_saved(&mut self) {
         for at in self.transactions.slots() {
-            let Some((_, transaction)) = self.transactions.get_mut(at) else { continue };
-            if transaction.reservation.take_if(|epoch| self.ledger.is_durable(*epoch)).is_some() {
-                self.ready.push(at);
-            }
-            if let Phase::Deciding(epoch) = transaction.phase
+            if let Some((_, transaction)) = self.transactions.get(at)
+                && let Phase::Deciding(epoch) = transaction.phase
                 // Rule 2pc.commit.durable: The decision to commit is durable before the coordinator sends it.
                 && self.ledger.is_durable(epoch)
             {
@@ -375,7 +351,6 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         phase: Phase,
         timestamp: TxTimestamp,
         participants: S::PeerList<TransactionParticipant<W>>,
-        config: &Config<S>,
         now: Instant,
     ) -> Self {
         let all = NodeSet::first(participants.len());
@@ -384,14 +359,12 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
             timestamp,
             participants,
             began_at: now,
-            reservation: None,
             sent_at: now,
             unanswered: all,
             pending_sends: all,
             heuristic_aborts: NodeSet::EMPTY,
             outcome: None,
             is_reported: false,
-            allows_one_phase: config.allows_one_phase,
         }
     }
 
@@ -429,7 +402,7 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
 
     /// Returns true if the only participant decides.
     fn is_one_phase(&self) -> bool {
-        self.allows_one_phase && self.participants.len() == 1
+        self.participants.len() == 1
     }
 
     /// Returns true if there is a record of the decision: not for aborts, and not if all participants only read.

@@ -172,7 +172,6 @@ fn encode_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sink) -> R
 fn encode_single_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
     match record {
         Record::NumbersReserved { below } => encode(&(0_u8, below), sink),
-        Record::NumbersSkipped { from, below } => encode(&(9_u8, from, below), sink),
         Record::Committed { tx, participants } => {
             encode(&(1_u8, tx), sink)?;
             encode_participants(participants, sink)
@@ -214,10 +213,8 @@ fn decode_record<W: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, W>,
 
 fn decode_single_record<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Record<'a, W>, Malformed> {
     let tag: u8 = decode(input)?;
-    match tag {
-        0 => return Ok(Record::NumbersReserved { below: decode(input)? }),
-        9 => return Ok(Record::NumbersSkipped { from: decode(input)?, below: decode(input)? }),
-        _ => {}
+    if tag == 0 {
+        return Ok(Record::NumbersReserved { below: decode(input)? });
     }
     let tx: TxId = decode(input)?;
     Ok(match tag {

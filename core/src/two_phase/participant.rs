@@ -167,10 +167,6 @@ pub enum Request {
     Acknowledge(TxId),
     /// Reports that an older transaction waits for the locks of this one.
     Wound(TxId),
-    /// Asks the coordinator about an orphan: a [resource](Config::has_resources) has prepared it, and this
-    /// node has no record of it. [`Event::OrphanDecision`] follows if the coordinator knows. Repeat it until
-    /// then.
-    Inquire(TxId),
     /// Heuristic decision about a transaction in doubt, when no node that knows the decision is reachable. If
     /// the coordinator decided otherwise, [`Event::HeuristicMixed`] reports it.
     DecideHeuristically {
@@ -232,14 +228,6 @@ pub enum Event<'a, W> {
         commit: bool,
         /// Its operations.
         write_set: &'a W,
-    },
-    /// As [`Decision`](Self::Decision), for a transaction of which this node has no record. Its
-    /// [resource](Config::has_resources) applies it if it has prepared the transaction.
-    OrphanDecision {
-        /// The transaction.
-        tx: TxId,
-        /// Decision: commit or abort.
-        commit: bool,
     },
     /// The coordinator's decision contradicts the heuristic one.
     HeuristicMixed {
@@ -316,8 +304,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         assert!(self.retained_count == retained.count(), "retained outcomes are counted");
         for (_, transaction) in self.transactions.iter() {
             assert!(
-                !transaction.owes_event || transaction.write_set.is_some() || self.config.has_resources,
-                "only the event about an orphan lacks the write set"
+                !transaction.owes_event || transaction.write_set.is_some(),
+                "an event carries the write set"
             );
             assert!(!transaction.owes_reply || transaction.has_voted(), "the application votes first");
         }

@@ -12,13 +12,6 @@ pub enum Record<'a, W> {
         /// The first number that is not reserved.
         below: u64,
     },
-    /// Coordinator: this log begins no transaction with these numbers. Another one may have.
-    NumbersSkipped {
-        /// The first skipped number.
-        from: u64,
-        /// The first number after them.
-        below: u64,
-    },
     /// Coordinator: decision to commit.
     Committed {
         /// The transaction.

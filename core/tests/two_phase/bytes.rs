@@ -128,8 +128,6 @@ fn participant_message_bytes_are_stable() {
 fn coordinator_record_bytes_are_stable() {
     let (tx, participants) = (TxId { coordinator: node(1), number: 300 }, [2, 3].map(node));
     assert_record_bytes(&ByRole::Coordinator(Record::NumbersReserved { below: 300 }), &[0, 1, 0, 0xAC, 2]);
-    let skipped = Record::NumbersSkipped { from: 5, below: 300 };
-    assert_record_bytes(&ByRole::Coordinator(skipped), &[0, 1, 9, 5, 0xAC, 2]);
     assert_record_bytes(
         &ByRole::Coordinator(Record::Committed { tx, participants: Participants::of(&participants) }),
         &[0, 1, 1, 1, 0xAC, 2, 2, 2, 0, 3, 0],

@@ -197,9 +197,6 @@ impl Cluster {
                             member.heuristic_mixed += 1
                         }
                         ByRole::Participant(participant::Event::Recovered) => {}
-                        ByRole::Participant(participant::Event::OrphanDecision { .. }) => {
-                            panic!("there are no resources")
-                        }
                     },
                 }
             }

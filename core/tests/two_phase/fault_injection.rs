@@ -444,7 +444,6 @@ impl Run {
                 self.fault_point(at, false, "after the application did it")?;
                 Some(Request::Acknowledge(tx))
             }
-            Event::OrphanDecision { .. } => panic!("there are no resources"),
             Event::HeuristicMixed { .. } => panic!("there is no heuristic decision"),
         })
     }

@@ -7,7 +7,6 @@ mod coordinator_only;
 mod crash_points;
 mod fault_injection;
 mod invalid_records;
-mod lost_logs;
 mod participant_only;
 mod random_faults;
 mod scenarios;

@@ -42,11 +42,6 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         // Rule 2pc.timestamp: A new transaction is younger than all that its coordinator has seen
         // (wound-wait).
         self.latest_timestamp = self.latest_timestamp.max(latest_timestamp);
-        // Rule 2pc.resource.proof: Only the log that has begun a transaction can show that it was aborted.
-        if self.config.has_resources && !self.skipped.covers(self.reserved_below, tx.number) {
-            self.counters.stale_messages += 1;
-            return;
-        }
         // Rule 2pc.presumed-abort: A transaction without a record was aborted (presumed abort).
         prepare_id.into_iter().for_each(|prepare_id| self.reply(from, tx, false, prepare_id));
     }

@@ -22,7 +22,6 @@ pub enum MessagePlan {
 
 #[derive(Clone, Copy, Debug)]
 pub enum RecordPlan {
-    NumbersSkipped,
     NumbersReserved,
     /// Decision about the transaction in this slot.
     Committed(usize),
@@ -42,6 +41,10 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
             // Transactions that keep repeating their messages would starve the replies otherwise.
             if let Some((to, message)) = self.replies.pop_front() {
                 return Some(Output::Send { to, message });
+            }
+            // Rule 2pc.id: The reservation of an ID is durable before a transaction uses it.
+            if !self.ledger.is_durable(self.reserved_epoch) {
+                return None;
             }
             let at = self.ready.front()?;
             // Rule 2pc.forget.sent: A transaction keeps its turn until its last message is sent, and is forgotten
@@ -67,14 +70,12 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     fn plan_save(&mut self) -> Option<<Self as SplitPoll>::Plan> {
         self.records_since_checkpoint += 1;
         let record = if self.records_since_checkpoint > 4 * S::REQUESTS as u64 {
-            (self.is_skipping, self.is_reserving, self.records_since_checkpoint) = (false, false, 1);
+            (self.is_reserving, self.records_since_checkpoint) = (false, 1);
             while self.end_records.pop_front().is_some() {}
             while self.unsaved.pop().is_some() {}
             RecordPlan::Checkpoint
         } else if let Some(tx) = self.end_records.pop_front() {
             RecordPlan::End(tx)
-        } else if core::mem::take(&mut self.is_skipping) {
-            RecordPlan::NumbersSkipped
         } else if core::mem::take(&mut self.is_reserving) {
             RecordPlan::NumbersReserved
         } else {
@@ -88,10 +89,6 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     #[inline(always)]
     fn plan_transaction(&mut self, at: usize) -> Option<<Self as SplitPoll>::Plan> {
         let (tx, transaction) = self.transactions.get_mut(at)?;
-        // Rule 2pc.id: The reservation of an ID is durable before a transaction uses it.
-        if transaction.reservation.is_some() {
-            return None;
-        }
         if let Some(outcome) = transaction.outcome.take() {
             Some(Output::Event(Event::Ended { tx, timestamp: transaction.timestamp, outcome }))
         } else if let Some(participant) = transaction.pending_sends.next_wrapping(0) {
@@ -153,10 +150,6 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     fn build_record(&self, record: RecordPlan) -> Record<'_, W> {
         match record {
-            RecordPlan::NumbersSkipped => {
-                let range = self.skipped.ranges().last().cloned().unwrap_or_default();
-                Record::NumbersSkipped { from: range.start, below: range.end }
-            }
             RecordPlan::NumbersReserved => Record::NumbersReserved { below: self.reserved_below },
             RecordPlan::Committed(at) => {
                 let (tx, transaction) = self.transactions.entry(at);

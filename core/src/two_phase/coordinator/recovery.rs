@@ -15,7 +15,6 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     pub(in crate::two_phase) fn unrestored(config: Config<S>, now: Instant) -> Self {
         let ledger = Ledger::new(0);
         Self {
-            owes_skip: config.has_resources,
             config,
             now,
             latest_timestamp: TxTimestamp::default(),
@@ -24,8 +23,6 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             reserved_epoch: ledger.epoch(),
             ledger,
             is_reserving: false,
-            skipped: Default::default(),
-            is_skipping: false,
             ended_below: 0,
             transactions: Default::default(),
             ready: Default::default(),
@@ -43,16 +40,12 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         self.records_since_checkpoint += 1;
         match record {
             Record::NumbersReserved { below } => self.reserved_below = self.reserved_below.max(below),
-            Record::NumbersSkipped { from, below } => {
-                self.skipped.push(from..below);
-                self.reserved_below = self.reserved_below.max(below);
-            }
             Record::Committed { tx, participants } => return self.replay_committed(tx, &participants),
             Record::End { tx } => {
                 self.transactions.find(tx).into_iter().for_each(|at| self.transactions.remove(at));
             }
             Record::Checkpoint(records) => {
-                (self.transactions, self.skipped) = (TransactionTable::default(), Default::default());
+                self.transactions = TransactionTable::default();
                 records.try_for_each(|record| self.replay(record))?;
                 self.records_since_checkpoint = 1;
             }
@@ -80,8 +73,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             fits &= parts.push(TransactionParticipant { node, write_set: None, prepare_id }).is_ok();
         });
         let phase = Phase::Completing { commit: true };
-        let mut transaction =
-            CoordinatorTransaction::new(phase, TxTimestamp::default(), parts, &self.config, self.now);
+        let mut transaction = CoordinatorTransaction::new(phase, TxTimestamp::default(), parts, self.now);
         // Rule 2pc.recovery.read-only: A restarted coordinator does not wait for participants that only read.
         transaction.unanswered = transaction.writers();
         transaction.is_reported = true;
@@ -125,9 +117,6 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
 
 impl<W: Command, S: Space> WriteCheckpoint<W> for Coordinator<W, S> {
     fn write_checkpoint(&self, show: &mut dyn FnMut(Record<'_, W>)) {
-        for range in self.skipped.ranges() {
-            show(Record::NumbersSkipped { from: range.start, below: range.end });
-        }
         show(Record::NumbersReserved { below: self.reserved_below });
         for (tx, transaction) in self.transactions.iter() {
             if transaction.is_recorded() {

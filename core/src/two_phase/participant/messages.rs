@@ -51,12 +51,6 @@ impl<W: Command, S: Space> Participant<W, S> {
             self.counters.stale_messages += 1;
             return self.vote_abort(tx);
         }
-        // Rule 2pc.resource.once: A resource never prepares a transaction again that it may have committed. A
-        // repeated decision would commit the orphan, too.
-        if self.config.has_resources && tx.number <= applied_through {
-            self.counters.stale_messages += 1;
-            return self.vote_abort(tx);
-        }
         let transaction = ParticipantTransaction {
             // Rule 2pc.repeat: A transaction that was finished before is not taken for a new one.
             is_first: tx.number > applied_through,
@@ -83,10 +77,6 @@ impl<W: Command, S: Space> Participant<W, S> {
         let Some((at, transaction)) = self.transactions.find_mut(tx) else {
             if self.config.peer_index(from).is_none() {
                 self.counters.drop_message(&self.config, from);
-            } else if from == tx.coordinator && self.config.has_resources {
-                // Rule 2pc.resource.orphan: The log may have lost the vote, so a commit is acknowledged only
-                // after the resource has applied it.
-                self.on_orphan_decision(tx, commit, prepare_id);
             } else if from == tx.coordinator && commit {
                 // The commit is applied and forgotten, and the acknowledgement was lost.
                 self.reply(from, Message::Ack { tx, commit: true });
@@ -165,19 +155,6 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Passes a decision to the resource although this node has no record of the transaction.
-    #[cold]
-    fn on_orphan_decision(&mut self, tx: TxId, commit: bool, prepare_id: PrepareId) {
-        // An abort that names a vote says nothing about the transaction.
-        if !commit && prepare_id != PrepareId::ANY {
-            return;
-        }
-        let state = if commit { ParticipantState::Committing } else { ParticipantState::Aborted };
-        let orphan = ParticipantTransaction { owes_event: true, ..self.new_transaction(state) };
-        // If the table is full, the commit or the inquiry is repeated.
-        self.transactions.insert(tx, orphan).into_iter().for_each(|at| self.activate(at));
-    }
-
     /// Handles a participant in doubt that asks for the decision.
     fn on_decision_request(&mut self, from: NodeId, tx: TxId, prepare_id: PrepareId) {
         // A no vote for a coordinator outside the cluster would reach nobody, and its outcome would stay for ever.
@@ -189,11 +166,6 @@ impl<W: Command, S: Space> Participant<W, S> {
             return self.reply(from, Message::Decision { tx, commit, prepare_id });
         }
         if self.transactions.find(tx).is_none() {
-            // Rule 2pc.resource.silent: A log that lacks a vote does not prove that its resource has not
-            // committed.
-            if self.config.has_resources {
-                return;
-            }
             // `Prepare` was lost, got a no vote, or came before a crash. This node has not voted yes, unless it
             // may have applied the transaction and forgotten it.
             if tx.number <= self.progress(tx.coordinator).applied_through || !self.can_retain() {

@@ -125,7 +125,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         let (tx, transaction) = self.transactions.entry(at);
         let timestamp = transaction.timestamp;
         let Some(write_set) = &transaction.write_set else {
-            return Event::OrphanDecision { tx, commit: transaction.state == ParticipantState::Committing };
+            unreachable!("a transaction with an event has a write set")
         };
         match transaction.state {
             ParticipantState::Preparing { .. } => Event::Prepare { tx, timestamp, write_set },
@@ -152,10 +152,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         match transaction.state {
             ParticipantState::HeuristicDecision { commit, .. } => Record::HeuristicDecision { tx, commit },
             ParticipantState::Prepared => self.prepared_record(tx, transaction),
-            // A one-phase commit and an orphan have no record until they are applied.
-            ParticipantState::Committing if !transaction.is_retained && transaction.write_set.is_some() => {
-                self.prepared_record(tx, transaction)
-            }
+            // A one-phase commit has no record until it is applied.
+            ParticipantState::Committing if !transaction.is_retained => self.prepared_record(tx, transaction),
             ParticipantState::Finished { .. } if transaction.is_retained => Record::OnePhaseCommitted { tx },
             ParticipantState::Aborted if transaction.is_retained => Record::VotedAbort { tx },
             ParticipantState::Preparing { .. }

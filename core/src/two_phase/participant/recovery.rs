@@ -74,7 +74,7 @@ impl<W: Command, S: Space> Participant<W, S> {
                 records.try_for_each(|record| self.replay(record))?;
                 self.records_since_checkpoint = 1;
             }
-            Record::NumbersReserved { .. } | Record::NumbersSkipped { .. } | Record::Committed { .. } => {
+            Record::NumbersReserved { .. } | Record::Committed { .. } => {
                 return Err(RestoreError::InvalidSettings(
                     "the records belong to a coordinator, not to a participant",
                 ));

@@ -11,17 +11,10 @@ impl<W: Command, S: Space> Participant<W, S> {
         | Request::VoteAbort(tx)
         | Request::Acknowledge(tx)
         | Request::Wound(tx)
-        | Request::Inquire(tx)
         | Request::DecideHeuristically { tx, .. }) = request;
         let Some((at, transaction)) = self.transactions.find_mut(tx) else {
-            return match request {
-                Request::Acknowledge(_) => self.adopt_applied(tx),
-                Request::Inquire(_) if self.config.peer_index(tx.coordinator).is_some() => {
-                    self.reply(tx.coordinator, Message::DecisionRequest { tx, prepare_id: PrepareId::ANY });
-                    Ok(())
-                }
-                _ => Err(Reason::UnknownTransaction),
-            };
+            let is_applied = request == Request::Acknowledge(tx);
+            return if is_applied { self.adopt_applied(tx) } else { Err(Reason::UnknownTransaction) };
         };
         if transaction.owes_event {
             return Err(Reason::Recovering);

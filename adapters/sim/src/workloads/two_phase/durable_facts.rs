@@ -152,6 +152,6 @@ fn collect_facts<W>(record: &Record<'_, W>, notes: &mut Vec<DurableFact>) {
             notes.push(DurableFact::FinishedUpTo(TxId { coordinator, number }))
         }
         Record::HeuristicDecision { tx, commit } => notes.push(DurableFact::HeuristicDecision(tx, commit)),
-        Record::NumbersReserved { .. } | Record::NumbersSkipped { .. } | Record::VotedAbort { .. } => {}
+        Record::NumbersReserved { .. } | Record::VotedAbort { .. } => {}
     }
 }

@@ -60,10 +60,7 @@ impl Transfers {
                         self.transaction(tx).reader_was_released = true;
                         self.transaction(tx).reads.clear();
                     }
-                    Request::VoteAbort(_)
-                    | Request::Wound(_)
-                    | Request::Inquire(_)
-                    | Request::DecideHeuristically { .. } => {}
+                    Request::VoteAbort(_) | Request::Wound(_) | Request::DecideHeuristically { .. } => {}
                 }
                 Ok(())
             }
@@ -147,9 +144,6 @@ impl Transfers {
                     self.hit(if self.durable_facts.is_decided(tx) { Path::NotAtOnce } else { Path::AtOnce });
                 }
                 self.run_now_or_later(node, DeferredTask::Apply(tx, write_set.clone()), context)
-            }
-            Event::OrphanDecision { tx, .. } => {
-                ensure(false, "only resources have orphans", || tx.to_string())
             }
             Event::HeuristicMixed { tx, heuristic_commit } => {
                 self.hit(Path::Contradicted);

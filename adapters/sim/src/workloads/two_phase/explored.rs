@@ -86,9 +86,6 @@ impl Transactions {
                     submit(Request::Acknowledge(tx));
                 }
             }
-            Event::OrphanDecision { tx, .. } => {
-                ensure(false, "only resources have orphans", || tx.to_string())?
-            }
             Event::HeuristicMixed { tx, .. } => {
                 ensure(false, "only heuristic decisions are reported as mixed outcomes", || tx.to_string())?;
             }

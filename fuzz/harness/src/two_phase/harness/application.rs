@@ -127,7 +127,7 @@ impl<S: Space> NodeHarness<S> {
                     self.finished.insert(tx, self.entries.len());
                 }
             }
-            Request::Wound(_) | Request::Inquire(_) => {}
+            Request::Wound(_) => {}
             Request::DecideHeuristically { tx, .. }
                 if self.states.get(&tx) == Some(&ParticipantState::PreparedReadOnly) =>
             {

@@ -27,7 +27,7 @@ pub(super) fn facts(record: &Record<'_, Operations>, facts: &mut Vec<DurableFact
         Record::End { tx } | Record::OnePhaseCommitted { tx } | Record::VotedAbort { tx } => {
             facts.push(DurableFact::Ended(tx))
         }
-        Record::AppliedThrough { .. } | Record::NumbersSkipped { .. } => {}
+        Record::AppliedThrough { .. } => {}
         Record::Checkpoint(ref records) => records.for_each(&mut |record| self::facts(&record, facts)),
     }
 }
@@ -261,8 +261,7 @@ impl ParticipantEvent {
             participant::Event::ReacquireLocks { tx, .. } => Self::RecoverLocks(tx),
             participant::Event::Recovered => Self::Ready,
             participant::Event::Prepare { tx, .. } => Self::Prepare(tx),
-            participant::Event::Decision { tx, commit, .. }
-            | participant::Event::OrphanDecision { tx, commit } => Self::Decided(tx, commit),
+            participant::Event::Decision { tx, commit, .. } => Self::Decided(tx, commit),
             participant::Event::HeuristicMixed { .. } => Self::HeuristicMixed,
         }
     }
