@@ -73,7 +73,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
         .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new(
-        "transactions",
+        "xa",
         "Whole nodes that commit to several databases",
         crate::checks::replicas::transactions::run,
     )
