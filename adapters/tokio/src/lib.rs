@@ -167,6 +167,7 @@ pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/library.md")]
+#[doc = include_str!("../../../docs/transactions.md")]
 struct Guide;
 
 #[cfg(doctest)]
