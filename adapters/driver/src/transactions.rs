@@ -66,8 +66,8 @@ pub struct ResourceSettings<T> {
 }
 
 impl<T: Resource, R: Spawn> Builder<T, R> {
-    /// The unfinished transactions of this resource, and the requests of this node, beyond which others wait. The
-    /// database has to allow as many prepared ones. The default is 100, and the most is 4,096.
+    /// The prepared transactions of this resource, and the requests of this node, beyond which others wait. The
+    /// database has to allow as many. The default is 100, and the most is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
         self.extension.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self

@@ -41,7 +41,7 @@ pub struct Session {
 /// How much the coordinator holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The unfinished transactions of this resource beyond which no other begins.
+    /// The transactions that this resource prepares at a time. It takes as many unfinished ones for each node.
     pub branches: u32,
     /// The finished transactions with a key that it remembers, and as many without one. The largest number of any
     /// resource counts.

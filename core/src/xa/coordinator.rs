@@ -269,8 +269,12 @@ impl Coordinator {
     /// # Errors
     /// [`Rejection::Unavailable`] or [`Rejection::Busy`].
     pub fn check_resource(&self, address: &str) -> Result<(), Rejection> {
+        // Those that a resource cannot prepare yet wait in the log, so that no node starves the others.
+        let limit = |it: &Resource| {
+            (it.limits.branches as usize).saturating_mul(self.resources.len()).min(MAX_BRANCHES)
+        };
         match self.resource_at(address).filter(|resource| resource.access == Access::Open) {
-            Some(open) if open.branches.len() < MAX_BRANCHES.min(open.limits.branches as usize) => Ok(()),
+            Some(open) if open.branches.len() < limit(open) => Ok(()),
             Some(_) => Err(Rejection::Busy(address.into())),
             None => Err(Rejection::Unavailable(address.into())),
         }

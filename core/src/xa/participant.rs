@@ -244,11 +244,12 @@ impl Participant {
 
     /// The calls to begin now, in this order. They may run at the same time.
     pub fn calls(&mut self, now: Instant) -> Vec<Call> {
-        let free = |is_running: fn(&Step) -> bool| {
-            MAX_CALLS.saturating_sub(self.branches.values().filter(|branch| is_running(&branch.step)).count())
-        };
-        let (prepares, ends) =
-            (free(|step| *step == Step::Preparing), free(|step| matches!(step, Step::Ending(_))));
+        let count =
+            |counts: fn(&Step) -> bool| self.branches.values().filter(|branch| counts(&branch.step)).count();
+        let held = count(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
+        let room = (self.limits.branches as usize).saturating_sub(held);
+        let prepares = MAX_CALLS.saturating_sub(count(|step| *step == Step::Preparing)).min(room);
+        let ends = MAX_CALLS.saturating_sub(count(|step| matches!(step, Step::Ending(_))));
         let (mut queued, mut due) = (Vec::new(), Vec::new());
         for (&tx, Branch { step, .. }) in &mut self.branches {
             match *step {
@@ -259,7 +260,7 @@ impl Participant {
                 _ => {}
             }
         }
-        // All resources prepare in the order of the log, which makes a deadlock between them less likely.
+        // Rule xa.prepare.order: Resources give their room to the oldest transactions, so none waits for another.
         queued.sort_by_key(|(index, ..)| *index);
         due.sort_by_key(|(at, ..)| *at);
         let mut calls = Vec::new();

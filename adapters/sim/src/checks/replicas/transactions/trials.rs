@@ -7,7 +7,7 @@ use futures_util::future::{join, try_join_all};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome, Status};
 use quorate_disk::memory::MemoryDisk;
-use quorate_driver::replica::{Error, ErrorKind};
+use quorate_driver::replica::{Change, Error, ErrorKind};
 use std::fmt::Debug;
 use std::rc::Rc;
 
@@ -83,7 +83,13 @@ impl Bank {
         let began = self.now();
         self.commit(self.all()).await?;
         expect(self.now() - began, "a transaction waits for no timer", |took| *took < PROMPT_MICROS)?;
-        try_join_all((0..12).map(|_| self.commit(self.all()))).await?;
+        let mut changes = self.running(0).replica().changes();
+        try_join_all((0..16).map(|_| self.commit(self.all()))).await?;
+        while let Some(Some(change)) = self.tasks.within(1, changes.next()).await {
+            expect(change, "a load is not sent twice", |it| {
+                !matches!(it, Change::Applied { reply: Err(_), .. })
+            })?;
+        }
         self.tasks.sleep(PROMPT_MICROS).await;
         let calls = self.database(0).calls;
         let change = self.tasks.within(SECOND, self.running(0).replica().changes().next()).await;
