@@ -98,7 +98,9 @@ impl Branch {
             }
             (Demand::Apply(Decision::Commit), Step::Ended(_), Some(_))
             | (Demand::Apply(Decision::Abort), Step::Ended(Some(Decision::Commit)), _) => Some(Report::Mixed),
-            (Demand::Apply(_) | Demand::Keep, Step::Ended(_), _) => Some(Report::Ended),
+            (Demand::Apply(_), Step::Ended(_), _) | (Demand::Keep, Step::Ended(None), _) => {
+                Some(Report::Ended)
+            }
             (..) => None,
         }
     }

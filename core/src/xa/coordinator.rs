@@ -223,8 +223,10 @@ impl Coordinator {
             (Outcome::Committed | Outcome::Aborted(_), _) => return Err(Rejection::Decided),
         }
         if self.is_unfinished(tx) {
-            for Resource { address, branches, .. } in &mut self.resources {
-                if departed.contains(address) || branches.get(&tx) == Some(&BranchState::Mixed) {
+            let mut taken = BTreeSet::new();
+            for Resource { address, branches, .. } in self.resources.iter_mut().rev() {
+                let has_left = !taken.insert(&*address) || departed.contains(address);
+                if has_left || branches.get(&tx) == Some(&BranchState::Mixed) {
                     branches.remove(&tx);
                 }
             }

@@ -130,18 +130,27 @@ impl Participant {
     ///
     /// # Errors
     /// The resource has not prepared the transaction, or the other decision is known.
-    pub fn decide(&mut self, now: Instant, tx: TxId, decision: Decision) -> Result<(), Rejection> {
+    pub fn decide(
+        &mut self,
+        now: Instant,
+        tx: TxId,
+        decision: Decision,
+        coordinator: &Coordinator,
+    ) -> Result<(), Rejection> {
+        // Rule xa.heuristic.known: An operator cannot contradict a decision that the node has.
+        if coordinator.outcome(tx).and_then(Outcome::decision).is_some_and(|known| known != decision) {
+            return Err(Rejection::Decided);
+        }
         if self.orphans.remove(&tx).is_some() {
             self.branches.entry(tx).or_insert(Branch::new(Step::Uncertain));
         }
         let branch = self.branches.get_mut(&tx).ok_or(Rejection::Unknown)?;
-        match (&branch.step, branch.demand) {
-            (&(Step::Due(made, _) | Step::Ending(made) | Step::Ended(Some(made))), _)
-            | (_, Some(Demand::Apply(made))) => {
+        match branch.step {
+            Step::Due(made, _) | Step::Ending(made) | Step::Ended(Some(made)) => {
                 return if made == decision { Ok(()) } else { Err(Rejection::Decided) };
             }
-            (Step::Queued(..) | Step::Preparing | Step::Ended(None), _) => return Err(Rejection::Unknown),
-            (Step::Prepared | Step::Checking | Step::Uncertain, _) => branch.step = Step::Due(decision, now),
+            Step::Queued(..) | Step::Preparing | Step::Ended(None) => return Err(Rejection::Unknown),
+            Step::Prepared | Step::Checking | Step::Uncertain => branch.step = Step::Due(decision, now),
         }
         if decision == Decision::Abort {
             branch.failure = Some(Failure::new("an operator has aborted it there", None));

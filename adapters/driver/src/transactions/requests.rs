@@ -150,15 +150,22 @@ impl Worker {
     }
 
     pub(super) async fn in_doubt(self: &Arc<Self>) -> Vec<Status> {
+        let (now, wall_time) = (self.node.now(), self.node.wall_time());
+        self.locally(move |it, coordinator| it.in_doubt(now, wall_time, coordinator)).await
+    }
+
+    /// Calls a function with this node's copy of the coordinator, or with an empty one if it has none.
+    async fn locally<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl Fn(&mut Participant, &Coordinator) -> T + Copy + Send + 'static,
+    ) -> T {
         let this = Arc::clone(self);
-        let list = move |coordinator: &Coordinator| {
-            this.participant.read(|it| it.in_doubt(this.node.now(), this.node.wall_time(), coordinator))
-        };
-        let listed = match self.node.member() {
-            Some(_) => self.handle.read_stale(list.clone()).await.ok(),
+        let call = move |coordinator: &Coordinator| this.participant.update(|it| call(it, coordinator));
+        let result = match self.node.member() {
+            Some(_) => self.handle.read_stale(call.clone()).await.ok(),
             None => None,
         };
-        listed.unwrap_or_else(|| list(&Coordinator::default()))
+        result.unwrap_or_else(|| call(&Coordinator::default()))
     }
 
     pub(super) async fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
@@ -167,8 +174,9 @@ impl Worker {
         Ok(self.handle.command(Command::Resolve(tx, decision, departed)).await?.map(drop)?)
     }
 
-    pub(super) async fn resolve_here(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
-        self.participant.update(|it| it.decide(self.node.now(), tx, decision))?;
+    pub(super) async fn resolve_here(self: &Arc<Self>, tx: TxId, decision: Decision) -> Result<(), Error> {
+        let now = self.node.now();
+        self.locally(move |it, coordinator| it.decide(now, tx, decision, coordinator)).await?;
         match self.wait_for_participant(self.after(self.timeout), |it| !it.is_pending(tx)).await {
             true => Ok(()),
             false => Err(self.unsettled(tx, "is still prepared: check the resource")),
