@@ -21,8 +21,8 @@
 //! # Assumptions
 //!
 //! A prepared transaction survives a crash of its resource. Committing or aborting one that is not prepared succeeds
-//! without an effect. A majority of the logs is not put back to a moment at which it collected the votes of a
-//! transaction that is still prepared: no node could tell that from a crash.
+//! without an effect. The cluster does not go on from a copy of its log in which a transaction still collects its votes,
+//! with no later log among its running nodes: none could tell that from a crash. A new cluster from that copy is safe.
 //!
 //! # States of a transaction
 //!

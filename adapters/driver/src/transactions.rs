@@ -132,7 +132,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// and begins another one only if that was aborted.
     ///
     /// # Errors
-    /// As [`transact`](Self::transact), or the key was used with other addresses or writes.
+    /// As [`transact`](Self::transact), or the key was used with other addresses or writes. An error without an
+    /// effect says nothing about earlier calls with the key.
     pub fn transact_with_key(
         &self,
         key: impl Into<String>,
@@ -172,7 +173,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// As [`decided`](Self::decided), or a resource has not applied it in time, or has
-    /// [lost](replica::ErrorKind::Mixed) it.
+    /// [lost](replica::ErrorKind::Mixed) it. A loss looks like a commit if its node was down at the decision.
     pub fn applied(&self, tx: TxId) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move {
@@ -191,7 +192,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.outcome(move |_| Some(tx)).await })
     }
 
-    /// As [`outcome`](Self::outcome), for the latest transaction with a key.
+    /// As [`outcome`](Self::outcome), for the latest transaction with a key. After an abort, a repetition that
+    /// has ended in doubt may still begin another one.
     ///
     /// # Errors
     /// As [`outcome`](Self::outcome).
@@ -255,7 +257,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.health().await })
     }
 
-    /// Removes the member at an address, whether or not it runs. Its resource first gets twice the timeout to finish
+    /// Removes the member at an address, which needs a majority. Its resource first gets twice the timeout to finish
     /// its transactions. Those that it leaves are listed [in doubt](Self::in_doubt).
     ///
     /// # Errors

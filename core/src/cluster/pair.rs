@@ -18,7 +18,7 @@ impl Controller {
         if !self.config.allows_pair {
             return;
         }
-        // Rule cluster.pair.undisputed: A node that may be an old copy itself does not decide alone.
+        // Rule cluster.pair.undisputed: A node that is accused of being an old copy does not decide alone.
         let is_intact = node.condition.standing == Standing::Undisputed;
         let lost = node.record.places.peers.iter().filter(|&(&id, &at)| {
             let mut there =

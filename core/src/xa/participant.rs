@@ -326,6 +326,11 @@ impl Participant {
         self.access.is_some()
     }
 
+    /// Returns true if the resource takes new transactions.
+    pub const fn is_open(&self) -> bool {
+        matches!(self.access, Some((Access::Open, _)))
+    }
+
     /// Returns true after [`close`](Self::close), once the resource has applied all decisions, and the recent
     /// transactions of this process have finished everywhere.
     pub fn has_finished(&self, now: Instant) -> bool {

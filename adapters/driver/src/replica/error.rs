@@ -132,7 +132,7 @@ impl Error {
         self.may_have_taken_effect
     }
 
-    /// The ID of the transaction that was aborted or may have taken effect.
+    /// The ID of the transaction that was aborted or may have taken effect. One with a key may have none yet.
     #[must_use]
     pub fn transaction(&self) -> Option<TxId> {
         self.transaction.as_ref().map(|it| it.0)

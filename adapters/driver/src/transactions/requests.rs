@@ -64,7 +64,10 @@ impl Worker {
         loop {
             let permit = self.permit(deadline).await?;
             let reply = self.handle.command(Command::Begin(begin.clone())).await;
-            let rejection = match reply.map_err(|error| error.of_transaction(tx, None))? {
+            // A key may belong to an earlier transaction.
+            let name =
+                |error: Error| if begin.key.is_none() { error.of_transaction(tx, None) } else { error };
+            let rejection = match reply.map_err(name)? {
                 Ok(begun) => return Ok((begun.unwrap_or(tx), permit)),
                 Err(rejection) => rejection,
             };
@@ -187,7 +190,7 @@ impl Worker {
         // Bounded by the life of the node.
         loop {
             self.handle.ready().await?;
-            if self.wait_for_participant(self.after(self.timeout), Participant::is_registered).await {
+            if self.wait_for_participant(self.after(self.timeout), Participant::is_open).await {
                 return Ok(());
             }
         }
@@ -199,9 +202,7 @@ impl Worker {
         let problem =
             self.participant.read(|it| match (it.failure(self.node.now()), it.counters().in_doubt) {
                 (Some(failure), _) => Some(format!("the resource of this node fails: {failure}")),
-                (None, 0) => {
-                    (!it.is_registered()).then(|| "the resource of this node is not registered yet".into())
-                }
+                (None, 0) => (!it.is_open()).then(|| "this node starts, stops or is being removed".into()),
                 (None, count) => {
                     Some(format!("transactions wait for an operator ({count}): see `in_doubt` and `resolve`"))
                 }

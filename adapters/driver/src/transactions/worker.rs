@@ -178,6 +178,9 @@ impl Worker {
             }
             sender.as_ref().is_some_and(|sender| !sender.is_canceled())
         };
+        if self.node.0.inbox.is_closed() {
+            return None;
+        }
         self.waiters.update(|waiters| waiters.push(Box::new(waiter)));
         let value = async {
             match self.handle.read_stale(move |coordinator| first(coordinator)).await {

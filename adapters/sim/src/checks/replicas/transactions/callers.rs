@@ -120,7 +120,11 @@ impl Bank {
             }
             (_, tx) if error.may_have_taken_effect() => {
                 self.reach(Path::Unknown);
-                ensure(tx.is_some(), "an error names the transaction that may have taken effect", detail)?;
+                ensure(
+                    tx.is_some() || order.key.is_some(),
+                    "an error names the transaction that may have taken effect",
+                    detail,
+                )?;
             }
             (_, _) => {}
         }
