@@ -26,11 +26,14 @@ use crate::{Refusal, Resource, ResourceError};
 /// The connections for prepares, and those for all other calls. A prepare may wait for the locks that a commit frees.
 const PREPARE_CONNECTIONS: usize = 12;
 const OTHER_CONNECTIONS: usize = 4;
+/// The server would keep the locks of a node that has vanished before its prepare until TCP gives up, for hours.
+const SERVER_TIMEOUTS: &str =
+    "SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL statement_timeout = '30s'";
 
 /// The part of a transaction for one PostgreSQL database.
 pub trait Statements: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Runs the statements. The client is inside a transaction, which this method must not end. An error is a vote to
-    /// abort.
+    /// abort. The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL` changes that.
     fn execute(&self, client: &Client) -> impl Future<Output = Result<(), ResourceError>> + Send;
 }
 
@@ -155,7 +158,9 @@ impl<W: Statements> Resource for Postgres<W> {
         let (connection, _permit) = self.take(&self.prepares).await?;
         let (client, millis) = (&connection.client, self.lock_timeout.as_millis().clamp(1, i32::MAX as u128));
         let prepare = async {
-            client.batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = {millis}")).await?;
+            client
+                .batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}"))
+                .await?;
             write.execute(client).await?;
             // After a failed statement or a commit, `PREPARE TRANSACTION` succeeds and prepares nothing. A savepoint fails.
             let prepare =
