@@ -2,7 +2,7 @@
 //!
 //! A new ID needs a majority, which two voters lack once one has lost its data. But each of them has all committed
 //! entries, and neither can lead without the vote of the other. So the survivor may decide alone, as long as its
-//! partner does not do the same. It does so only while it hears a process without data at the partner's address.
+//! partner does not do the same. It does so only while it hears another directory at the partner's address.
 
 use super::admission::{Relation, Standing, place};
 use super::controller::Controller;
@@ -18,7 +18,7 @@ impl Controller {
         if !self.config.allows_pair {
             return;
         }
-        // Rule cluster.pair.undisputed: A node that is accused of being an old copy does not decide alone.
+        // A node that is accused of being an old copy does not decide alone.
         let is_intact = node.condition.standing == Standing::Undisputed;
         let lost = node.record.places.peers.iter().filter(|&(&id, &at)| {
             let mut there =
@@ -32,14 +32,14 @@ impl Controller {
         self.table_mut().set_lost_voters(node.now, &lost);
     }
 
-    /// Returns true if the process at the address of `id` asks for a new ID, or has got one from this node.
+    /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or successor.
     fn shows_loss(&self, node: &Node, peer: &Peer, id: NodeId) -> bool {
         match (peer.relation, peer.as_member()) {
-            (Relation::Accepted, Some(successor)) => {
+            (Relation::Accepted, Some(other)) => {
                 let mut members = self.table_group().members().iter();
-                let is_known = members.any(|member| member.id == successor.id && member.role.is_member());
+                let is_known = members.any(|member| member.id == other.id && member.role.is_member());
                 // Rule cluster.pair.successor: An unknown node with entries shows that this one is an old copy.
-                successor.id > id && (is_known || !successor.condition.has_entries)
+                other.id != id && (other.id < id || is_known || !other.condition.has_entries)
             }
             (_, _) => self.request_of(node, peer).is_some(),
         }

@@ -10,5 +10,6 @@ mod healing;
 mod hosts;
 mod lineage;
 mod members;
+mod pairs;
 #[path = "../support/sum.rs"]
 mod sum;

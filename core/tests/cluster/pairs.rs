@@ -1,0 +1,70 @@
+//! Two voters that may replace each other.
+
+use crate::hosts::{Disk, Hosts, listed};
+use quorate::cluster::Config;
+
+/// These hosts have a sum of 1.
+fn cluster(all: &[u64]) -> Hosts {
+    let mut hosts = Hosts::default();
+    all.iter().for_each(|&host| hosts.start(host, Config { allows_pair: true, ..listed(host, all) }));
+    hosts.settle(1, all);
+    assert_eq!(hosts.add(1, 1), Some(1));
+    hosts
+}
+
+#[test]
+fn each_of_two_voters_replaces_the_other() {
+    let mut hosts = cluster(&[1, 2]);
+    hosts.swap_disk(1, Disk::default());
+    hosts.settle(2, &[2, 3]);
+    hosts.swap_disk(2, Disk::default());
+    hosts.settle(1, &[3, 4]);
+    assert_eq!(hosts.add(2, 1), Some(2));
+}
+
+#[test]
+fn silent_partner_is_not_lost() {
+    let mut hosts = cluster(&[1, 2]);
+    hosts.kill(2);
+    hosts.run(60);
+    assert_eq!(hosts.leader(1), None);
+}
+
+#[test]
+fn one_of_three_voters_does_not_decide_alone() {
+    let mut hosts = cluster(&[1, 2, 3]);
+    (2..=3).for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
+    hosts.run(30);
+    assert_eq!((hosts.leader(1), hosts.id(2)), (None, None));
+}
+
+#[test]
+fn volume_that_returns_during_its_replacement_loses_no_command() {
+    for steps in (0..100).step_by(9) {
+        let mut hosts = cluster(&[1, 2]);
+        let volume = hosts.swap_disk(2, Disk::default());
+        (0..steps).for_each(|_| hosts.step());
+        hosts.swap_disk(2, volume);
+        hosts.run(30);
+        assert_eq!(hosts.add(2, 1), Some(2), "after {steps} steps: {:?}", hosts.problems(1));
+    }
+}
+
+#[test]
+fn old_copy_from_before_a_replacement_does_not_decide_alone() {
+    let mut hosts = cluster(&[1, 2]);
+    let copy = hosts.host(1).disk.clone();
+    hosts.swap_disk(2, Disk::default());
+    hosts.settle(1, &[1, 3]);
+    assert_eq!(hosts.add(1, 1), Some(2));
+    for _ in 0..8 {
+        hosts.kill(2);
+        let own = hosts.host(2).disk.clone();
+        hosts.swap_disk(1, copy.clone());
+        hosts.restart(2);
+        hosts.run(30);
+        assert_eq!(hosts.add(1, 1), Some(3));
+        hosts.kill(2);
+        hosts.host(2).disk = own;
+    }
+}
