@@ -1,0 +1,216 @@
+//! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has the rest.
+#![cfg(feature = "alloc")]
+
+use quorate::xa::{
+    Begin, Call, Command, Coordinator, Decision, Failure, Limits, Outcome, Participant, Rejection, Reply,
+    Report, Session,
+};
+use quorate::{ClusterId, EntryMeta, Index, Instant, NodeId, State, Timestamp, TxId, WallTime, codec};
+use std::time::Duration;
+
+const LIMITS: Limits = Limits { branches: 2, outcomes: 1 };
+const NOW: Instant = Instant::from_micros(0);
+const A: Session = session(1, 1);
+const B: Session = session(1, 2);
+
+const fn session(cluster: u64, node: u64) -> Session {
+    Session { cluster: ClusterId::new(cluster), node: NodeId::new(node), process: 7 }
+}
+
+const fn tx(number: u64) -> TxId {
+    TxId { coordinator: NodeId::new(7), number }
+}
+
+fn begin(number: u64, key: &str, repeats: Option<u64>) -> Command {
+    let writes = vec![("a".into(), "+".into()), ("b".into(), "-".into())];
+    Command::Begin(Begin { tx: tx(number), key: Some(key.into()), repeats: repeats.map(tx), writes })
+}
+
+/// A coordinator with the resources "a" and "b", and the participant of "a".
+struct World {
+    coordinator: Coordinator,
+    index: u64,
+    participant: Participant,
+}
+
+impl World {
+    /// Transaction 1 has begun, with the key "k".
+    fn new() -> Self {
+        let participant = Participant::new("a".into(), 7, LIMITS, Duration::from_secs(1));
+        let mut world = Self { coordinator: Coordinator::default(), index: 0, participant };
+        world.register(A, "a");
+        world.register(B, "b");
+        assert_eq!(world.apply(begin(1, "k", None)), Ok(Some(tx(1))));
+        world
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        self.index += 1;
+        self.coordinator.apply(EntryMeta::new(Index::new(self.index), Timestamp::default()), &command)
+    }
+
+    fn register(&mut self, session: Session, address: &str) {
+        assert_eq!(self.apply(Command::Register(session, address.into(), LIMITS)), Ok(None));
+    }
+
+    fn report(&mut self, from: &[Session], number: u64, report: Report) {
+        for session in from {
+            assert_eq!(self.apply(Command::Report(*session, vec![(tx(number), report.clone())])), Ok(None));
+        }
+    }
+
+    fn resolve(&mut self, number: u64, decision: Decision) {
+        assert_eq!(self.apply(Command::Resolve(tx(number), decision, Vec::new())), Ok(None));
+    }
+
+    /// Lets the participant take a turn in which its calls succeed, and returns them. Its listings hang.
+    fn turn(&mut self) -> Vec<Call> {
+        self.participant.observe(NOW, Some((A.cluster, A.node)), &self.coordinator);
+        let calls =
+            Vec::from_iter(self.participant.calls(NOW).into_iter().filter(|call| *call != Call::List));
+        for call in &calls {
+            let (Call::Prepare(tx, _) | Call::End(tx, _)) = call else { continue };
+            self.participant.on_result(NOW, *tx, Ok(()));
+        }
+        self.participant.command(NOW).map(|command| self.apply(command));
+        calls
+    }
+
+    /// The resources at which a transaction is pending, and those at which it is mixed.
+    fn waits_for(&self, number: u64) -> [String; 2] {
+        let status = self.coordinator.status(tx(number), WallTime::default()).expect("it is known");
+        [status.pending.concat(), status.mixed.concat()]
+    }
+}
+
+#[test]
+fn new_cluster_doubts_what_the_old_one_had_not_decided() {
+    let mut world = World::new();
+    world.register(session(2, 3), "a");
+    world.report(&[session(2, 3)], 1, Report::Overdue);
+    assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
+    assert_eq!(world.apply(begin(2, "k", Some(1))), Ok(Some(tx(1))));
+    assert_eq!(world.apply(begin(3, "other", None)), Err(Rejection::Unavailable("b".into())));
+}
+
+#[test]
+fn delayed_begin_does_not_run_a_key_after_its_abort() {
+    let mut world = World::new();
+    world.resolve(1, Decision::Abort);
+    assert_eq!(world.apply(begin(2, "k", None)), Err(Rejection::Aborted(tx(1))));
+    assert_eq!(world.apply(begin(3, "k", Some(1))), Ok(Some(tx(3))));
+    world.resolve(3, Decision::Abort);
+    assert_eq!(world.apply(begin(4, "k", Some(1))), Err(Rejection::Aborted(tx(3))));
+}
+
+#[test]
+fn late_refusal_and_reports_of_a_former_process_change_nothing() {
+    let mut world = World::new();
+    world.report(&[A, B], 1, Report::Prepared);
+    world.report(&[A], 1, Report::Refused(Failure::new("lost", None)));
+    world.register(Session { process: 8, ..B }, "b");
+    world.report(&[A, B], 1, Report::Ended);
+    assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::Committed));
+    assert_eq!(world.waits_for(1), ["b", ""]);
+}
+
+#[test]
+fn decision_on_an_orphan_outlasts_later_transactions() {
+    let mut world = World::new();
+    world.resolve(1, Decision::Abort);
+    world.report(&[A, B], 1, Report::Ended);
+    world.report(&[A], 1, Report::Found);
+    assert_eq!(world.apply(begin(2, "other", None)), Ok(Some(tx(2))));
+    world.resolve(2, Decision::Abort);
+    world.report(&[A, B], 2, Report::Ended);
+    assert_eq!(world.turn(), [Call::End(tx(1), Decision::Abort)]);
+    assert_eq!((world.coordinator.outcome(tx(2)), world.coordinator.find("other")), (None, None));
+}
+
+#[test]
+fn copy_that_goes_back_repeats_no_prepare() {
+    let mut world = World::new();
+    assert_eq!(world.turn(), [Call::Prepare(tx(1), "+".into())]);
+    world.resolve(1, Decision::Abort);
+    assert_eq!([world.turn(), world.turn()], [vec![Call::End(tx(1), Decision::Abort)], vec![]]);
+    world.coordinator = World::new().coordinator;
+    assert_eq!(world.turn(), []);
+}
+
+#[test]
+fn operator_cannot_contradict_a_log_that_has_no_majority() {
+    let mut world = World::new();
+    world.report(&[A, B], 1, Report::Prepared);
+    world.participant.on_listing(NOW, Ok([tx(1)].into()));
+    assert_eq!(
+        world.participant.decide(NOW, tx(1), Decision::Abort, &world.coordinator),
+        Err(Rejection::Decided)
+    );
+}
+
+#[test]
+fn operator_commits_past_a_listing_that_hangs() {
+    let mut world = World::new();
+    world.turn();
+    world.report(&[B], 1, Report::Prepared);
+    assert_eq!(world.turn(), []);
+    assert_eq!(world.participant.decide(NOW, tx(1), Decision::Commit, &world.coordinator), Ok(()));
+    assert_eq!(world.turn(), [Call::End(tx(1), Decision::Commit)]);
+}
+
+#[test]
+fn two_operators_that_disagree_about_a_doubt_leave_it_mixed() {
+    let mut world = World::new();
+    world.report(&[A, B], 9, Report::Found);
+    world.turn();
+    assert_eq!(world.participant.decide(NOW, tx(9), Decision::Abort, &world.coordinator), Ok(()));
+    world.turn();
+    world.resolve(9, Decision::Commit);
+    world.turn();
+    assert_eq!(world.waits_for(9), ["b", "a"]);
+}
+
+#[test]
+fn branch_of_a_former_member_ends_though_another_has_its_address() {
+    let mut world = World::new();
+    world.report(&[A, B], 1, Report::Prepared);
+    world.register(A, "b");
+    world.resolve(1, Decision::Commit);
+    assert_eq!(world.turn(), [Call::End(tx(1), Decision::Commit)]);
+    assert_eq!(world.waits_for(1), ["", ""]);
+}
+
+#[test]
+fn resources_come_and_go_without_taking_the_branches_of_others() {
+    let mut world = World::new();
+    (3..100).for_each(|node| world.register(session(1, node), &node.to_string()));
+    assert_eq!(world.waits_for(1), ["ab", ""]);
+    assert_eq!(world.coordinator.registration("3"), None);
+}
+
+#[test]
+fn bytes_are_golden() {
+    fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        codec::encode(value, &mut bytes).expect("a vector grows");
+        bytes
+    }
+    let refused = Report::Refused(Failure::new("n", Some("v".into())));
+    let reports = [Report::Prepared, refused, Report::Ended, Report::Mixed, Report::Found, Report::Overdue];
+    assert_eq!(bytes(&reports), b"\0\x01\x01n\x01\x01v\x02\x03\x04\x05");
+    assert_eq!(bytes(&Command::Register(B, "b".into(), LIMITS)), b"\0\x01\x02\x07\x01b\x02\x01");
+    assert_eq!(bytes(&begin(2, "k", Some(1))), b"\x01\x07\x02\x01\x01k\x01\x07\x01\x02\x01a\x01+\x01b\x01-");
+    assert_eq!(bytes(&Command::Report(B, vec![(tx(1), Report::Ended)])), b"\x02\x01\x02\x07\x01\x07\x01\x02");
+    assert_eq!(bytes(&Command::Close(B)), b"\x03\x01\x02\x07");
+    assert_eq!(
+        bytes(&Command::Resolve(tx(1), Decision::Abort, vec!["b".into()])),
+        b"\x04\x07\x01\x01\x01\x01b"
+    );
+    let snapshot: [&[u8]; 4] = [
+        b"\x02\x01a\x01\x01\x07\0\x02\x01\x01\x07\x01\0\x03\x01+",
+        b"\x01b\x01\x02\x07\0\x02\x01\x01\x07\x01\0\x03\x01-",
+        b"\x01\x07\x01\0\x01\x01k\0\0\0",
+        b"\x01\x01k\x07\x01\x8c\xf9\xca\xd7\xba\x9f\xab\x98\x1c",
+    ];
+    assert_eq!(bytes(&World::new().coordinator), snapshot.concat());
+}
