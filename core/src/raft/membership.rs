@@ -312,8 +312,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let mut active = leader.active_peers();
         active.insert(self.me);
         if cfg!(feature = "alloc") {
-            // The lost one of two voters need not answer.
-            active = active.union(quorum_of(&self.members).all_voters().difference(self.quorum.all_voters()));
+            // The lost one of two voters leaves before its successor votes. With three, no survivor could decide alone.
+            let lost = quorum_of(&self.members).all_voters().difference(self.quorum.all_voters());
+            let adds = matches!(change, MembershipChange::AddVoter(_));
+            active = if adds { active.difference(lost) } else { active.union(lost) };
         }
         // Rule raft.members.reachable: A leader refuses a change that would leave the cluster without a quorum.
         if quorum_of(&members).is_met(active) { Ok(()) } else { refuse(ChangeRefusal::QuorumUnreachable) }

@@ -39,13 +39,13 @@ fn one_of_three_voters_does_not_decide_alone() {
 }
 
 #[test]
-fn volume_that_returns_during_its_replacement_loses_no_command() {
-    for steps in (0..100).step_by(9) {
+fn replacement_survives_a_second_loss_or_the_return_of_the_volume() {
+    for steps in (0..96).step_by(3) {
         let mut hosts = cluster(&[1, 2]);
         let volume = hosts.swap_disk(2, Disk::default());
         (0..steps).for_each(|_| hosts.step());
-        hosts.swap_disk(2, volume);
-        hosts.run(30);
+        hosts.swap_disk(2, if steps % 2 == 0 { Disk::default() } else { volume });
+        hosts.run(10);
         assert_eq!(hosts.add(2, 1), Some(2), "after {steps} steps: {:?}", hosts.problems(1));
     }
 }

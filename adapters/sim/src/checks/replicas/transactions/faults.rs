@@ -60,7 +60,14 @@ impl Bank {
         match self.below(5) {
             0 | 1 => {
                 self.reach(Path::DiskEmptied);
-                self.replace_disk(at, MemoryDisk::new()).await;
+                for _ in 0..=self.below(3) {
+                    self.replace_disk(at, MemoryDisk::new()).await;
+                    self.tasks.sleep(self.below(3 * SECOND / 2)).await;
+                    // Three voters with a fourth that is not replaced yet cannot lose another.
+                    if self.hosts.len() > 2 {
+                        break;
+                    }
+                }
             }
             2 | 3 => {
                 self.reach(Path::DiskPutBack);
