@@ -153,7 +153,10 @@ impl fmt::Display for Rejection {
                  addresses, and a key of up to {MAX_KEY_BYTES} bytes"
             ),
             Self::KeyConflict(tx) => {
-                write!(f, "the key belongs to transaction {tx}, which has other writes: choose another key")
+                write!(
+                    f,
+                    "the key belongs to transaction {tx}, which has other writes: see its `outcome`, and give each order its own key"
+                )
             }
             Self::Aborted(tx) => write!(f, "transaction {tx} with this key was aborted: repeat it"),
             Self::Unavailable(at) => write!(f, "{at} takes no transactions: check that this node runs"),

@@ -46,6 +46,8 @@ pub struct Coordinator {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Resource {
     address: String,
+    /// Stands for the resource in the hash of a key, so that a repetition finds it after a move.
+    first_address: String,
     pub(super) session: Session,
     pub(super) access: Access,
     limits: Limits,
@@ -109,10 +111,10 @@ impl Coordinator {
         }
         let has_node =
             |it: &Resource| (it.session.cluster, it.session.node) == (session.cluster, session.node);
-        let mut earlier = self.resources.iter().position(has_node).or_else(|| self.position(address));
+        let earlier = self.resources.iter().position(has_node).or_else(|| self.position(address));
         if earlier.is_none() && self.resources.len() >= MAX_RESOURCES {
-            earlier =
-                Some(self.resources.iter().position(|it| it.branches.is_empty()).ok_or(Rejection::Full)?);
+            let idle = self.resources.iter().position(|it| it.branches.is_empty()).ok_or(Rejection::Full)?;
+            self.resources.remove(idle);
         }
         let replaced = earlier.and_then(|at| self.resources.get(at)).filter(|it| it.session != session);
         let requested =
@@ -121,9 +123,12 @@ impl Coordinator {
         for tx in Vec::from_iter(requested.copied()) {
             self.decide(tx, Outcome::Aborted(Abort::Restarted(address.into())));
         }
-        let branches = earlier.map(|at| self.resources.remove(at).branches).unwrap_or_default();
+        let earlier = earlier.map(|at| self.resources.remove(at));
+        let (first_address, branches) =
+            earlier.map_or((address.into(), BTreeMap::new()), |it| (it.first_address, it.branches));
         self.resources.push(Resource {
             address: address.into(),
+            first_address,
             session,
             access: Access::Open,
             limits,
@@ -138,7 +143,7 @@ impl Coordinator {
         if self.records.contains_key(&tx) {
             return Ok(tx);
         }
-        let hash = key.as_ref().map(|_| hash_of(writes));
+        let hash = key.as_ref().map(|_| self.hash_of(writes));
         if let Some(&(earlier, earlier_hash)) = key.as_ref().and_then(|key| self.keys.get(key)) {
             // Rule xa.key.writes: A key stands for one set of writes.
             if hash != Some(earlier_hash) {
@@ -323,6 +328,15 @@ impl Coordinator {
         self.records.get(&tx).map(|record| &record.outcome)
     }
 
+    fn hash_of(&self, writes: &[(String, Bytes)]) -> u64 {
+        let named =
+            writes.iter().map(|(at, write)| (self.resource_at(at).map_or(at, |it| &it.first_address), write));
+        let mut bytes = Vec::new();
+        let is_encoded = codec::encode(&BTreeSet::from_iter(named), &mut bytes).is_ok();
+        assert!(is_encoded, "a vector takes all bytes");
+        SnapshotId::of(Position::ORIGIN, &bytes).digest
+    }
+
     fn is_unfinished(&self, tx: TxId) -> bool {
         self.resources.iter().any(|resource| resource.branches.contains_key(&tx))
     }
@@ -341,11 +355,4 @@ impl Resource {
     fn owes_vote(&self, tx: TxId) -> bool {
         matches!(self.branches.get(&tx), Some(BranchState::Requested(..)))
     }
-}
-
-fn hash_of(writes: &[(String, Bytes)]) -> u64 {
-    let mut bytes = Vec::new();
-    let is_encoded = codec::encode(&writes, &mut bytes).is_ok();
-    assert!(is_encoded, "a vector takes all bytes");
-    SnapshotId::of(Position::ORIGIN, &bytes).digest
 }

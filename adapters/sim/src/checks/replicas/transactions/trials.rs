@@ -313,9 +313,13 @@ impl Bank {
     }
 
     async fn try_changed_node(&self, at: usize) -> Check {
+        let order = self.new_order(self.all(), true);
+        expect(self.transact(&self.any_node(), order).await?, "a healthy cluster commits", Result::is_ok)?;
         let tx = self.commit_without(self.any_host()).await?;
         self.change_node(at).await?;
         self.repair_databases();
+        self.orders.borrow_mut()[order].writes[at].0 = self.address(at);
+        expect(self.transact(&self.any_node(), order).await?, "a key outlives a machine", Result::is_ok)?;
         self.soon(2 * SECOND, "a commit outlives a machine", async || {
             self.any_node().applied(tx).await.is_ok()
         })
