@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::cluster::Role;
+use quorate::cluster::{NodeState, Role};
 use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
 use quorate::{Instant, TxId, WallTime, codec};
 use serde::Serialize;
@@ -220,7 +220,10 @@ impl Worker {
             let finished = move |it: &Coordinator| registration(it).filter(|(_, branches)| *branches == 0);
             self.wait(self.after(self.timeout.saturating_mul(2)), finished).await;
         }
-        self.handle.remove(&address).await
+        self.handle.remove(&address).await?;
+        // A `resolve` that follows relies on the status.
+        self.wait_for_participant(self.after(self.timeout), |_| self.check_member(&address).is_err()).await;
+        Ok(())
     }
 
     /// The part of a shutdown that needs the cluster.
@@ -250,7 +253,9 @@ impl Worker {
     }
 
     fn check_member(&self, address: &str) -> Result<(), Error> {
-        let members = Vec::from_iter(self.handle.status().members.into_iter().map(|member| member.address));
+        let staying =
+            self.handle.status().members.into_iter().filter(|member| member.state != NodeState::Leaving);
+        let members = Vec::from_iter(staying.map(|member| member.address));
         if members.is_empty() || members.iter().any(|member| member == address) {
             return Ok(());
         }

@@ -259,13 +259,21 @@ impl Bank {
         self.database(at).hangs_until[PREPARE] = FOR_EVER;
         let (tx, other) = (self.begin(&self.running(at)).await?, self.running((at + 1) % self.hosts.len()));
         self.tasks.sleep(PROMPT_MICROS).await;
-        self.crash(at, true, Some(self.now() + 7 * SECOND));
+        self.crash(at, true, Some(self.now() + 9 * SECOND));
         self.soon(4 * SECOND, "no transaction waits for one machine", async || self.prepared() == 0).await?;
         fails(other.decided(tx).await, ErrorKind::Aborted, "a missing vote aborts")?;
         let result = self.transact(&other, self.new_order(self.all(), false)).await?;
         fails(result, ErrorKind::Unavailable, "no locks are taken for a node that is down")?;
         let order = self.new_order(self.all().filter(|other| *other != at), false);
-        expect(self.transact(&other, order).await?, "the other databases go on", Result::is_ok)
+        expect(self.transact(&other, order).await?, "the other databases go on", Result::is_ok)?;
+        if self.below(2) == 0 {
+            expect(other.remove(&self.address(at)).await, "a dead node is removed", Result::is_ok)?;
+            let resolved = (other.resolve(tx, Decision::Abort).await, other.in_doubt().await);
+            expect(resolved, "an operator gives up a former member", |(it, left)| {
+                it.is_ok() && left.is_empty()
+            })?;
+        }
+        Ok(())
     }
 
     /// The node joins again when it is restarted.
