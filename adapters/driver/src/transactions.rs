@@ -108,7 +108,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         let limits = xa::Limits { branches: 100, outcomes: 1 << 16 };
         let settings = ResourceSettings { resource: Arc::new(resource), limits };
         let mut builder = Builder::new(address.into(), directory.into(), settings);
-        (builder.engine, builder.allows_pair) = ("transactions/", true);
+        (builder.engine, builder.allows_pair) = ("Transactions: ", true);
         builder.name("default")
     }
 

@@ -95,7 +95,10 @@ fn directory_of_another_engine_name_or_node_is_refused_and_kept() -> Outcome {
     let counter = hosts.node(0, SharedCounter::at).start()?;
     counter.add(-7)?;
     counter.shutdown()?;
-    assert_fails(hosts.node(0, Quota::at).start(), "has the data of 'SharedCounter: default'");
+    assert_fails(
+        hosts.node(0, Quota::at).start(),
+        "has the data of the application 'SharedCounter: default'",
+    );
     assert_fails(hosts.node(0, SharedCounter::at).name("other").start(), "choose another directory");
     assert_fails(SharedCounter::at("a:1", hosts.directory(0)).cluster(["a:1"]).start(), "another address");
     assert_fails(SharedCounter::at("a:1", hosts.directory(0)).start(), "`cluster` lacks a:1");

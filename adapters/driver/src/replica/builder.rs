@@ -477,16 +477,20 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
     let shown = directory.display();
     match std::fs::read_to_string(directory.join(NAME_FILE)) {
         Ok(found) if found.trim_end() == name => Ok(true),
-        // A door puts its engine before its name.
-        Ok(found) if found.contains(": ") || name.contains(": ") => Err(Error::setup(format!(
-            "{shown} has the data of '{}', and this is '{name}': choose another directory, or that engine and `name`",
-            found.trim_end()
-        ))),
-        Ok(found) => Err(Error::setup(format!(
-            "{shown} has the data of the application '{0}', and this is '{name}': choose another directory, or set \
-             `name(\"{0}\")` if you have renamed the type",
-            found.trim_end()
-        ))),
+        // An engine of the library puts its own name first.
+        Ok(found) => {
+            let found = found.trim_end();
+            let [(theirs, other), (engine, _)] =
+                [found, name].map(|it| it.split_once(": ").unwrap_or(("", it)));
+            let rename = if theirs == engine {
+                format!(", or set `name(\"{other}\")` if it was renamed")
+            } else {
+                String::new()
+            };
+            Err(Error::setup(format!(
+                "{shown} has the data of the application '{found}', and this is '{name}': choose another directory{rename}"
+            )))
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::setup(format!("cannot read {shown}: {error}")))
         }

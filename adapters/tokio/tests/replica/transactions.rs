@@ -203,6 +203,6 @@ async fn directory_of_a_replica_is_refused() -> Result<(), ResourceError> {
     let bank = Bank::new();
     bank.machines.unlisted::<List>(0).name("shop").alone().start().await?.shutdown().await?;
     let error = bank.unlisted(0).name("shop").alone().start().await.expect_err("it has other data");
-    assert!(error.to_string().contains("choose another directory"), "{error}");
+    assert!(error.to_string().ends_with("choose another directory"), "{error}");
     Ok(())
 }
