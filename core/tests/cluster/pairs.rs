@@ -57,12 +57,12 @@ fn old_copy_from_before_a_replacement_does_not_decide_alone() {
     hosts.swap_disk(2, Disk::default());
     hosts.settle(1, &[1, 3]);
     assert_eq!(hosts.add(1, 1), Some(2));
-    for _ in 0..8 {
+    for _ in 0..16 {
         hosts.kill(2);
         let own = hosts.host(2).disk.clone();
         hosts.swap_disk(1, copy.clone());
         hosts.restart(2);
-        hosts.run(30);
+        hosts.run(10);
         assert_eq!(hosts.add(1, 1), Some(3));
         hosts.kill(2);
         hosts.host(2).disk = own;

@@ -73,10 +73,12 @@ impl Bank {
                 self.reach(Path::DiskPutBack);
                 self.tasks.sleep(self.below(SECOND)).await;
                 // Of three voters, an old copy that no peer can notice may lose entries: see `cluster.md`.
-                if self.hosts.len() > 2 || self.below(2) == 0 {
-                    self.stop_briefly(at).await;
-                    self.heal().await?;
+                match self.below(3) {
+                    0 if self.hosts.len() == 2 => {}
+                    1 if self.hosts.len() == 2 => self.replace_disk(1 - at, MemoryDisk::new()).await,
+                    _ => self.stop_briefly(at).await,
                 }
+                self.heal().await?;
                 self.replace_disk(at, copy).await;
             }
             _ => {
