@@ -15,8 +15,8 @@
 //! # Guarantees
 //!
 //! Nodes that have received the same changes have the same state, in whatever order and however often they
-//! received them. A node never waits for another one. So it does not know what others do at the same time:
-//! take unique numbers, locks and money from a [log](crate::raft).
+//! received them. After its start, a node never waits for another one. So it does not know what others do at the
+//! same time: take unique numbers, locks and money from a [log](crate::raft).
 //!
 //! # Actors
 //!
@@ -27,12 +27,14 @@
 //! retired. `docs/protocols/counters.md` has the assumptions.
 
 mod counters;
+mod documents;
 mod replica;
 mod set;
 mod totals;
 mod versions;
 
 pub use counters::{BoundedCounter, Direction, Permissions, PnCounter, SpendError};
+pub use documents::{Quota, QuotaCommand};
 pub use replica::{Busy, Counters, Document, Event, Message, Record, Replica, Standing};
 use serde::{Deserialize, Serialize};
 pub use set::OrSet;

@@ -1,16 +1,15 @@
 //! Stores of a counter come and go, and their actors retire.
 
 use quickcheck::quickcheck;
-use quorate::crdt::{Actor, BoundedCounter, Counter, Document, Full, Message, Replica, Standing, Versions};
+use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
 use quorate::space::Fixed;
 use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
-use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 type Space = Fixed<6, 1, 1, 4>;
 type Quota = BoundedCounter<Space, 12>;
-type Node = Replica<Tally, Space>;
+type Node = Replica<PnCounter<Space, 12>, Space>;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const ALL: &[usize] = &[0, 1, 2];
@@ -51,32 +50,28 @@ fn permissions_of_retired_actors_wait_for_their_heir() {
     assert_eq!((there.permissions(heir), there.value()), (11, 12));
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Tally(Quota);
-
-impl Document for Tally {
-    type Versions = Versions<Space>;
-    type Command = u32;
-    type Reply = ();
-
-    fn apply(&mut self, actor: Actor, amount: u32) {
-        self.0.increment(actor, amount).expect("room");
-    }
-
-    fn versions(&self) -> Self::Versions {
-        self.0.versions()
-    }
-
-    fn delta_since(&self, versions: &Self::Versions) -> Self {
-        Self(self.0.delta_since(versions))
-    }
-
-    fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        self.0.merge(&delta.0)
-    }
-
-    fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {
-        visit(&mut self.0);
+#[test]
+fn new_store_of_a_quota_waits_for_all_peers() {
+    type Node = Replica<quorate::crdt::Quota<Space, 12>, Space>;
+    let (ids, mut now) = ([0, 1, 2].map(NodeId::new), Instant::default());
+    let stored = StoredState { records: std::iter::empty::<&[u8]>(), snapshots: &[] };
+    let mut node =
+        Node::restore(&ClusterConfig::new(ids[0], &ids, INTERVAL), 1, now, stored).expect("no records");
+    node.request(now, QuotaCommand::Create(5)).expect("the queue has room");
+    for (away, created) in [(Some(ids[2]), 0); 30].into_iter().chain([(None, 5)]) {
+        now = now.after(INTERVAL);
+        node.handle(now, Input::Wake);
+        while let Some(output) = node.poll() {
+            match output {
+                Output::Save(write) => node.handle(now, Input::Saved(write.split().1.assert_durable())),
+                Output::Send { to, message: Message::Survey { round } } if Some(to) != away => {
+                    let message = Message::Report { round, incarnation: 1, document: Default::default() };
+                    node.handle(now, Input::Message { from: to, message });
+                }
+                Output::Send { .. } | Output::Event(_) => {}
+            }
+        }
+        assert_eq!(node.document().parts().value(), created);
     }
 }
 
@@ -107,8 +102,8 @@ impl Cluster {
         self.nodes[at].as_mut().expect("the node has started")
     }
 
-    fn values(&mut self) -> [u64; 3] {
-        [0, 1, 2].map(|at| self.node(at).document().0.value())
+    fn values(&mut self) -> [i64; 3] {
+        [0, 1, 2].map(|at| self.node(at).document().value())
     }
 
     fn restart(&mut self, at: usize) {
@@ -126,7 +121,7 @@ impl Cluster {
         self.count(at, 1);
     }
 
-    fn count(&mut self, at: usize, amount: u32) {
+    fn count(&mut self, at: usize, amount: i32) {
         let now = self.now;
         self.node(at).request(now, amount).expect("the queue has room");
         self.handle(at, Input::Wake);
@@ -179,7 +174,7 @@ fn many_stores_count_once_despite_old_messages() {
         cluster.replace(store % 3);
         cluster.run(ALL, 4);
         ALL.iter().for_each(|&at| cluster.restart(at));
-        assert_eq!(cluster.values(), [store as u64; 3]);
+        assert_eq!(cluster.values(), [store as i64; 3]);
     }
 }
 
@@ -193,7 +188,7 @@ fn retirement_waits_for_a_node_that_is_away() {
         cluster.replace(0);
         cluster.run(&[0, 1], 4);
     }
-    assert!(cluster.node(0).counters().full > 0);
+    assert!(cluster.node(0).counters().full > 0 && cluster.node(0).document().unless_full().is_err());
     cluster.run(ALL, 20);
     assert_eq!(cluster.values(), [107; 3]);
     assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
@@ -209,7 +204,7 @@ fn retirement_waits_until_all_nodes_have_the_totals() {
     for loses_digests in [true, false] {
         cluster.loses_digests = loses_digests;
         cluster.run(ALL, 4);
-        assert_eq!(cluster.node(0).document().0.is_retired(lost), !loses_digests);
+        assert_eq!(cluster.node(0).document().is_retired(lost), !loses_digests);
     }
 }
 
@@ -284,7 +279,7 @@ fn old_copy_follows_the_store_that_has_replaced_it() {
     let successor = cluster.node(0).actor();
     cluster.put_back(0, copy);
     cluster.run(ALL, 8);
-    assert!(cluster.node(2).document().0.is_retired(successor));
+    assert!(cluster.node(2).document().is_retired(successor));
 }
 
 #[test]
@@ -310,4 +305,16 @@ fn private_actors_report_the_retired_ones() {
     cluster.replace(0);
     cluster.run(ALL, 8);
     assert_eq!(cluster.values(), [11; 3]);
+}
+
+#[test]
+fn restarts_in_many_outages_do_not_add_up() {
+    let mut cluster = Cluster::new();
+    for sum in (5..45).step_by(2) {
+        [0, 1].into_iter().for_each(|at| cluster.put_back(at, cluster.stores[at].clone()));
+        cluster.run(&[0, 1], 30);
+        assert_eq!(cluster.values(), [sum, sum, sum - 2]);
+        cluster.run(ALL, 8);
+        assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
+    }
 }

@@ -3,9 +3,9 @@
 //! Each runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same [`Builder`]. The
 //! [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what follows a loss of data.
 
-/// Adds what all doors have to a type whose field is an `Arc<Door>`.
+/// Adds what all doors have to a type whose field is an `Arc<Door>`. That has the method `$shut_down`.
 macro_rules! door {
-    ($name:ident $(<$value:ident: $bound:path>)? $(, before_shutdown: $before:ident)?) => {
+    ($name:ident $(<$value:ident: $bound:path>)?, $shut_down:ident) => {
         impl<$($value: $bound,)? R: Runtime> $name<$($value,)? R> {
             /// Configures the node that the others reach at `address`, as `host:port`, with its data in
             /// `directory`.
@@ -17,11 +17,7 @@ macro_rules! door {
             /// node had stopped before for another reason, or if its disk hangs.
             pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
                 let door = std::sync::Arc::clone(&self.0);
-                R::wait(async move {
-                    $(door.node.$before().await;)?
-                    door.node.handle.shutdown().await;
-                    door.node.clone().stopped().await
-                })
+                R::wait(async move { door.$shut_down().await })
             }
 
             /// Waits until the node has stopped and closed its files. Fails unless it was shut down.
@@ -72,6 +68,13 @@ struct Door<S: Service, R: Runtime, T = ()> {
     node: Arc<Port<S>>,
     shared: T,
     _running: Running<S, R>,
+}
+
+impl<S: Service, R: Runtime, T> Door<S, R, T> {
+    async fn shut_down(&self) -> Result<(), Error> {
+        self.node.handle.shutdown().await;
+        self.node.clone().stopped().await
+    }
 }
 
 /// The way to the node of a door. It does not keep the node running.

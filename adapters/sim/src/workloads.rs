@@ -105,10 +105,8 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(counters::Clients::new)
     })
     .without(ONE_WRITE_AT_A_TIME),
-    SimulatedMachine::new("stores", "Counters whose stores are lost, and whose actors retire", |run| {
-        run.workload(stores::Operator::new)
-    })
-    .without(ONE_WRITE_AT_A_TIME),
+    SimulatedMachine::new("stores", "Counters whose stores are lost, and whose actors retire", stores::run)
+        .without(ONE_WRITE_AT_A_TIME),
     SimulatedMachine::new("register-commit", "Atomic commit in registers", |run| {
         run.workload(paxos::commit::Applications::new)
     })

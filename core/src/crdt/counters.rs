@@ -34,6 +34,8 @@ pub enum Direction {
 }
 
 impl Key for Direction {
+    const IS_QUOTA: bool = false;
+
     fn tag(self) -> u64 {
         self as u64
     }
@@ -102,6 +104,8 @@ pub enum Permissions {
 }
 
 impl Key for Permissions {
+    const IS_QUOTA: bool = true;
+
     fn tag(self) -> u64 {
         match self {
             Self::Created => 0,

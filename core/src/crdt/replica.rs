@@ -27,7 +27,7 @@ mod durable_machine;
 mod succession;
 
 pub use succession::Standing;
-use succession::{Respondent, Survey};
+use succession::{Origin, Respondent, Survey};
 
 /// State that several nodes change at the same time: some counters and sets, and the commands of the
 /// application.
@@ -94,7 +94,7 @@ pub trait Document: Default + Debug + 'static {
     /// on all nodes. List all or none. By default there are none, and each store keeps its place for ever.
     ///
     /// With a counter in the list, the replica also stores the changes that it receives, and its actor changes
-    /// with its [`Standing`].
+    /// with its [`Standing`]. With a quota, a new or distrusted store [waits](Replica::is_waiting) for all peers.
     fn for_each_counter(&mut self, visit: impl FnMut(&mut dyn Counter)) {
         let _ = visit;
     }
@@ -208,15 +208,16 @@ pub struct Replica<D: Document, S: Space> {
     exchange_at: Instant,
     is_exchange_due: bool,
     survey: Option<Survey>,
-    /// The actor comes from the store, so an earlier start may have used it.
-    is_actor_restored: bool,
+    origin: Origin,
+    /// The document lists a quota.
+    has_quota: bool,
     counters: Counters,
 }
 
 impl<D: Document, S: Space> Replica<D, S> {
     /// Adds the changes of a record.
     fn replay(&mut self, record: &Record<D>) -> Result<(), RestoreError> {
-        self.actor.incarnation = record.incarnation;
+        (self.actor.incarnation, self.origin) = (record.incarnation, Origin::Restored);
         if record.is_checkpoint {
             self.document = D::default();
         }
@@ -231,6 +232,7 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.rng = Rng::new(seed);
         self.ledger = Ledger::new(seed);
         self.saved = self.document.versions();
+        self.document.for_each_counter(|counter| self.has_quota |= counter.is_quota());
         // Rule crdt.actor: A node whose store is empty is a new actor, since others may know changes of the
         // old one.
         if self.actor.incarnation == 0 {
@@ -288,7 +290,7 @@ impl<D: Document, S: Space> Replica<D, S> {
     /// Executes the waiting commands. Returns false if there are none.
     fn apply_commands(&mut self) -> bool {
         // Rule crdt.resume: An actor from a distrusted store changes nothing before it has its changes back.
-        if self.pending.is_empty() || self.is_resuming() {
+        if self.pending.is_empty() || self.is_waiting() {
             return false;
         }
         let before = self.document.versions();

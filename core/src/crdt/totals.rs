@@ -26,6 +26,9 @@ pub struct Totals<K: Debug, S: Space, const TOTALS: usize> {
 
 /// Names a total of an actor.
 pub trait Key: Copy + Debug + PartialEq {
+    /// True if the totals are permissions.
+    const IS_QUOTA: bool;
+
     /// Differs between variants.
     fn tag(self) -> u64;
 
@@ -155,6 +158,15 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         Ok(())
     }
 
+    /// This state, if it has room for another actor.
+    ///
+    /// # Errors
+    /// A table is full, so the value may lack changes that were merged.
+    pub fn unless_full(&self) -> Result<&Self, Full> {
+        let actors = self.versions().iter().count().max(self.retired.len());
+        if actors < S::PEERS && self.totals.len() < TOTALS { Ok(self) } else { Err(Full) }
+    }
+
     /// Returns true if this state knows that the actor is retired.
     pub fn is_retired(&self, actor: Actor) -> bool {
         self.last_retired(actor.node).is_some_and(|last| actor <= last)
@@ -218,6 +230,9 @@ impl<K: Key, S: Space, const TOTALS: usize> Counter for Totals<K, S, TOTALS> {}
 
 /// The methods by which a replica retires the actors of a counter.
 pub trait Actors {
+    /// Returns true if the actors have permissions.
+    fn is_quota(&self) -> bool;
+
     /// Visits each actor that the counter names, at least once. The flag is true for a retired one.
     fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool));
 
@@ -235,6 +250,10 @@ pub trait Actors {
 }
 
 impl<K: Key, S: Space, const TOTALS: usize> Actors for Totals<K, S, TOTALS> {
+    fn is_quota(&self) -> bool {
+        K::IS_QUOTA
+    }
+
     fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool)) {
         let named = self.totals.iter().flat_map(|total| total.recipient().into_iter().chain([total.actor]));
         named.chain(self.retired.iter().copied()).for_each(|actor| visit(actor, self.is_retired(actor)));

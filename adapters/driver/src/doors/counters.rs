@@ -4,38 +4,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::cluster::address_id;
-use quorate::crdt::{
-    Actor, BoundedCounter, Counter, Document, Full, PnCounter, Replica, SpendError, Versions,
-};
+use quorate::crdt::{self, Full, PnCounter, QuotaCommand as Command, Replica};
 use quorate::{ClusterConfig, NodeId};
-use serde::{Deserialize, Serialize};
 
 use super::builder::MAX_REQUESTS;
 use super::{Builder, Door, Port};
 use crate::replica::{Error, ErrorKind};
-use crate::{Bare, Runtime};
+use crate::{Bare, Runtime, Service};
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY: &str = "empty its directory and start it again, and it gets the counts of the other nodes";
 
 /// Has room for 64 actors that are not retired.
 type Space = quorate::space::Heap<64, 1, 1, MAX_REQUESTS>;
-type Machine = Replica<Counts, Space>;
+type Counts = Replica<PnCounter<Space, 256>, Space>;
+type Parts = crdt::Quota<Space, 8192>;
+type Machine = Replica<Parts, Space>;
 
 /// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their changes.
-/// A node that has lost data goes on, and only the changes that no other node had received are lost.
+/// A node that has lost data goes on. `docs/protocols/counters.md` says which changes can be lost then.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Machine>, R>>);
+pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
 
 /// One node of a quota. Each node spends its own part without the others, so together they cannot overspend.
 ///
-/// After a restart, changes fail until all nodes have answered once: the directory may be an old copy, whose part is
-/// spent. Such a copy can spend again only what it had spent without any other node learning of it.
+/// After each start, changes fail until all nodes have answered once: any of them may know of spending that the
+/// directory lacks. An old copy can spend again only what it had spent without any other node learning of it.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota<R: Runtime>(Arc<Door<Bare<Machine>, R>>);
 
-door!(SharedCounter, before_shutdown: linger);
-door!(Quota, before_shutdown: linger);
+door!(SharedCounter, linger);
+door!(Quota, linger);
 
 fn config(id: NodeId, nodes: &[NodeId]) -> ClusterConfig<Space> {
     ClusterConfig::new(id, nodes, EXCHANGE_INTERVAL)
@@ -63,12 +62,14 @@ impl<R: Runtime> SharedCounter<R> {
     /// Adds an amount, which may be negative, and waits until that is durable on this node.
     pub fn add(&self, amount: i32) -> R::Output<Result<(), Error>> {
         let node = Arc::clone(&self.0.node);
-        R::wait(async move { node.change(Command::Count(amount)).await.map(drop) })
+        R::wait(async move { node.request(amount).await?.map_err(full) })
     }
 
-    /// The sum of the changes that this node knows.
+    /// The sum of the changes that this node knows. Fails while it has no room for those of a further start.
     pub fn value(&self) -> R::Output<Result<i64, Error>> {
-        R::wait(self.0.node.clone().inspect(|machine| machine.document().counter.value()))
+        let value =
+            self.0.node.clone().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
+        R::wait(async move { value.await?.map_err(full) })
     }
 }
 
@@ -90,7 +91,7 @@ impl<R: Runtime> Quota<R> {
             Error::new(ErrorKind::Refused, format!("{to} is no peer: choose another address of `cluster`"));
         R::wait(async move {
             node.peers.get(&id).ok_or(unknown)?;
-            node.change_quota(move |counts| Some(Command::Give(counts.latest_actor(id)?, amount)), bool::from)
+            node.change_quota(move |parts| Some(Command::Give(parts.recipient(id)?, amount)), bool::from)
                 .await
         })
     }
@@ -103,33 +104,31 @@ impl<R: Runtime> Quota<R> {
 
     /// The part of this node.
     pub fn available(&self) -> R::Output<Result<u64, Error>> {
-        R::wait(self.0.node.clone().inspect(|machine| machine.document().quota.permissions(machine.actor())))
+        R::wait(
+            self.0.node.clone().inspect(|machine| machine.document().parts().permissions(machine.actor())),
+        )
     }
 
     /// The parts of all nodes, as far as this one knows.
     pub fn remaining(&self) -> R::Output<Result<u64, Error>> {
-        R::wait(self.0.node.clone().inspect(|machine| machine.document().quota.value()))
+        let value = |machine: &Machine| Ok(machine.document().parts().unless_full()?.value());
+        let value = self.0.node.clone().inspect(value);
+        R::wait(async move { value.await?.map_err(full) })
     }
 }
 
 impl Port<Bare<Machine>> {
-    async fn change(&self, command: Command) -> Result<bool, Error> {
-        self.request(command)
-            .await?
-            .map_err(|Full| self.unavailable("too many earlier starts wait to be retired"))
-    }
-
-    /// Waits until the actor has resumed, since a new one would have no part, and until there is a command.
+    /// Waits until the machine executes commands and there is one, so that a timeout leaves no doubt.
     async fn change_quota<T>(
         self: Arc<Self>,
-        command: impl Fn(&Counts) -> Option<Command> + Copy + Send + 'static,
+        command: impl Fn(&Parts) -> Option<Command> + Copy + Send + 'static,
         convert: fn(bool) -> T,
     ) -> Result<T, Error> {
         let deadline = self.handle.now().after(self.timeout);
-        let next = move |machine: &Machine| command(machine.document()).filter(|_| !machine.is_resuming());
+        let next = move |machine: &Machine| command(machine.document()).filter(|_| !machine.is_waiting());
         while self.handle.now() <= deadline {
             if let Some(command) = self.clone().inspect(next).await? {
-                return self.change(command).await.map(convert);
+                return self.request(command).await?.map(convert).map_err(full);
             }
             self.handle.tasks().sleep(EXCHANGE_INTERVAL).await;
         }
@@ -143,80 +142,18 @@ impl Port<Bare<Machine>> {
             self.handle.tasks().sleep(2 * EXCHANGE_INTERVAL).await;
         }
     }
+}
 
+impl<S: Service, R: Runtime> Door<S, R> {
     /// Gives the peers time to fetch the last changes, in case that the directory does not come back.
-    async fn linger(&self) {
-        self.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
+    async fn linger(&self) -> Result<(), Error> {
+        self.node.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
+        self.shut_down().await
     }
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Counts {
-    /// Beside a quota, it ranks the actors of each node.
-    counter: PnCounter<Space, 256>,
-    quota: BoundedCounter<Space, 8192>,
-}
-
-#[derive(Debug)]
-enum Command {
-    Count(i32),
-    Create(u32),
-    Spend(u32),
-    Give(Actor, u32),
-    Inherit,
-    Announce,
-}
-
-impl Counts {
-    fn latest_actor(&self, node: NodeId) -> Option<Actor> {
-        let ranks = self.counter.versions();
-        ranks
-            .iter()
-            .filter(|(actor, _)| actor.node == node)
-            .map(|(actor, rank)| (rank, actor))
-            .max()
-            .unzip()
-            .1
-    }
-}
-
-impl Document for Counts {
-    type Versions = (Versions<Space>, Versions<Space>);
-    type Command = Command;
-    /// False if the command had nothing to take.
-    type Reply = Result<bool, Full>;
-
-    fn apply(&mut self, actor: Actor, command: Command) -> Self::Reply {
-        let spent = |result: Result<(), _>| {
-            if result == Err(SpendError::Full) { Err(Full) } else { Ok(result.is_ok()) }
-        };
-        match command {
-            Command::Count(amount @ 0..) => self.counter.increment(actor, amount.unsigned_abs())?,
-            Command::Count(amount) => self.counter.decrement(actor, amount.unsigned_abs())?,
-            Command::Create(amount) => self.quota.increment(actor, amount)?,
-            Command::Spend(amount) => return spent(self.quota.decrement(actor, amount)),
-            Command::Give(to, amount) => return spent(self.quota.transfer(actor, to, amount)),
-            Command::Inherit => return Ok(self.quota.inherit(actor)? > 0),
-            Command::Announce if self.latest_actor(actor.node) == Some(actor) => {}
-            Command::Announce => self.counter.increment(actor, 1)?,
-        }
-        Ok(true)
-    }
-
-    fn versions(&self) -> Self::Versions {
-        (self.counter.versions(), self.quota.versions())
-    }
-
-    fn delta_since(&self, (counter, quota): &Self::Versions) -> Self {
-        Self { counter: self.counter.delta_since(counter), quota: self.quota.delta_since(quota) }
-    }
-
-    fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        self.counter.merge(&delta.counter).and(self.quota.merge(&delta.quota))
-    }
-
-    fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {
-        visit(&mut self.counter);
-        visit(&mut self.quota);
-    }
+fn full(_: Full) -> Error {
+    let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` to free \
+                   them, or else begin again with another `name`";
+    Error::new(ErrorKind::Unavailable, message)
 }

@@ -30,7 +30,7 @@ type Members = BTreeMap<NodeId, FleetMember>;
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Fleet<R: Runtime>(Arc<Door<Publisher, R, Arc<Monitor<View>>>>);
 
-door!(Fleet);
+door!(Fleet, shut_down);
 
 /// A member of a [`Fleet`], as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

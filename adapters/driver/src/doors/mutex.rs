@@ -29,7 +29,7 @@ type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Mutex<R: Runtime>(Arc<Door<WaitQueue, R>>);
 
-door!(Mutex);
+door!(Mutex, shut_down);
 
 /// The right to use the resource, until this is dropped. It has no lease and no fencing token. Drop it before its
 /// node starts again.

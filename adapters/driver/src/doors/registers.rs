@@ -44,7 +44,7 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, AtomicU64>>);
 
-door!(Registers<V: RegisterValue>);
+door!(Registers<V: RegisterValue>, shut_down);
 
 impl<V: RegisterValue, R: Runtime> Builder<Registers<V, R>> {
     /// Starts the node.

@@ -1,10 +1,10 @@
 //! Simulation of a counter and a quota whose nodes lose their stores, and sometimes find them again.
 
-use crate::paths;
 use crate::world::coverage::Coverage;
 use crate::world::disk_store::Disk;
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::{Outcome, Simulation, paths};
 use quorate::crdt::{
     Actor, BoundedCounter, Counter, Document, Event, Full, Message, PnCounter, Record, Replica, Standing,
     Versions,
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Limits of the simulated machine.
 pub type Space = Heap<64, 1, 1, 8>;
 /// The simulated machine.
-pub type Machine = Replica<Tally, Space>;
+pub type Machine<const QUOTA: bool> = Replica<Tally<QUOTA>, Space>;
 
 /// Stores that are replaced in a run. The tables have room for all, since a node may stay away.
 const MAX_REPLACEMENTS: usize = 24;
@@ -35,9 +35,18 @@ paths! {
     }
 }
 
-/// The document. The counter only counts up, so that a lost count cannot hide a doubled one.
+/// Runs with a quota if the seed is odd.
+pub(super) fn run(simulation: Simulation) -> Outcome {
+    match simulation.seed % 2 {
+        0 => simulation.workload(Operator::<false>::new),
+        _ => simulation.workload(Operator::<true>::new),
+    }
+}
+
+/// The document. The counter only counts up, so that a lost count cannot hide a doubled one. Without `QUOTA`,
+/// the quota stays empty, and new stores do not wait for all peers.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub struct Tally<const QUOTA: bool> {
     count: PnCounter<Space, 128>,
     quota: BoundedCounter<Space, 4_096>,
 }
@@ -55,7 +64,7 @@ pub enum Command {
     Inherit,
 }
 
-impl Document for Tally {
+impl<const QUOTA: bool> Document for Tally<QUOTA> {
     type Versions = (Versions<Space>, Versions<Space>);
     type Command = Command;
     /// The command, if it has succeeded.
@@ -63,6 +72,7 @@ impl Document for Tally {
 
     fn apply(&mut self, actor: Actor, command: Command) -> Option<Command> {
         let has_succeeded = match command {
+            Command::Count if !QUOTA => self.count.increment(actor, 1).is_ok(),
             Command::Count => self.count.increment(actor, 1).and(self.quota.increment(actor, 1)).is_ok(),
             Command::Spend => self.quota.decrement(actor, 1).is_ok(),
             Command::Give(to) => self.quota.transfer(actor, to, 1).is_ok(),
@@ -85,7 +95,9 @@ impl Document for Tally {
 
     fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {
         visit(&mut self.count);
-        visit(&mut self.quota);
+        if QUOTA {
+            visit(&mut self.quota);
+        }
     }
 }
 
@@ -112,7 +124,7 @@ struct Store {
 
 /// Submits commands, and replaces stores.
 #[derive(Debug)]
-pub struct Operator {
+pub struct Operator<const QUOTA: bool> {
     rng: SimRng,
     exchange_interval: Duration,
     /// Lost stores come back in this run, so changes may be lost.
@@ -135,7 +147,7 @@ pub struct Operator {
     coverage: Coverage,
 }
 
-impl Operator {
+impl<const QUOTA: bool> Operator<QUOTA> {
     /// Creates the workload. The interval of the exchanges and the fate of lost stores depend on the seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -168,19 +180,28 @@ impl Operator {
         self.stores.iter().filter(move |(id, _)| **id != node).map(|(_, store)| store)
     }
 
-    /// Checks the first retirement of an actor.
-    fn check_retirement(&self, at: At, actor: Actor) -> Check {
-        let Store { reporters: [last, before], sent, .. } = &self.stores[&at.node];
+    fn check_survey(&self, at: At, actor: Actor) -> Check {
+        let [last, before] = &self.stores[&at.node].reporters;
         let is_surveyed = last.intersection(before).count() + 1 >= self.stores.len();
         ensure(is_surveyed, "the same stores of all peers report twice", || {
             format!("{actor:?}: {before:?}, {last:?}")
-        })?;
+        })
+    }
+
+    /// Checks the first retirement of an actor.
+    fn check_retirement(&self, at: At, actor: Actor) -> Check {
+        self.check_survey(at, actor)?;
+        let sent = &self.stores[&at.node].sent;
         let is_known = |peer: &Store| !peer.is_ordered || peer.sent.contains_key(&actor);
         let is_agreed = !sent.contains_key(&actor) || self.peers(at.node).all(is_known);
         ensure(is_agreed, "all nodes know an actor before it retires", || format!("{actor:?}"))
     }
 
-    fn check_sums(&self, machines: &[(NodeId, &Machine)], Tally { count, quota }: &Tally) -> Check {
+    fn check_sums(
+        &self,
+        machines: &[(NodeId, &Machine<QUOTA>)],
+        Tally { count, quota }: &Tally<QUOTA>,
+    ) -> Check {
         let stores = || machines.iter().map(|(node, _)| &self.stores[node]);
         let kept = |(actor, counts): (&Actor, &u64)| {
             stores().filter_map(|store| store.sent.get(actor)).max().map(|known| *known.min(counts))
@@ -203,16 +224,16 @@ impl Operator {
     }
 }
 
-impl Workload<Machine> for Operator {
+impl<const QUOTA: bool> Workload<Machine<QUOTA>> for Operator<QUOTA> {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> ClusterConfig<Space> {
         ClusterConfig::new(node, nodes, self.exchange_interval)
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
+    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine<QUOTA>>) {
         context.set_timer(Duration::ZERO, 0);
     }
 
-    fn on_timer(&mut self, _: Instant, _: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_timer(&mut self, _: Instant, _: u64, context: &mut WorkloadContext<Machine<QUOTA>>) -> Check {
         if self.is_healed {
             return Ok(());
         }
@@ -236,8 +257,8 @@ impl Workload<Machine> for Operator {
         &mut self,
         _: At,
         counts: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
+        answer: SubmitResult<Machine<QUOTA>>,
+        _: &mut WorkloadContext<Machine<QUOTA>>,
     ) -> Check {
         self.accepted += answer.ticket().map_or(0, |_| counts);
         Ok(())
@@ -261,7 +282,7 @@ impl Workload<Machine> for Operator {
         true
     }
 
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
+    fn on_restored(&mut self, at: At, machine: &Machine<QUOTA>) -> Check {
         let store = self.store(at);
         (store.actor, store.started_at) = (Some(machine.actor()), at.clock);
         store.value = machine.document().count.value();
@@ -270,7 +291,7 @@ impl Workload<Machine> for Operator {
         })
     }
 
-    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<Tally>) -> Check {
+    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<Tally<QUOTA>>) -> Check {
         let store = self.stores.entry(at.node).or_default();
         store.durable_value = store.value;
         let versions = match message {
@@ -299,7 +320,7 @@ impl Workload<Machine> for Operator {
         })
     }
 
-    fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<Tally>) -> Check {
+    fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<Tally<QUOTA>>) -> Check {
         if let Message::Report { round, incarnation, .. } = *message
             && round == self.store(at).round
         {
@@ -308,7 +329,12 @@ impl Workload<Machine> for Operator {
         Ok(())
     }
 
-    fn on_event(&mut self, at: At, event: Event<Option<Command>>, _: &mut WorkloadContext<Machine>) -> Check {
+    fn on_event(
+        &mut self,
+        at: At,
+        event: Event<Option<Command>>,
+        _: &mut WorkloadContext<Machine<QUOTA>>,
+    ) -> Check {
         self.spent += u64::from(event.reply == Some(Command::Spend));
         let store = self.store(at);
         store.durable_value = store.value;
@@ -320,17 +346,19 @@ impl Workload<Machine> for Operator {
         Ok(())
     }
 
-    fn after_step(&mut self, at: At, machine: &Machine) -> Check {
+    fn after_step(&mut self, at: At, machine: &Machine<QUOTA>) -> Check {
         let (actor, Tally { count, .. }) = (machine.actor(), machine.document());
         let store = self.stores.entry(at.node).or_default();
         let allowed = std::mem::replace(&mut store.value, count.value())..=self.accepted as i64;
         ensure(allowed.contains(&store.value), "a node neither drops nor invents counts", || {
             format!("{at} has {}, not {allowed:?}", store.value)
         })?;
+        let is_early = QUOTA && Standing::of(actor) == Standing::Private && count.versions().get(actor) > 0;
+        ensure(!is_early, "a private actor changes no quota", || format!("{actor:?}"))?;
         ensure(!count.is_retired(actor), "no retired actor goes on", || format!("{actor:?}"))
     }
 
-    fn on_record(&mut self, at: At, record: &Record<Tally>) -> Check {
+    fn on_record(&mut self, at: At, record: &Record<Tally<QUOTA>>) -> Check {
         let (actor, count) = (Actor { node: at.node, incarnation: record.incarnation }, &record.delta.count);
         let store = self.stores.entry(at.node).or_default();
         if store.actor.replace(actor) != Some(actor) {
@@ -346,6 +374,9 @@ impl Workload<Machine> for Operator {
             ensure(is_right, "an actor is ordered if it can be", || {
                 format!("{at} is {:?}", Standing::of(actor))
             })?;
+            if QUOTA && Standing::of(actor) != Standing::Private {
+                self.check_survey(at, actor)?;
+            }
         }
         for retired in Vec::from_iter(self.unretired.extract_if(.., |actor| count.is_retired(*actor))) {
             self.coverage.hit(Path::Retired as usize);
@@ -356,19 +387,24 @@ impl Workload<Machine> for Operator {
         Ok(())
     }
 
-    fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
+    fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine<QUOTA>>) {
         self.is_healed = true;
     }
 
     fn check_liveness(
         &mut self,
         _: Instant,
-        machines: &[(NodeId, &Machine)],
-        _: &mut WorkloadContext<Machine>,
+        machines: &[(NodeId, &Machine<QUOTA>)],
+        _: &mut WorkloadContext<Machine<QUOTA>>,
     ) -> Result<Option<String>, BrokenInvariant> {
         let [(_, first), _, ..] = machines else { return Ok(None) };
+        if machines.len() < self.stores.len()
+            && machines.iter().any(|(_, machine)| QUOTA && machine.is_waiting())
+        {
+            return Ok(None);
+        }
         let (document, versions) = (first.document(), first.document().versions());
-        let values = |Tally { count, quota }: &Tally| (count.value(), quota.value());
+        let values = |Tally { count, quota }: &Tally<QUOTA>| (count.value(), quota.value());
         for (node, machine) in machines {
             if Standing::of(machine.actor()) == Standing::Private || machine.document().versions() != versions
             {
@@ -393,7 +429,7 @@ impl Workload<Machine> for Operator {
         self.coverage.clone()
     }
 
-    fn view(&self, _: NodeId, machine: &Machine) -> crate::NodeView {
+    fn view(&self, _: NodeId, machine: &Machine<QUOTA>) -> crate::NodeView {
         let view = crate::NodeView::labelled(format!("{} counted", machine.document().count.value()));
         view.field("standing", &Standing::of(machine.actor())).parts("node", machine)
     }

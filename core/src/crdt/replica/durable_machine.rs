@@ -1,7 +1,7 @@
 //! Interface to drivers, and the encoding of messages and records. `docs/wire.md` and `docs/storage.md`
 //! describe both.
 
-use super::{Counters, Document, Message, Peer, Record, Replica, Respondent};
+use super::{Counters, Document, Message, Origin, Peer, Record, Replica, Respondent};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::crdt::Actor;
 use crate::durable::Ledger;
@@ -44,7 +44,8 @@ where
             exchange_at: now,
             is_exchange_due: false,
             survey: None,
-            is_actor_restored: true,
+            origin: Origin::Empty,
+            has_quota: false,
             counters: Counters::default(),
             config: config.clone(),
         }

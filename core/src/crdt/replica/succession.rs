@@ -4,6 +4,7 @@
 //!   (empty store) --> Private
 //!   Private --------> Ordered      an ordered peer reports, or all peers do
 //!   Private --------> Permanent    some peers stay silent, and none of the others is ordered
+//!   Private --------> Ordered      the same, if the store was not empty at the start and is distrusted
 //!   Ordered --------> Private      another store of this node has retired the actor
 //! ```
 //!
@@ -15,6 +16,8 @@
 //!
 //! A store that [may be an old copy](crate::DurableMachine::distrust_store) *resumes* its actor after a survey,
 //! which returns all changes that the peers know. If commands wait for too long, it goes on as a new actor.
+//!
+//! A document with a quota takes no shortcut: it joins and resumes only after a survey, and commands wait for that.
 
 use super::{Actor, Document, Message, Replica};
 use crate::rng::mix;
@@ -36,7 +39,7 @@ const RESUME_TIMEOUTS: u8 = 10;
 /// The kind of actor that a [`Replica`] has. The actor changes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The store is new. It executes commands, but sends no changes. Give no permissions to this actor.
+    /// The store is new. It counts, but sends no changes. Give no permissions to this actor.
     Private,
     /// The actor follows the earlier ones of its node, and a later one will retire it.
     Ordered,
@@ -55,6 +58,15 @@ impl Standing {
             Self::Private
         }
     }
+}
+
+/// The store at the start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Empty,
+    Restored,
+    /// It may be an old copy.
+    Distrusted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,19 +138,28 @@ impl<D: Document, S: Space> Replica<D, S> {
     pub(super) fn become_new_actor(&mut self) {
         let incarnations = if self.retires_actors() { PRIVATE } else { PERMANENT };
         self.actor.incarnation = self.draw(incarnations);
-        (self.is_actor_restored, self.survey) = (false, None);
+        self.survey = None;
     }
 
     pub(super) fn begin_resuming(&mut self) {
-        if self.is_actor_restored {
+        if self.origin == Origin::Restored {
+            self.origin = Origin::Distrusted;
             self.survey = Some(Survey { goal: Goal::Resume, round: self.rng.next(), timeouts: Some(0) });
             self.advance_survey();
         }
     }
 
-    /// Returns true while this node waits for all peers to return the changes of its actor. A command waits too,
-    /// until ten timeouts after the start. Then it gets a new actor, which has no permissions of a quota.
-    pub fn is_resuming(&self) -> bool {
+    /// Returns true while commands wait for the reports of all peers. Unless the document lists a quota, they wait
+    /// only until ten timeouts after the start, and then get a new actor.
+    pub fn is_waiting(&self) -> bool {
+        // Rule crdt.quota.private: A private actor changes no quota, since a copy of its store would do so again.
+        if self.has_quota && Standing::of(self.actor) == Standing::Private {
+            return true;
+        }
+        self.is_resuming()
+    }
+
+    fn is_resuming(&self) -> bool {
         self.survey.is_some_and(|survey| survey.goal == Goal::Resume)
     }
 
@@ -194,6 +215,10 @@ impl<D: Document, S: Space> Replica<D, S> {
         let last = Lineage::of(self.actor.node, &mut theirs).last;
         match survey.goal {
             Goal::Join => {
+                // Rule crdt.quota.join: Any peer may be the only one to know what an earlier store has inherited.
+                if self.has_quota {
+                    return self.count_report(from);
+                }
                 // Rule crdt.join: One report is enough only if the peer knows all retired actors.
                 if Standing::of(from) == Standing::Ordered {
                     return self.become_ordered(last);
@@ -209,6 +234,10 @@ impl<D: Document, S: Space> Replica<D, S> {
                 }
             }
         }
+        self.count_report(from);
+    }
+
+    fn count_report(&mut self, from: Actor) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from.node) {
             peer.respondent.reported = Some(from);
         }
@@ -217,10 +246,19 @@ impl<D: Document, S: Space> Replica<D, S> {
     pub(super) fn on_survey_timeout(&mut self) {
         let silent = self.peers.iter_mut().filter(|peer| peer.respondent.reported.is_none());
         silent.for_each(|peer| peer.respondent.is_asked = false);
+        // Rule crdt.quota.timeout: A quota does not go on without a silent peer.
+        if self.has_quota {
+            return;
+        }
         let Some(Survey { goal, timeouts: Some(timeouts), .. }) = &mut self.survey else { return };
         *timeouts = timeouts.saturating_add(1);
         match goal {
-            Goal::Join if *timeouts > JOIN_TIMEOUTS => self.become_permanent(),
+            Goal::Join if *timeouts > JOIN_TIMEOUTS => match self.origin {
+                // Each restart in an outage ends here, so its place has to be freed later. The order is right
+                // unless this store and all that have reported have lost data.
+                Origin::Distrusted => self.become_ordered(None),
+                Origin::Empty | Origin::Restored => self.become_permanent(),
+            },
             Goal::Resume if *timeouts > RESUME_TIMEOUTS && !self.pending.is_empty() => {
                 self.become_new_actor()
             }

@@ -14,12 +14,11 @@ impl<E: Engine> World<E> {
         self.disks.iter().map(|disk| disk.borrow().copy()).collect()
     }
 
-    /// Restarts a host with less data. The host `away` may be cut off for a while.
-    fn lose_data(self: &Rc<Self>, at: usize, copy: &MemoryDisk, away: usize) -> Check {
-        let is_empty = self.below(2) == 0;
-        self.reach(if is_empty { Path::Emptied } else { Path::PutBack });
-        self.cut_off(away, self.now() + self.choose(&[0, SECOND / 2, 2 * SECOND]));
-        self.restart_with(at, if is_empty { MemoryDisk::default() } else { copy.copy() })
+    /// Restarts a host with less data.
+    fn lose_data(self: &Rc<Self>, at: usize, copy: Option<&MemoryDisk>) -> Check {
+        let copy = copy.filter(|_| self.below(3) > 0);
+        self.reach(if copy.is_none() { Path::Emptied } else { Path::PutBack });
+        self.restart_with(at, copy.map(MemoryDisk::copy).unwrap_or_default())
     }
 }
 
@@ -45,6 +44,31 @@ impl World<Counting> {
         let added = self.tasks.within(3 * SECOND / 2, self.door(at).add(amount)).await;
         ensure(added == Some(Ok(())), "a node counts without its peers", || format!("{added:?}"))
             .map(|()| amount.into())
+    }
+
+    /// The last host is away, and two others restart and count until their places are used up.
+    async fn try_outage(self: &Rc<Self>, mut sum: i64) -> Check {
+        let away = self.all().len() - 1;
+        self.stop(away);
+        for round in 0..40 {
+            [0, 1].into_iter().for_each(|at| self.stop(at));
+            [0, 1].into_iter().try_for_each(|at| self.start(at))?;
+            let added = futures_util::future::join_all([0, 1].map(|at| self.door(at).add(1))).await;
+            sum += added.iter().flatten().count() as i64;
+            self.eventually(10, async || {
+                let values = [self.door(0).value().await, self.door(1).value().await];
+                let is_right =
+                    values.iter().all(|value| value.as_ref().map_or(round > 10, |value| *value == sum));
+                ensure(is_right, "running nodes agree, or report a full table", || {
+                    format!("{values:?}, not {sum}")
+                })
+            })
+            .await?;
+        }
+        self.start(away)?;
+        self.eventually(60, async || self.agree_on(sum).await).await?;
+        self.tasks.sleep(10 * SECOND).await;
+        succeeds("the places of an outage are freed", self.door(0).add(1).await)
     }
 }
 
@@ -76,10 +100,14 @@ impl Engine for Counting {
         let copies = world.back_up();
         for _ in 0..6 {
             // One host keeps its data, and any number of others lose them together.
-            let keeper = world.any_host();
+            let (keeper, has_copies) = (world.any_host(), world.below(2) == 0);
             for at in world.all().filter(|at| *at != keeper && world.below(4) > 0) {
-                world.lose_data(at, &copies[at], world.choose(&[at, keeper, keeper]))?;
+                world.lose_data(at, Some(&copies[at]).filter(|_| has_copies))?;
             }
+            // An old copy needs the keeper before it stops waiting.
+            let away = world.choose(&[keeper, world.any_host()]);
+            let longest = if has_copies && away == keeper { SECOND / 4 } else { 3 * SECOND };
+            world.cut_off(away, world.now() + world.below(longest));
             if world.below(2) == 0 {
                 world.stop(keeper);
                 world.start(keeper)?;
@@ -90,6 +118,9 @@ impl Engine for Counting {
                 .sum::<i64>();
             world.tasks.sleep(4 * SECOND).await;
             world.eventually(20, async || world.agree_on(sum).await).await?;
+        }
+        if world.all().len() == 3 && world.below(4) == 0 {
+            world.try_outage(sum).await?;
         }
         Ok(())
     }
@@ -113,6 +144,30 @@ impl World<Spending> {
             self.engine.left.update(|left| left - 1);
         }
         Ok(())
+    }
+
+    /// The first host reclaims and spends a part, and then loses the store that has done so.
+    async fn try_second_heir(self: &Rc<Self>) -> Check {
+        let (witness, unaware) = (1, 2);
+        succeeds("a quota grows", self.add(&self.door(0), 4).await)?;
+        self.tasks.sleep(2 * SECOND).await;
+        self.restart_with(0, MemoryDisk::default())?;
+        self.tasks.sleep(10 * SECOND).await;
+        let until = self.now() + 3 * SECOND;
+        self.cut_off(unaware, until);
+        succeeds("a node reclaims", self.door(0).reclaim().await)?;
+        self.has_part(0, 4).await?;
+        self.spend_all(&self.door(0)).await?;
+        self.tasks.sleep(2 * SECOND).await;
+        [0, witness].into_iter().for_each(|at| self.stop(at));
+        self.tasks.sleep_until(until + self.below(10 * SECOND)).await;
+        self.restart_with(0, MemoryDisk::default())?;
+        self.tasks.sleep(3 * SECOND).await;
+        let added = self.door(0).add(0).await;
+        drop(self.door(0).reclaim().await);
+        self.spend_all(&self.door(0)).await?;
+        let is_refused = added.is_err_and(|error| !error.may_have_taken_effect());
+        ensure(is_refused, "a new store changes no quota before all have answered", String::new)
     }
 
     async fn has_part(&self, at: usize, expected: u64) -> Check {
@@ -159,11 +214,15 @@ impl Engine for Spending {
             let copies = world.back_up();
             world.spend_all(&world.door(last)).await?;
             succeeds("a node shuts down", world.door(last).shutdown().await)?;
-            world.lose_data(last, &copies[last], world.any_host())?;
+            world.cut_off(world.any_host(), world.now() + world.choose(&[0, SECOND / 2, 2 * SECOND]));
+            world.lose_data(last, Some(&copies[last]))?;
             world.spend_all(&world.door(last)).await?;
             world.tasks.sleep(7 * SECOND).await;
             succeeds("a node reclaims", world.door(last).reclaim().await)?;
             world.has_part(last, 0).await?;
+        }
+        if last >= 2 {
+            world.try_second_heir().await?;
         }
         Ok(())
     }
