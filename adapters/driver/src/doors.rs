@@ -14,7 +14,7 @@ macro_rules! door {
             }
 
             /// Refuses further requests, answers those that the node has taken, and closes the files. Fails if the
-            /// node had stopped before for another reason, or if its disk hangs.
+            /// node had stopped before for another reason, if its disk hangs, or if it cannot release a lock in time.
             pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
                 let door = std::sync::Arc::clone(&self.0);
                 R::wait(async move { door.$shut_down().await })
@@ -75,6 +75,12 @@ impl<S: Service, R: Runtime, T> Door<S, R, T> {
         self.node.handle.shutdown().await;
         self.node.clone().stopped().await
     }
+}
+
+fn still_locked() -> Error {
+    let message =
+        "the node has stopped with a lock: drop all guards first, and shut down while its peers run";
+    Error::new(ErrorKind::Stopped, message)
 }
 
 /// The way to the node of a door. It does not keep the node running.

@@ -92,6 +92,12 @@ pub enum LockChange {
         /// The token of the holder.
         token: u64,
     },
+    /// Frees the lock if this client holds it. It never fails, so it also overrules an `Acquire` whose outcome is
+    /// unknown, and for which the client has no token.
+    Withdraw {
+        /// The number of the client.
+        holder: u64,
+    },
 }
 
 impl Change for LockChange {
@@ -118,6 +124,9 @@ impl Change for LockChange {
                 // Rule paxos.lock.release: Only the latest holder releases the lock.
                 let is_holder = lock.token == token;
                 is_holder.then_some(Lock { token, lease: None })
+            }
+            Self::Withdraw { holder } => {
+                Some(Lock { lease: lock.lease.filter(|lease| lease.holder != holder), ..*lock })
             }
         }
     }
@@ -238,6 +247,10 @@ mod tests {
             assert_eq!(change.apply(&second), None, "{change:?}");
         }
         let released = LockChange::Release { token: 2 }.apply(&second).expect("it is the holder");
+        assert_eq!(
+            [1, 2].map(|holder| LockChange::Withdraw { holder }.apply(&second)),
+            [second, released].map(Some)
+        );
         assert_eq!(LockChange::Renew { token: 2, lease: lease(2) }.apply(&released), None);
     }
 }

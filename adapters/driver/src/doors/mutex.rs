@@ -10,7 +10,7 @@ use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, Machine as _};
 
 use super::builder::MAX_NODES;
-use super::{Builder, Door, Port};
+use super::{Builder, Door, Port, still_locked};
 use crate::driver::handle::reply;
 use crate::replica::{Error, ErrorKind};
 use crate::{Event, Reply, Runtime, Service, StopReason};
@@ -27,9 +27,9 @@ type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 /// The nodes are fixed. One that does not run stops the others until it is back or [declared gone](Self::declare_gone).
 /// A node that has lost its data stops.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Mutex<R: Runtime>(Arc<Door<WaitQueue, R>>);
+pub struct Mutex<R: Runtime>(Arc<Door<WaitQueue, R, Arc<()>>>);
 
-door!(Mutex, shut_down);
+door!(Mutex, shut_down_unlocked);
 
 /// The right to use the resource, until this is dropped. It has no lease and no fencing token. Drop it before its
 /// node starts again.
@@ -38,6 +38,8 @@ door!(Mutex, shut_down);
 pub struct MutexGuard<R: Runtime> {
     /// The node holds the resource for as long as this exists.
     claim: Option<Arc<()>>,
+    /// Counts the guards that were granted.
+    grant: Option<Arc<()>>,
     mutex: Mutex<R>,
 }
 
@@ -53,7 +55,9 @@ impl<R: Runtime> Builder<Mutex<R>> {
     /// Starts the node.
     pub fn start(self) -> R::Output<Result<Mutex<R>, Error>> {
         let config = |id, nodes: &[_]| ClusterConfig::new(id, nodes, RETRY_INTERVAL);
-        R::wait(async move { self.launch(config, |_| WaitQueue::default(), REMEDY, ()).await.map(Mutex) })
+        R::wait(async move {
+            self.launch(config, |_| WaitQueue::default(), REMEDY, Arc::default()).await.map(Mutex)
+        })
     }
 }
 
@@ -87,9 +91,10 @@ impl<R: Runtime> Mutex<R> {
     async fn acquire(self) -> Result<MutexGuard<R>, Error> {
         // The guard exists before the request, so it also ends a wait.
         let claim = Arc::new(());
-        let (call, guard) =
-            (Call::Lock(Arc::downgrade(&claim)), MutexGuard { claim: Some(claim), mutex: self });
+        let call = Call::Lock(Arc::downgrade(&claim));
+        let mut guard = MutexGuard { claim: Some(claim), grant: None, mutex: self };
         guard.mutex.0.node.call(call).await?;
+        guard.grant = Some(Arc::clone(&guard.mutex.0.shared));
         Ok(guard)
     }
 }
@@ -98,6 +103,13 @@ impl<R: Runtime> Drop for MutexGuard<R> {
     fn drop(&mut self) {
         self.claim = None;
         self.mutex.0.node.handle.wake();
+    }
+}
+
+impl<R: Runtime> Door<WaitQueue, R, Arc<()>> {
+    async fn shut_down_unlocked(&self) -> Result<(), Error> {
+        self.shut_down().await?;
+        if Arc::strong_count(&self.shared) > 1 { Err(still_locked()) } else { Ok(()) }
     }
 }
 

@@ -6,7 +6,6 @@ pub use lock::RegisterGuard;
 
 use std::fmt::{self, Debug};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use quorate::codec::encoded_bytes;
 use quorate::paxos::Change;
@@ -18,6 +17,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::builder::{MAX_NODES, MAX_REQUESTS};
 use super::{Builder, Door, Port};
 use crate::replica::{Error, ErrorKind};
+use crate::sync::Monitor;
 use crate::{Bare, Runtime};
 
 /// All registers have to fit into one checkpoint.
@@ -42,16 +42,19 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 /// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its data
 /// stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, AtomicU64>>);
+pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, Arc<Monitor<lock::Locks>>>>);
 
-door!(Registers<V: RegisterValue>, shut_down);
+door!(Registers<V: RegisterValue>, shut_down_unlocked);
 
 impl<V: RegisterValue, R: Runtime> Builder<Registers<V, R>> {
     /// Starts the node.
     pub fn start(self) -> R::Output<Result<Registers<V, R>, Error>> {
         let request_timeout = self.timeout;
         let config = move |id, nodes: &[_]| Config { request_timeout, ..Config::new(id, nodes) };
-        R::wait(async move { self.launch(config, Bare::new, REMEDY, R::seed().into()).await.map(Registers) })
+        R::wait(async move {
+            let locks = Arc::new(Monitor::new(lock::Locks::new(R::seed())));
+            self.launch(config, Bare::new, REMEDY, locks).await.map(Registers)
+        })
     }
 }
 

@@ -2,10 +2,10 @@
 //!
 //! A task of the node acquires, renews and releases it. So a caller that gives up leaves no lock behind.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_channel::oneshot;
@@ -15,6 +15,7 @@ use quorate::{Instant, Rng};
 
 use super::{Edit, Port, RegisterValue, Registers, Service};
 use crate::Runtime;
+use crate::doors::{Door, still_locked};
 use crate::driver::handle::Tasks;
 use crate::replica::{Error, ErrorKind};
 use crate::sync::Monitor;
@@ -22,16 +23,41 @@ use crate::sync::Monitor;
 /// The longest time between two looks at a lock that is held.
 const POLL_MICROS: u64 = 100_000;
 
+/// What a node knows of its locks.
+pub(super) struct Locks {
+    /// Draws the numbers of holders.
+    rng: Rng,
+    /// By register. They outlast a wait, so that short waits add up.
+    observers: BTreeMap<u16, Observer>,
+    /// The holders that have a lock, or may have one.
+    claims: BTreeSet<u64>,
+}
+
+impl Locks {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { rng: Rng::new(seed), observers: BTreeMap::new(), claims: BTreeSet::new() }
+    }
+}
+
+impl<V: RegisterValue, R: Runtime> Door<Service<V>, R, Arc<Monitor<Locks>>> {
+    pub(super) async fn shut_down_unlocked(&self) -> Result<(), Error> {
+        let released = self.shared.until(|locks| locks.claims.is_empty().then_some(()));
+        let released = self.node.within(self.node.timeout, released).await;
+        self.shut_down().await?;
+        if released == Ok(None) { Err(still_locked()) } else { Ok(()) }
+    }
+}
+
 impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     /// Waits without a limit for the lock of a register, which does not restrict changes of its value. Waiters are
-    /// served in no order. If the holder fails, a waiter takes over after it has watched the lock for `ttl`.
+    /// served in no order. If the holder fails, a waiter takes over after its node has watched the lock for `ttl`.
     ///
     /// Fails if no majority answers, or if `ttl` is shorter than a round trip or longer than 49 days.
     pub fn lock(&self, register: u16, ttl: Duration) -> R::Output<Result<RegisterGuard<R>, Error>> {
         R::wait(self.clone().acquire(register, ttl))
     }
 
-    /// As [`lock`](Self::lock), but returns `None` after `wait`. That has to exceed the `ttl` of a failed holder.
+    /// As [`lock`](Self::lock), but returns `None` after `wait`.
     pub fn lock_within(
         &self,
         register: u16,
@@ -47,10 +73,10 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     async fn acquire(self, register: u16, ttl: Duration) -> Result<RegisterGuard<R>, Error> {
         let too_long = |_| Error::new(ErrorKind::Refused, "`ttl` is too long: choose at most 49 days");
         let (node, ttl_millis) = (&self.0.node, ttl.as_millis().try_into().map_err(too_long)?);
-        let id = self.0.shared.fetch_add(1, Ordering::Relaxed);
+        let (id, locks) = (self.0.shared.update(|locks| locks.rng.next()), Arc::clone(&self.0.shared));
         let lease = Lease { holder: id, nonce: 0, ttl_millis };
         let (grant, granted) = oneshot::channel();
-        let holder = Holder { node: Arc::clone(node), register, lease, rng: Rng::new(id) };
+        let holder = Holder { node: Arc::clone(node), locks, register, lease, rng: Rng::new(id) };
         node.handle.tasks().spawn(holder.run(grant).boxed());
         let Ok(guard) = granted.await else { return Err(node.stop_error().await) };
         guard
@@ -104,38 +130,48 @@ impl<R: Runtime> RegisterGuard<R> {
 
 struct Holder<V: RegisterValue> {
     node: Arc<Port<Service<V>>>,
+    locks: Arc<Monitor<Locks>>,
     register: u16,
     lease: Lease,
     rng: Rng,
 }
 
 impl<V: RegisterValue> Holder<V> {
+    /// Serves a caller, and then tries for one `ttl` to release a lock that may be left.
     async fn run<R>(mut self, grant: oneshot::Sender<Result<RegisterGuard<R>, Error>>) {
+        self.serve(grant).await;
+        let (tasks, holder) = (self.node.handle.tasks(), self.lease.holder);
+        let end = self.lease.ends(tasks.now());
+        while self.locks.read(|locks| locks.claims.contains(&holder))
+            && self.change(LockChange::Withdraw { holder }).await.is_err()
+            && tasks.now() < end
+        {
+            tasks.sleep(Duration::from_micros(POLL_MICROS)).await;
+        }
+        self.locks.update(|locks| locks.claims.remove(&holder));
+    }
+
+    async fn serve<R>(&mut self, grant: oneshot::Sender<Result<RegisterGuard<R>, Error>>) {
         let (token, ends) = match self.acquire(|| grant.is_canceled()).await {
             Ok((token, ends)) => (token, Arc::new(Monitor::new(ends))),
             Err(error) => return drop(grant.send(Err(error))),
         };
         let ((_keep, dropped), (report, result)) = (oneshot::channel(), oneshot::channel());
         let (clock, result) = (Arc::clone(&self.node.handle.0), result.shared());
-        drop(grant.send(Ok(RegisterGuard {
-            token,
-            ends: Arc::clone(&ends),
-            clock,
-            result,
-            _keep,
-            runtime: PhantomData,
-        })));
+        let guard = RegisterGuard { token, ends: ends.clone(), clock, result, _keep, runtime: PhantomData };
+        drop(grant.send(Ok(guard)));
         drop(report.send(self.hold(token, &ends, dropped).await));
     }
 
     /// Returns the token, and the end of the lease.
     async fn acquire(&mut self, is_cancelled: impl Fn() -> bool) -> Result<(u64, Instant), Error> {
-        let mut observer = Observer::default();
         while !is_cancelled() {
             // Unlike an attempt to acquire, a read does not delay the renewals of the holder.
             let (_, lock) = self.node.read(self.register).await?;
-            let (expired, (lease, ends)) =
-                (observer.expired(self.node.handle.now(), &lock), self.next_lease());
+            let (now, (lease, ends)) = (self.node.handle.now(), self.next_lease());
+            let expired = self
+                .locks
+                .update(|locks| locks.observers.entry(self.register).or_default().expired(now, &lock));
             if lock.lease == expired
                 && let Some(token) = self.change(LockChange::Acquire { lease, expired }).await?
             {
@@ -159,14 +195,11 @@ impl<V: RegisterValue> Holder<V> {
         let (tasks, end) = (node.handle.tasks(), || ends.read(|end| *end));
         while tasks.until(tasks.now().after(end().since(tasks.now()) / 3), &mut dropped).await.is_none() {
             let (lease, next_end) = self.next_lease();
-            match tasks
-                .until(end(), self.change(LockChange::Renew { token, lease }))
-                .await
-                .filter(|_| tasks.now() < end())
-            {
+            let renewed = tasks.until(end(), self.change(LockChange::Renew { token, lease })).await;
+            match renewed.filter(|_| tasks.now() < end()) {
                 Some(Ok(Some(_))) => ends.update(|end| *end = next_end),
-                Some(Err(error)) if error.kind() == ErrorKind::Unavailable => {}
-                Some(Err(error)) => return Err(Error::lock_lost(error)),
+                // The lock is not released under a guard whose lease lasts.
+                Some(Err(_)) => {}
                 Some(Ok(None)) | None => {
                     ends.update(|end| *end = Instant::default());
                     return Err(Error::lock_lost("no majority has renewed its lease in time"));
@@ -186,7 +219,13 @@ impl<V: RegisterValue> Holder<V> {
 
     /// Returns the token if the lock has allowed the change.
     async fn change(&self, change: LockChange) -> Result<Option<u64>, Error> {
-        Ok(self.node.run(self.register, Some(Edit::Lock(change))).await?.ok().map(|(_, lock)| lock.token))
+        self.locks.update(|locks| locks.claims.insert(self.lease.holder));
+        let result = self.node.run(self.register, Some(Edit::Lock(change))).await?;
+        let (Ok((_, lock)) | Err((_, lock))) = result;
+        if lock.lease.is_none_or(|lease| lease.holder != self.lease.holder) {
+            self.locks.update(|locks| locks.claims.remove(&self.lease.holder));
+        }
+        Ok(result.is_ok().then_some(lock.token))
     }
 }
 

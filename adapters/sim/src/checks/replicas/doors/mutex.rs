@@ -67,6 +67,10 @@ impl Engine for Clients {
             format!("{silent:?}")
         })?;
         succeeds("a silent node can be declared gone", door.declare_gone(&silent[0]).await)?;
-        world.take_turn(&door).await
+        world.take_turn(&door).await?;
+        let guard =
+            Some(succeeds("a caller gets the mutex", door.lock().await)?).filter(|_| world.below(2) == 0);
+        let result = door.shutdown().await;
+        ensure(result.is_err() == guard.is_some(), "a shutdown fails under a guard", || format!("{result:?}"))
     }
 }

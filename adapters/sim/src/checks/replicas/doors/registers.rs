@@ -75,6 +75,41 @@ impl World<Clients> {
         Ok(())
     }
 
+    /// The first host is cut off, shuts down or crashes, and the second one wants its lock.
+    async fn try_abandoned_lock(self: &Rc<Self>) -> Check {
+        let (holder, kind) = (self.door(0), self.below(4));
+        let mut lock = Box::pin(holder.lock(2, if kind == 0 { 10 * TTL } else { FOR_EVER }));
+        let invariant = match kind {
+            0 => {
+                let _guard = succeeds("a free lock is granted", lock.await)?;
+                self.stop(0);
+                "short waits add up to the lease of a failed holder"
+            }
+            1 => {
+                drop(succeeds("a free lock is granted", lock.await)?);
+                succeeds("a node shuts down", holder.shutdown().await)?;
+                self.stop(0);
+                "a shutdown releases the locks of dropped guards"
+            }
+            _ => {
+                let guard =
+                    self.tasks.within(self.below(self.choose(&[SECOND / 500, SECOND / 50])), &mut lock).await;
+                self.cut_off(0, self.now() + 12 * SECOND);
+                drop((guard, lock));
+                "a lock without a guard is released after an outage"
+            }
+        };
+        drop(holder);
+        self.start(0)?;
+        self.eventually(60, async || {
+            let guard = self.door(1).lock_within(2, TTL, 2 * TTL).await;
+            ensure(matches!(guard, Ok(Some(_))), invariant, || format!("{guard:?}"))
+        })
+        .await?;
+        self.tasks.sleep(20 * SECOND).await;
+        Ok(())
+    }
+
     /// The last host lists one more address than the others.
     fn try_other_list(&self, last: usize) -> Check {
         self.stop(last);
@@ -120,6 +155,9 @@ impl Engine for Clients {
         }
         world.try_locks().await?;
         let last = world.all().len() - 1;
+        if last >= 1 {
+            world.try_abandoned_lock().await?;
+        }
         world.try_other_list(last)?;
         if last >= 2 {
             world.try_lost_voter(last, |door| door.get(0)).await?;
