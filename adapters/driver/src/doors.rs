@@ -77,6 +77,10 @@ impl<S: Service, R: Runtime, T> Door<S, R, T> {
     }
 }
 
+fn refused(message: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Refused, message)
+}
+
 fn still_locked() -> Error {
     let message =
         "the node has stopped with a lock: drop all guards first, and shut down while its peers run";
@@ -151,7 +155,7 @@ impl<M: Driven> Port<Bare<M>> {
             }
             Some(Err(RequestError::NotTaken { reason, .. })) => Err(self.explain(reason)),
             Some(Err(RequestError::Stopped(reason))) => Err(self.explain(reason).in_doubt()),
-            Some(Err(refusal)) => Err(Error::new(ErrorKind::Refused, refusal)),
+            Some(Err(refusal)) => Err(refused(refusal)),
             None => {
                 let message = "this node has not answered in time: check its disk, or send fewer requests";
                 Err(Error::new(ErrorKind::Unavailable, message).in_doubt())

@@ -61,10 +61,10 @@ fn register_without_its_directory_stops_and_the_others_serve() -> Outcome {
     let hosts = Hosts::new(3);
     let start = |at| hosts.node(at, Registers::<String>::at).start();
     let nodes = [start(0)?, start(1)?, start(2)?];
-    nodes.iter().try_for_each(|node| node.set(1023, "kept".into()))?;
+    nodes.iter().try_for_each(|node| node.update(1023, |_| Some("kept".into())).map(drop))?;
     let token = nodes[0].lock(1023, LIMIT)?.token();
     assert!(nodes[1].lock(1023, LIMIT)?.token() > token);
-    assert_fails(nodes[0].set(1023, "x".repeat(5000)), "more than 4096 bytes");
+    assert_fails(nodes[0].update(1023, |_| Some("x".repeat(5000))), "more than 4096 bytes");
     assert_fails(nodes[0].get(1024), "below 1024");
     assert_eq!(nodes[0].update(1023, |_| None)?, None);
 

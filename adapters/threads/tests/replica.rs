@@ -178,12 +178,12 @@ fn saga_worker_keeps_its_lease_while_its_handler_blocks() {
     let root = TempDir::new().expect("a directory");
     let sagas = Sagas::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start().expect("it starts");
     // Without renewals, each answer would be stale, and the saga would time out.
-    let square = |task: Task<u32>| {
+    let square = |task: Task<u32>| async move {
         std::thread::sleep(LEASE * 3 / 2);
         Ok(task.payload.pow(2))
     };
     let node = sagas.clone();
-    let worker = std::thread::spawn(move || node.work_blocking(SQUARES, square, |_, _| Ok(())));
+    let worker = std::thread::spawn(move || node.work(SQUARES, square, |_, _| async { Ok(()) }));
     sagas.start("seven", Saga::default().step(SQUARES, 7).timeout(TIMEOUT)).expect("it starts");
     assert_eq!(sagas.ended("seven").and_then(|saga| saga.results(SQUARES)), Ok(vec![49]));
     sagas.shutdown().expect("it runs");

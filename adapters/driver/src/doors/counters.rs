@@ -8,7 +8,7 @@ use quorate::crdt::{self, Full, PnCounter, QuotaCommand as Command, Replica};
 use quorate::{ClusterConfig, NodeId};
 
 use super::builder::MAX_REQUESTS;
-use super::{Builder, Door, Port};
+use super::{Builder, Door, Port, refused};
 use crate::replica::{Error, ErrorKind};
 use crate::{Bare, Runtime, Service};
 
@@ -87,8 +87,7 @@ impl<R: Runtime> Quota<R> {
     /// Gives from the part of this node to the node at an address. Returns false if the part is too small.
     pub fn transfer(&self, to: &str, amount: u32) -> R::Output<Result<bool, Error>> {
         let (node, id) = (Arc::clone(&self.0.node), address_id(to));
-        let unknown =
-            Error::new(ErrorKind::Refused, format!("{to} is no peer: choose another address of `cluster`"));
+        let unknown = refused(format!("{to} is no peer: choose another address of `cluster`"));
         R::wait(async move {
             node.peers.get(&id).ok_or(unknown)?;
             node.change_quota(move |parts| Some(Command::Give(parts.recipient(id)?, amount)), bool::from)

@@ -39,8 +39,6 @@ pub struct FleetMember {
     pub address: String,
     /// `Dead` after it has failed or left.
     pub status: Status,
-    /// Rises when the member restarts with its data.
-    pub starts: u32,
 }
 
 /// The changes of a [`Fleet`]. A slow reader gets only the latest state of each member.
@@ -53,7 +51,7 @@ pub struct FleetChanges<R: Runtime> {
 impl<R: Runtime> Builder<Fleet<R>> {
     /// Starts the member.
     pub fn start(self) -> R::Output<Result<Fleet<R>, Error>> {
-        let own = FleetMember { address: self.address.clone(), status: Status::Alive, starts: 1 };
+        let own = FleetMember { address: self.address.clone(), status: Status::Alive };
         let view = View { members: [(cluster::address_id(&self.address), own)].into(), ..View::default() };
         let (fleet, view) = (ClusterId::new(application_id(&self.name)), Arc::new(Monitor::new(view)));
         let config = move |id, contacts: &[_]| Config { fleet, ..Config::new(id, contacts) };
@@ -71,7 +69,7 @@ impl<R: Runtime> Fleet<R> {
         members
     }
 
-    /// Reports each present member, and then each one that joins, is suspected, recovers, restarts or dies.
+    /// Reports each present member, and then each one that joins, is suspected, recovers or dies.
     #[must_use]
     pub fn changes(&self) -> FleetChanges<R> {
         FleetChanges { fleet: self.clone(), reported: Arc::default() }
@@ -164,17 +162,9 @@ impl Service for Publisher {
         }
         let running =
             machine.machine().into_iter().flat_map(Swim::members).filter(|member| member.is_running());
-        let members =
-            Members::from_iter(running.filter_map(|&swim::Member { id, status, incarnation, .. }| {
-                Some((
-                    id,
-                    FleetMember {
-                        address: conditions.address_of(id)?.into(),
-                        status,
-                        starts: incarnation.starts,
-                    },
-                ))
-            }));
+        let members = Members::from_iter(running.filter_map(|&swim::Member { id, status, .. }| {
+            Some((id, FleetMember { address: conditions.address_of(id)?.into(), status }))
+        }));
         self.view.update(|view| (view.members, view.errors) = (members, errors));
     }
 

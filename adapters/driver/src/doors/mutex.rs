@@ -10,7 +10,7 @@ use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, Machine as _};
 
 use super::builder::MAX_NODES;
-use super::{Builder, Door, Port, still_locked};
+use super::{Builder, Door, Port, refused, still_locked};
 use crate::driver::handle::reply;
 use crate::replica::{Error, ErrorKind};
 use crate::{Event, Reply, Runtime, Service, StopReason};
@@ -157,14 +157,10 @@ impl Service for WaitQueue {
             Call::Lock(_) => {
                 Err(Error::new(ErrorKind::Unavailable, "this node has too many waiters: try again"))
             }
-            Call::Gone(peer) => {
-                machine.request(now, cluster::Request::Machine(Request::Gone(peer))).map(drop).map_err(|_| {
-                    Error::new(
-                        ErrorKind::Refused,
-                        "the node has answered or restarted: call `silent_nodes` again",
-                    )
-                })
-            }
+            Call::Gone(peer) => machine
+                .request(now, cluster::Request::Machine(Request::Gone(peer)))
+                .map(drop)
+                .map_err(|_| refused("the node has answered or restarted: call `silent_nodes` again")),
         };
         reply.answer(result);
     }

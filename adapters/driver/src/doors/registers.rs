@@ -15,8 +15,8 @@ use quorate::space::Heap;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::builder::{MAX_NODES, MAX_REQUESTS};
-use super::{Builder, Door, Port};
-use crate::replica::{Error, ErrorKind};
+use super::{Builder, Door, Port, refused};
+use crate::replica::Error;
 use crate::sync::Monitor;
 use crate::{Bare, Runtime};
 
@@ -65,12 +65,6 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         R::wait(async move { Ok(node.read(register).await?.0) })
     }
 
-    /// Replaces a value.
-    pub fn set(&self, register: u16, value: V) -> R::Output<Result<(), Error>> {
-        let node = Arc::clone(&self.0.node);
-        R::wait(async move { node.update(register, Arc::new(move |_| Some(value.clone()))).await.map(drop) })
-    }
-
     /// Computes the new value from the present one, atomically, and returns it. If the function returns `None`, the
     /// value stays. The node may call it several times, so it has to be short and without side effects.
     pub fn update(
@@ -78,8 +72,16 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         register: u16,
         update: impl Fn(&V) -> Option<V> + Send + Sync + 'static,
     ) -> R::Output<Result<Option<V>, Error>> {
-        let node = Arc::clone(&self.0.node);
-        R::wait(async move { node.update(register, Arc::new(update)).await })
+        let (node, update) = (Arc::clone(&self.0.node), Arc::new(update));
+        R::wait(async move {
+            match node.run(register, Some(Edit::Value(update.clone()))).await? {
+                Ok((value, _)) => Ok(Some(value)),
+                Err((present, _)) if update(&present).is_none() => Ok(None),
+                Err(_) => {
+                    Err(refused(format!("the value has more than {MAX_VALUE_BYTES} bytes: use a `Replica`")))
+                }
+            }
+        })
     }
 }
 
@@ -89,24 +91,11 @@ impl<V: RegisterValue> Port<Service<V>> {
         Ok(contents)
     }
 
-    async fn update(&self, register: u16, update: Update<V>) -> Result<Option<V>, Error> {
-        match self.run(register, Some(Edit::Value(Arc::clone(&update)))).await? {
-            Ok((value, _)) => Ok(Some(value)),
-            Err((present, _)) if update(&present).is_none() => Ok(None),
-            Err(_) => {
-                let message =
-                    format!("the value has more than {MAX_VALUE_BYTES} bytes: keep it in a `Replica`");
-                Err(Error::new(ErrorKind::Refused, message))
-            }
-        }
-    }
-
     /// The contents of the register are `Ok` if the edit has made them, and `Err` if they are unchanged.
     async fn run(&self, register: u16, edit: Option<Edit<V>>) -> Result<Result<(V, Lock), (V, Lock)>, Error> {
         const NO_MAJORITY: &str = "no majority has answered, or the nodes are new and have not all met";
         if usize::from(register) >= REGISTERS {
-            let message = format!("there is no register {register}: choose one below {REGISTERS}");
-            return Err(Error::new(ErrorKind::Refused, message));
+            return Err(refused(format!("there is no register {register}: choose one below {REGISTERS}")));
         }
         let request = edit.map_or(Request::Get { register }, |change| Request::Change { register, change });
         match self.request(request).await? {
@@ -114,7 +103,7 @@ impl<V: RegisterValue> Port<Service<V>> {
             Outcome::Current(contents) => Ok(Err(contents)),
             Outcome::TimedOut => Err(self.unavailable(NO_MAJORITY)),
             Outcome::Unknown => Err(self.unavailable(NO_MAJORITY).in_doubt()),
-            Outcome::Refused(error) => Err(Error::new(ErrorKind::Refused, error)),
+            Outcome::Refused(error) => Err(refused(error)),
         }
     }
 }

@@ -6,7 +6,6 @@
 use std::borrow::Borrow;
 use std::marker::PhantomData;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, 
 use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
+use super::refused;
 use crate::replica::{Error, ErrorKind, Handle, Replica, StateService};
 use crate::{Runtime, StopReason};
 
@@ -203,7 +203,8 @@ impl<R: Runtime> Sagas<R> {
     /// Performs the steps of a queue, one at a time, until this node is shut down. A compensation gets the result
     /// of its action, or `None` if that has not answered: it may still have taken effect.
     ///
-    /// The node renews the lease while a handler runs. The handler is dropped if its step is lost.
+    /// The node renews the lease while a handler runs. The handler is dropped when its node learns that the step is
+    /// lost. **On a node that is cut off, it runs on beyond its lease.** On threads, a handler may block.
     ///
     /// Fails if the lease is not valid, or the node has stopped for another reason.
     pub fn work<P: Value, T: Value, A, C>(
@@ -236,24 +237,6 @@ impl<R: Runtime> Sagas<R> {
             }
             let reason = worker.node.stopped().await;
             if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
-        })
-    }
-
-    /// As [`work`](Self::work), with handlers that block. They run to their end, even if their step is lost.
-    pub fn work_blocking<P: Value, T: Value>(
-        &self,
-        queue: Queue<P, T>,
-        action: impl Fn(Task<P>) -> Result<T, Failure> + Send + Sync + 'static,
-        compensation: impl Fn(Task<P>, Option<T>) -> Result<(), Failure> + Send + Sync + 'static,
-    ) -> R::Output<Result<(), Error>> {
-        let (action, compensation) = (Arc::new(action), Arc::new(compensation));
-        let action = move |task| {
-            let action = Arc::clone(&action);
-            R::unblock(move || action(task))
-        };
-        self.work(queue, action, move |task, result| {
-            let compensation = Arc::clone(&compensation);
-            R::unblock(move || compensation(task, result))
         })
     }
 
@@ -344,8 +327,4 @@ fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
 fn limited(bytes: Vec<u8>) -> Result<Bytes, Error> {
     let too_long = "a name, payload or result has more than 1 KiB: store the data elsewhere, and pass a key";
     if bytes.len() <= MAX_TEXT_BYTES { Ok(bytes.into()) } else { Err(refused(too_long)) }
-}
-
-fn refused(message: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Refused, message)
 }

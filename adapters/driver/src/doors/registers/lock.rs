@@ -15,9 +15,9 @@ use quorate::{Instant, Rng};
 
 use super::{Edit, Port, RegisterValue, Registers, Service};
 use crate::Runtime;
-use crate::doors::{Door, still_locked};
+use crate::doors::{Door, refused, still_locked};
 use crate::driver::handle::Tasks;
-use crate::replica::{Error, ErrorKind};
+use crate::replica::Error;
 use crate::sync::Monitor;
 
 /// The longest time between two looks at a lock that is held.
@@ -71,7 +71,7 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     }
 
     async fn acquire(self, register: u16, ttl: Duration) -> Result<RegisterGuard<R>, Error> {
-        let too_long = |_| Error::new(ErrorKind::Refused, "`ttl` is too long: choose at most 49 days");
+        let too_long = |_| refused("`ttl` is too long: choose at most 49 days");
         let (node, ttl_millis) = (&self.0.node, ttl.as_millis().try_into().map_err(too_long)?);
         let (id, locks) = (self.0.shared.update(|locks| locks.rng.next()), Arc::clone(&self.0.shared));
         let lease = Lease { holder: id, nonce: 0, ttl_millis };
