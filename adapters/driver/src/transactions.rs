@@ -155,7 +155,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
     ) -> R::Output<Result<TxId, Error>> {
         let (worker, draft) = (self.worker(), Draft::new(key.map(Into::into), writes));
-        R::wait(async move { Ok(worker.begin(draft?).await?.0) })
+        R::wait(async move { worker.begin(draft?).await })
     }
 
     /// Waits until a transaction of any node has committed, for twice the timeout at most.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate::cluster::{NodeState, Role};
 use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
 use quorate::{Instant, TxId, WallTime, codec};
@@ -24,8 +25,8 @@ pub(super) struct Draft {
     writes: Vec<(String, Bytes)>,
 }
 
-/// A request for which a shutdown waits.
-pub(super) struct Permit<'w>(&'w Worker);
+/// One of the transactions that this node may have in progress. A shutdown waits for it.
+struct Permit(Arc<Worker>);
 
 impl Draft {
     pub(super) fn new<W: Serialize + DeserializeOwned>(
@@ -46,17 +47,24 @@ impl Draft {
 
 impl Worker {
     pub(super) async fn transact(self: &Arc<Self>, draft: Draft) -> Result<(), Error> {
-        let (tx, _permit) = self.begin(draft).await?;
+        let (tx, permit) = self.submit(draft).await?;
+        Arc::clone(self).complete(tx, permit).await
+    }
+
+    pub(super) async fn begin(self: &Arc<Self>, draft: Draft) -> Result<TxId, Error> {
+        let (tx, permit) = self.submit(draft).await?;
+        self.node.tasks().spawn(Box::pin(Arc::clone(self).complete(tx, permit).map(drop)));
+        Ok(tx)
+    }
+
+    async fn complete(self: Arc<Self>, tx: TxId, _permit: Permit) -> Result<(), Error> {
         self.decided(tx).await?;
         self.applied(tx, APPLY_TIME)
             .await
             .or_else(|error| if error.kind() == ErrorKind::Mixed { Err(error) } else { Ok(()) })
     }
 
-    pub(super) async fn begin(
-        self: &Arc<Self>,
-        Draft { key, writes }: Draft,
-    ) -> Result<(TxId, Permit<'_>), Error> {
+    async fn submit(self: &Arc<Self>, Draft { key, writes }: Draft) -> Result<(TxId, Permit), Error> {
         let (tx, deadline) = (self.participant.update(Participant::next_id), self.after(self.timeout));
         let mut begin = Begin { tx, key, repeats: None, writes };
         begin.check()?;
@@ -86,7 +94,7 @@ impl Worker {
         }
     }
 
-    async fn permit(&self, deadline: Instant) -> Result<Permit<'_>, Error> {
+    async fn permit(self: &Arc<Self>, deadline: Instant) -> Result<Permit, Error> {
         // In a cluster from a backup, a transaction before the first registration would be in doubt.
         if !self.wait_for_participant(deadline, Participant::is_registered).await {
             return Err(self.handle.unavailable());
@@ -95,7 +103,7 @@ impl Worker {
             true => Some(Err(StopReason::Shutdown.into())),
             false => (permits.taken < permits.limit).then(|| {
                 permits.taken += 1;
-                Ok(Permit(self))
+                Ok(Permit(Arc::clone(self)))
             }),
         };
         let busy =
@@ -272,7 +280,7 @@ impl Worker {
     }
 }
 
-impl Drop for Permit<'_> {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.permits.update(|permits| permits.taken -= 1);
     }
