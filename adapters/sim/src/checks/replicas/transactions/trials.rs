@@ -38,6 +38,7 @@ impl Bank {
                 4 => self.try_lost_logs(at).await?,
                 5 => self.try_shutdown(at).await?,
                 6 if nodes > 2 => self.try_dead_node(at).await?,
+                6 | 10 if nodes == 2 => self.try_copy_from_before_a_loss(at).await?,
                 7 if nodes > 1 => self.try_removal(at).await?,
                 8 if nodes > 1 => self.try_without_majority(at).await?,
                 9 if nodes > 1 => self.try_changed_node(at).await?,
@@ -205,6 +206,11 @@ impl Bank {
         self.listed(tx, |it| it.outcome == Outcome::InDoubt && it.age.as_secs() == 2).await?;
         fails(self.running(at).health().await, ErrorKind::Unavailable, "health shows a doubt")?;
         fails(self.any_node().decided(tx).await, ErrorKind::Unavailable, "a doubt is no decision")?;
+        self.database(at).fails_until[LIST] = self.now() + SECOND;
+        self.tasks.sleep(SECOND).await;
+        expect(self.any_node().in_doubt().await, "a doubt outlasts a database that is down", |all| {
+            all.len() == 1
+        })?;
         if self.below(2) == 0 {
             self.reach(Path::Resolved);
             expect(
@@ -332,6 +338,18 @@ impl Bank {
             self.any_node().applied(tx).await.is_ok()
         })
         .await
+    }
+
+    /// One of two nodes returns to a time at which the other one had its former ID.
+    async fn try_copy_from_before_a_loss(&self, at: usize) -> Check {
+        let copy = self.host(at).disk.after_process_death();
+        self.replace_disk(1 - at, MemoryDisk::new()).await;
+        self.settle().await?;
+        let tx = self.commit_without(at).await?;
+        self.crash(1 - at, false, None);
+        self.replace_disk(at, copy).await;
+        self.settle().await?;
+        expect(self.any_node().applied(tx).await, "a commit outlives a machine", Result::is_ok)
     }
 
     async fn begin(&self, node: &Node) -> Trial<TxId> {
