@@ -1,5 +1,6 @@
 //! Clients that count in a register, and compete for its lock.
 
+use super::super::host::Delay;
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
 use crate::{Check, ensure};
 use quorate_driver::doors::{RegisterGuard, Registers};
@@ -71,6 +72,19 @@ impl World<Clients> {
         for _ in 0..4 {
             self.tasks.within(self.below(SECOND / 200), one.lock(1, FOR_EVER)).await;
             drop(succeeds("a released lock is granted", other.lock(1, FOR_EVER).await)?);
+        }
+        Ok(())
+    }
+
+    /// A waiter may count from the moment at which a request has arrived, so the holder counts from before.
+    async fn try_slow_answers(&self) -> Check {
+        let (micros, until) = (10_000, self.now() + SECOND);
+        self.host(0).far = Delay { micros, until };
+        let guard = succeeds("a free lock is granted", self.door(0).lock(3, TTL).await)?;
+        while self.now() < until {
+            let is_short = guard.remaining() < TTL - Duration::from_micros(micros);
+            ensure(is_short, "a lease counts from its request", || format!("{:?}", guard.remaining()))?;
+            self.tasks.sleep(micros / 2).await;
         }
         Ok(())
     }
@@ -156,6 +170,7 @@ impl Engine for Clients {
         world.try_locks().await?;
         let last = world.all().len() - 1;
         if last >= 1 {
+            world.try_slow_answers().await?;
             world.try_abandoned_lock().await?;
         }
         world.try_other_list(last)?;
