@@ -45,6 +45,8 @@ pub(super) struct Controller {
     leaderless: Duration,
     pub(super) has_had_leader: bool,
     pub(super) transfer_at: Instant,
+    /// The greatest ID of a recorded peer at the last tick, if pairs are allowed.
+    pub(super) latest_peer: Option<NodeId>,
 }
 
 impl Controller {
@@ -68,6 +70,7 @@ impl Controller {
             silence: BTreeMap::new(),
             leaderless: Duration::ZERO,
             has_had_leader: false,
+            latest_peer: None,
             transfer_at: Instant::from_micros(0),
         }
     }

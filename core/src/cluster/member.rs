@@ -317,6 +317,13 @@ impl Node {
         }
     }
 
+    /// Goes on as after a restart, so that the peers can tell this directory from its copies so far.
+    pub(super) fn begin_incarnation(&mut self) {
+        self.record.lineage.begin((mix(self.record.lineage.incarnation().get()) >> 32) as u32);
+        self.save();
+        (self.begun, self.sessions) = (self.ledger.gate(()), Vec::new());
+    }
+
     /// Gives up the data of this node.
     pub(super) fn lose(&mut self, loss: Loss) {
         // Rule cluster.lost.durable: A node that knows of its loss does not take part again after a restart.

@@ -9,41 +9,43 @@ use super::controller::Controller;
 use super::member::Node;
 use super::peers::Peer;
 use crate::NodeId;
-use crate::groups::{Groups, LostVoter, MemberRole};
+use crate::groups::{Groups, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
     /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the steering.
-    pub(super) fn exclude_lost_partners(&mut self, node: &Node, groups: &mut dyn Groups) {
+    pub(super) fn exclude_lost_partners(&mut self, node: &mut Node, groups: &mut dyn Groups) {
         if !self.config.allows_pair {
             return;
         }
+        let latest = node.record.places.peers.keys().next_back().copied();
+        let is_new =
+            core::mem::replace(&mut self.latest_peer, latest).is_some_and(|before| Some(before) < latest);
+        // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of this
+        // node, which would take its partner for lost once more.
+        if is_new && self.is_pair() {
+            node.begin_incarnation();
+        }
         // A node that is accused of being an old copy does not decide alone.
         let is_intact = node.condition.standing == Standing::Undisputed;
-        let absent = node
-            .record
-            .places
-            .peers
-            .iter()
-            .filter(|(id, _)| is_intact && node.heard_at(**id).next().is_none());
-        let lost = Vec::from_iter(absent.filter_map(|(&id, &at)| {
-            let there =
-                node.peers.iter().find(|peer| peer.is_live(node.now) && place(&peer.address) == at)?;
-            self.loss_of(id, node, there)
-        }));
+        let lost = node.record.places.peers.iter().filter(|&(&id, &at)| {
+            let mut there =
+                node.peers.iter().filter(|peer| peer.is_live(node.now) && place(&peer.address) == at);
+            is_intact
+                && node.heard_at(id).next().is_none()
+                && there.any(|peer| self.shows_loss(node, peer, id))
+        });
+        let lost = Vec::from_iter(lost.map(|(id, _)| *id));
         groups.set_lost_voters(node.now, &lost);
         self.table_mut().set_lost_voters(node.now, &lost);
     }
 
-    /// A voter is lost if the process at its address asks for a new ID, or is its predecessor or successor.
-    fn loss_of(&self, id: NodeId, node: &Node, there: &Peer) -> Option<LostVoter> {
-        let (Relation::Accepted, Some(other)) = (there.relation, there.as_member()) else {
-            return self.request_of(node, there).map(|_| LostVoter { id, successor: None });
-        };
-        let is_joining =
-            self.is_current() && self.table().row(other.id).is_some_and(|row| row.joining.is_some());
-        let may_have_voted = other.id > id && other.condition.has_entries && !is_joining;
-        (other.id != id).then_some(LostVoter { id, successor: may_have_voted.then_some(other.id) })
+    /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or successor.
+    fn shows_loss(&self, node: &Node, peer: &Peer, id: NodeId) -> bool {
+        match (peer.relation, peer.as_member()) {
+            (Relation::Accepted, Some(other)) => other.id != id && node.agrees_with(peer),
+            (_, _) => self.request_of(node, peer).is_some(),
+        }
     }
 
     /// Returns true if this node can replace the only other voter.

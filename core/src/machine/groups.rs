@@ -35,7 +35,7 @@ pub trait Groups {
 
     /// Names the voters that have lost their data. In a group of two voters, the other one then decides alone. Repeat
     /// the call a few times a second. The default ignores it.
-    fn set_lost_voters(&mut self, _now: Instant, _lost: &[LostVoter]) {}
+    fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
 
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
     /// take over for a while.
@@ -112,15 +112,6 @@ impl MemberRole {
     pub const fn is_member(self) -> bool {
         !matches!(self, Self::Former | Self::Stranger)
     }
-}
-
-/// A voter that has lost its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LostVoter {
-    /// The voter.
-    pub id: NodeId,
-    /// The node that may have voted in its place since.
-    pub successor: Option<NodeId>,
 }
 
 /// The role that a node should have in a group.

@@ -215,11 +215,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Lets this node decide alone if there are two voters, and the other one is among the `lost`. That holds until
     /// the next call or the next change of the members.
     #[cfg(feature = "alloc")]
-    pub(crate) fn set_lost_voters(&mut self, lost: &[crate::groups::LostVoter]) {
+    pub(crate) fn set_lost_voters(&mut self, lost: &[NodeId]) {
         let mut others = crate::quorum::NodeSet::EMPTY;
-        // Rule cluster.pair.successor: A log that lacks the successor is an old copy, and does not decide alone.
-        let lost = lost.iter().filter(|lost| lost.successor.is_none_or(|id| self.role_of(id).is_member()));
-        lost.filter_map(|lost| self.peer_index(lost.id)).for_each(|at| others.insert(at));
+        lost.iter().filter_map(|id| self.peer_index(*id)).for_each(|at| others.insert(at));
         others.remove(self.me);
         self.quorum = quorum_of(&self.members).without_partner(self.me, others);
         if !others.is_empty() {

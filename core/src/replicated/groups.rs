@@ -1,7 +1,7 @@
 //! A replicated application as a machine with one group.
 
 use super::Replicated;
-use crate::groups::{GroupStatus, Groups, LostVoter, Stall, WantedMember};
+use crate::groups::{GroupStatus, Groups, Stall, WantedMember};
 use crate::{Application, GroupId, Index, Instant, NodeId, Space};
 use alloc::vec::Vec;
 
@@ -51,7 +51,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.raft.set_lacks_space(lacks_space);
     }
 
-    fn set_lost_voters(&mut self, now: Instant, lost: &[LostVoter]) {
+    fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]) {
         self.raft_at(now).set_lost_voters(lost);
     }
 
