@@ -1,4 +1,5 @@
 //! Stores of a counter come and go, and their actors retire.
+#![cfg(feature = "alloc")]
 
 use quickcheck::quickcheck;
 use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
