@@ -75,7 +75,7 @@ impl<T: Resource, R: Spawn> Builder<T, R> {
 
     /// The finished transactions with a key that the cluster remembers, and as many without one. **A key that is
     /// forgotten can commit again.** The default is 65,536. The largest number of any node counts, and each
-    /// outcome takes about 200 bytes of memory and its key twice.
+    /// node keeps them in memory.
     pub fn keep_outcomes(mut self, count: u32) -> Self {
         self.extension.limits.outcomes = count.max(1);
         self
