@@ -93,7 +93,7 @@ struct Port<S: Service> {
     /// The other listed nodes.
     peers: BTreeMap<NodeId, String>,
     timeout: Duration,
-    /// What a person has to do after the node has lost data.
+    /// The advice in the error after the node has lost data.
     remedy: &'static str,
 }
 

@@ -251,7 +251,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// transactions waits for an operator.
     ///
     /// # Errors
-    /// What is wrong.
+    /// The first of these checks that fails, with its cause.
     pub fn health(&self) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move { worker.health().await })

@@ -339,7 +339,7 @@ impl SnapshotResult<'_> {
     }
 }
 
-/// Which nodes a machine talks to, and what follows if one of them loses its data.
+/// The rules of a machine for new peers, and for peers that have lost their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
     /// The peers rely on what a node has stored, such as its votes. A new store takes part after its cluster has

@@ -23,7 +23,7 @@ use crate::sync::Monitor;
 /// The longest time between two looks at a lock that is held.
 const POLL_MICROS: u64 = 100_000;
 
-/// What a node knows of its locks.
+/// The state that the lock holders of one node share.
 pub(super) struct Locks {
     /// Draws the numbers of holders.
     rng: Rng,

@@ -20,7 +20,7 @@ use std::ops::{Deref, Range};
 use std::rc::Rc;
 
 crate::paths! {
-    /// What the seeds should reach now and then.
+    /// The rare paths that the seeds should reach.
     enum Path {
         Emptied = "a node went on with an empty disk",
         PutBack = "a node went on with an old copy of its disk",

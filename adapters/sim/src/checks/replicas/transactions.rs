@@ -43,7 +43,7 @@ type Node = Transactions<Connection, Simulated>;
 type NodeDriver = Driver<quorate_driver::Node<StateService<Coordinator>>, SimulatedIo>;
 
 crate::paths! {
-    /// What the seeds should reach now and then.
+    /// The rare paths that the seeds should reach.
     enum Path {
         Committed = "a transaction was committed",
         Refused = "a caller got the refusal of a database",

@@ -1,4 +1,4 @@
-//! What a healthy cluster promises. Each run tries a few of these situations after its faults.
+//! The guarantees of a healthy cluster. Each run tries a few of these situations after its faults.
 
 use super::database::{END, LIST, PREPARE};
 use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
