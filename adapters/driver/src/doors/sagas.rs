@@ -314,9 +314,7 @@ fn finder(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
 }
 
 fn encode(value: &impl Value) -> Result<Bytes, Error> {
-    let mut bytes = Vec::new();
-    codec::encode(&codec::round_trip(value).map_err(refused)?, &mut bytes).map_err(refused)?;
-    limited(bytes)
+    limited(crate::replica::encode(&codec::round_trip(value).map_err(refused)?)?.into())
 }
 
 fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
