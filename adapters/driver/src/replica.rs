@@ -107,7 +107,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     }
 }
 
-fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
+pub(crate) fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
     if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
 }
 

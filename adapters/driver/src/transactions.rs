@@ -275,8 +275,13 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move {
-            worker.finish().await;
-            worker.handle.shutdown().await
+            // The node does this itself. A caller that gave up halfway would leave it closed, and running.
+            let this = Arc::clone(&worker);
+            worker.node.tasks().spawn(Box::pin(async move {
+                this.finish().await;
+                let _ = this.handle.shutdown().await;
+            }));
+            replica::unless_shut_down(worker.node.stopped().await)
         })
     }
 

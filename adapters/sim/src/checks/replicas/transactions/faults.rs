@@ -1,7 +1,7 @@
 //! The faults of databases, of logs and of members, beside those of the hosts.
 
 use super::{Bank, Path, SECOND};
-use crate::{Check, ProcessFault};
+use crate::{Check, ProcessFault, ensure};
 use futures_util::future::join;
 use quorate_disk::memory::MemoryDisk;
 use std::rc::Rc;
@@ -51,7 +51,14 @@ impl Bank {
     pub(super) async fn shut_down(&self, at: usize) {
         let Some(node) = self.node(at) else { return };
         self.host(at).process.is_shutting_down = true;
-        let _ = node.shutdown().await;
+        if self.below(4) > 0 {
+            return drop(node.shutdown().await);
+        }
+        // A shutdown goes on without its caller.
+        self.tasks.within(1 + self.below(2_000), node.shutdown()).await;
+        let limit = self.calm_at.saturating_sub(self.now()) + HEALING_MICROS;
+        let has_stopped = self.tasks.within(limit, node.stopped()).await.is_some();
+        self.expect(ensure(has_stopped, "a shutdown outlives its future", || format!("n{}", at + 1)));
     }
 
     /// Takes the data or the address of a node, and waits until the cluster has healed.
