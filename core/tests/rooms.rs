@@ -15,6 +15,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("lock_manager", &[]),
     ("saga", &["lock_service"]),
     ("two_phase", &[]),
+    ("xa", &[]),
     ("paxos", &["raft"]),
     ("crdt", &[]),
     ("mutex", &[]),
