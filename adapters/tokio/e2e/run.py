@@ -416,8 +416,12 @@ def transfers(scope):
         until(lambda: not before & prepared())
         return time.monotonic() - began
 
-    # A node prints its first line once it is a member again.
-    heal = lambda: until(lambda: all(not node.lines.empty() and node.process.poll() is None for node in running))
+    def is_member(node):
+        """A node prints its first line once it is one."""
+        assert node.process.poll() is None, f"a node has ended: {list(node.lines.queue)[-3:]}"
+        return not node.lines.empty()
+
+    heal = lambda: until(lambda: all([is_member(node) for node in running]))
     running, committed, waits = [start(at) for at in range(3)], 0, []
     faults = ["kill"] * scope.kills + ["empty", "old copy", "stay away", "postgres"] * (scope.kills // 10)
     for fault in random.sample(faults, len(faults)):

@@ -182,15 +182,14 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.port
-            .status_where(|status| {
-                status.members.iter().any(|one| Some(one.id) == status.id && one.state == NodeState::Active)
-            })
-            .await?;
-        // Bounded by the life of the node. Each attempt takes its timeout.
+        let is_active = |status: &Status| {
+            status.members.iter().any(|one| Some(one.id) == status.id && one.state == NodeState::Active)
+        };
+        // Bounded by the life of the node. An old copy may look active first, and then join under a new ID.
         loop {
+            self.port.status_where(is_active).await?;
             match self.read(|_| ()).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
+                Err(_) if self.port.node.stop_reason().is_none() => self.port.pause().await,
                 result => return result,
             }
         }

@@ -146,6 +146,7 @@ impl Bank {
                 (failed, _) => return ensure(false, "a node starts", || format!("n{}: {failed:?}", at + 1)),
             };
             self.nodes[at].replace(Some(node.clone()));
+            self.spawn(Rc::clone(&self).wait_until_ready(node.clone()));
             self.host(at).process.listener = Some(Listener::default());
             let (site, cluster, bytes) =
                 (Rc::clone(&self.site), Rc::new(()), Limits::default().outgoing_bytes);
@@ -167,6 +168,13 @@ impl Bank {
             drop(node);
             self.tasks.sleep_until(self.clean_up(at, &self.nodes[at])).await;
         }
+    }
+
+    /// A program ends if this fails.
+    async fn wait_until_ready(self: Rc<Self>, node: Node) -> Check {
+        let Err(error) = node.ready().await else { return Ok(()) };
+        let has_stopped = self.tasks.within(1, node.stopped()).await.is_some();
+        ensure(has_stopped, "a wait until ready fails only with its node", || error.to_string())
     }
 
     fn clock(&self) -> Clock {
