@@ -26,9 +26,16 @@ impl Bank {
         }
         // A fault of a disk may be armed, and a process may have adapted its timeouts to the faults.
         self.settle().await?;
+        let member = self.running(0).replica().node().status().member;
         self.all().for_each(|at| self.crash(at, true, None));
+        self.settle().await?;
+        // A new cluster would split no transaction, but would have forgotten all keys.
+        expect(
+            self.running(0).replica().node().status().member,
+            "a cluster outlives a power failure",
+            |now| *now == member,
+        )?;
         for _ in 0..TRIALS {
-            self.settle().await?;
             let (at, nodes) = (self.any_host(), self.hosts.len());
             match self.below(11) {
                 0 => self.try_keys(at).await?,
@@ -44,8 +51,8 @@ impl Bank {
                 9 if nodes > 1 => self.try_changed_node(at).await?,
                 _ => self.try_load().await?,
             }
+            self.settle().await?;
         }
-        self.settle().await?;
         self.end.borrow_mut().get_or_insert(Ok(()));
         Ok(())
     }
