@@ -3,7 +3,7 @@
 use crate::{Handle, Radio, now, on_clock};
 use embassy_futures::select::{Either3, select3};
 use embassy_time::{Duration, Timer, with_timeout};
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::Application;
 use quorate_radio::{BoardLink, Config, FRAME_BYTES, MIN_FRAME_BYTES, Receiver, Request, Sizes};
 
@@ -27,8 +27,8 @@ pub struct Board<R, F, const START: u32, const END: u32> {
     pub config: Config,
     /// The radio.
     pub radio: R,
-    /// The flash. Wrap a driver that blocks in [`Blocking`](crate::Blocking); its erases then block the
-    /// executor.
+    /// The flash, whose writes and erases block the executor. Wrap a driver that is only `async` in
+    /// [`BlockOn`](crate::BlockOn).
     pub flash: F,
     /// The part of the flash that the store may use. It is blank at first.
     pub region: Region<START, END>,

@@ -3,7 +3,7 @@
 use crate::board::{Wake, exchange};
 use crate::{Board, Handle, Radio, now};
 use core::convert::Infallible;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::Bounded;
 use quorate_radio::{CommandError, Error, FRAME_BYTES, Flash, Sizes};
 
@@ -59,7 +59,7 @@ impl<A: Bounded> Client<A> {
         voters: &[u64],
     ) -> Result<Infallible, Error<F::Error>> {
         let options = Sizes::CLIENT.flash_options::<F>(board.config.cluster, board.config.id, START..END);
-        let incarnation = Flash::open_async(board.flash, options).await?.incarnation();
+        let incarnation = Flash::open(board.flash, options)?.incarnation();
         let mut client =
             quorate_radio::Client::<A>::new(&board.config, incarnation, board.radio.phy(), voters)?;
         self.handle.on_started(board.config.rng(incarnation));

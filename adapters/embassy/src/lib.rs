@@ -43,6 +43,7 @@
 #![no_std]
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod block_on;
 mod board;
 mod client;
 mod handle;
@@ -51,6 +52,7 @@ pub mod radio;
 mod turns;
 mod voter;
 
+pub use block_on::BlockOn;
 pub use board::{Board, Region};
 pub use client::Client;
 pub use handle::Handle;
@@ -62,11 +64,11 @@ pub use voter::{Status, Voter};
 pub use quorate_radio::Key;
 #[doc(no_inline)]
 pub use {
-    embedded_storage_async::nor_flash::NorFlash,
+    embedded_storage::nor_flash::NorFlash,
     quorate::{Bounded, EntryMeta, State, Timestamp, lock_service::Token},
     quorate_radio::{
-        Blocking, CommandError, Config, Counters, DutyCycle, Error, Fence, FenceDecision, FlashError,
-        Membership, Phy, Sizes,
+        CommandError, Config, Counters, DutyCycle, Error, Fence, FenceDecision, FlashError, Membership, Phy,
+        Sizes,
     },
 };
 

@@ -3,11 +3,8 @@
 use crate::board::{Wake, exchange};
 use crate::{Board, Handle, Radio, now};
 use core::cell::Cell;
-use core::future::poll_fn;
-use core::pin::{Pin, pin};
-use core::task::{Context, Poll};
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::{Bounded, Index, raft};
 use quorate_radio::{CommandError, Counters, Error, FRAME_BYTES, Member, Membership, Memory, Sizes};
 
@@ -91,16 +88,14 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         let _running = self.handle.start();
         let mut memory =
             Memory::<A, NODES, CHANGES, BUFFER>::new(&board.config, board.radio.phy(), membership, now());
-        let mut member =
-            match outlined(pin!(memory.start(&board.config, membership, board.flash, START..END))).await {
-                Ok(member) => member,
-                Err(error) => return error,
-            };
+        let mut member = match memory.start(&board.config, membership, board.flash, START..END) {
+            Ok(member) => member,
+            Err(error) => return error,
+        };
         self.handle.on_started(board.config.rng(member.incarnation()));
         let (mut ticket, mut applied, mut frame) = (0, Index::default(), [0; FRAME_BYTES]);
         loop {
-            let polled = outlined(pin!(member.poll(now()))).await;
-            match polled {
+            match member.poll(now()) {
                 Ok(true) => continue,
                 Ok(false) => self.publish(&mut member),
                 Err(error) => return error,
@@ -158,14 +153,4 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             }
         }
     }
-}
-
-/// Polls a future in a function of its own. Inlined, all parts of a task would take their stack at the same
-/// time.
-fn outlined<F: Future>(mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
-    #[inline(never)]
-    fn poll<F: Future>(future: Pin<&mut F>, context: &mut Context<'_>) -> Poll<F::Output> {
-        future.poll(context)
-    }
-    poll_fn(move |context| poll(future.as_mut(), context))
 }

@@ -4,7 +4,7 @@ use crate::link::to_micros;
 use crate::{DutyCycle, FlashOptions, Link, LinkConfig, Machine, Phy};
 use core::ops::Range;
 use core::time::Duration;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::{Bounded, ClusterId, NodeId, Rng};
 
 /// Boards that a cluster serves at a time: members and clients together.

@@ -10,18 +10,16 @@
 //!                  \__ previous segment, sealed __/    \__ current segment __/
 //! ```
 
-mod blocking;
 mod contents;
 mod error;
 mod recovery;
 mod ring;
 mod segment;
 
-pub use blocking::Blocking;
 pub use error::FlashError;
 
 use contents::{Contents, Kind, NAME_BYTES, encode_name};
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::{ClusterId, NodeId, SnapshotId};
 use ring::{Result, Ring};
 use segment::{Body, Segment};
@@ -78,8 +76,8 @@ impl FlashOptions {
 /// The durable state of one node in NOR flash. The effect of a call is durable when it returns.
 ///
 /// It writes only to pages that it has erased since it was opened, and each word once. So it suits flash with
-/// error correction, where a word that a power cut tore is a read error. After an error, or if the future of
-/// a write is dropped, open the store again.
+/// error correction, where a word that a power cut tore is a read error. After an error, open the store
+/// again.
 pub struct Flash<F> {
     ring: Ring<F>,
     segment: Segment,
@@ -93,7 +91,7 @@ impl<F: NorFlash> Flash<F> {
     /// # Errors
     /// The region is invalid or too small, holds other data or those of another node, or is damaged; or the
     /// device failed.
-    pub async fn open_async(flash: F, options: FlashOptions) -> Result<Self, F> {
+    pub fn open(flash: F, options: FlashOptions) -> Result<Self, F> {
         let mut ring = Ring::new(flash, options)?;
         if options.record_bytes.max(options.snapshot_bytes) > MAX_ITEM_BYTES {
             return Err(FlashError::TooLong { limit_bytes: MAX_ITEM_BYTES });
@@ -101,10 +99,10 @@ impl<F: NorFlash> Flash<F> {
         if options.pages < options.min_pages::<F>() {
             return Err(FlashError::TooSmall { pages: options.min_pages::<F>() });
         }
-        let mut segment = ring.recover().await?;
+        let mut segment = ring.recover()?;
         segment.incarnation = segment.incarnation.saturating_add(1);
         let mut store = Self { ring, segment, is_poisoned: false };
-        store.write(None).await?;
+        store.write(None)?;
         Ok(store)
     }
 
@@ -127,44 +125,44 @@ impl<F: NorFlash> Flash<F> {
     ///
     /// # Errors
     /// The record is too long, the log is full, or the device failed.
-    pub async fn append(&mut self, record: &[u8]) -> Result<(), F> {
+    pub fn append(&mut self, record: &[u8]) -> Result<(), F> {
         let limit = self.ring.options.record_bytes;
         let bytes = Ring::<F>::entry_bytes(checked_len(record.len() as u64, limit)?);
         if self.segment.contents.log_bytes + bytes > 2 * Ring::<F>::entry_bytes(limit) {
             return Err(FlashError::Full);
         }
-        self.write(Some((Kind::Record, record))).await
+        self.write(Some((Kind::Record, record)))
     }
 
     /// Atomically replaces the log by one record, and deletes all snapshots but `keep`.
     ///
     /// # Errors
     /// The record is too long, the snapshot is not complete, or the device failed.
-    pub async fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
+    pub fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
         checked_len(record.len() as u64, self.ring.options.record_bytes)?;
         let slot = keep.map(|id| self.segment.contents.complete(id).ok_or(FlashError::MissingSnapshot));
-        self.write(Some((Kind::Checkpoint(slot.transpose()?), record))).await
+        self.write(Some((Kind::Checkpoint(slot.transpose()?), record)))
     }
 
     /// Stores a whole snapshot of this node. It replaces an earlier one, unless a checkpoint keeps that.
     ///
     /// # Errors
     /// The snapshot is too long, or the device failed.
-    pub async fn write_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), F> {
+    pub fn write_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), F> {
         checked_len(bytes.len() as u64, self.ring.options.snapshot_bytes)?;
         if self.segment.contents.complete(id).is_some() {
             return Ok(());
         }
         let slot = self.segment.contents.local_slot();
-        self.write(Some((Kind::Name(slot), &encode_name(id)))).await?;
-        self.write(Some((Kind::Chunk(slot), bytes))).await
+        self.write(Some((Kind::Name(slot), &encode_name(id))))?;
+        self.write(Some((Kind::Chunk(slot), bytes)))
     }
 
     /// Stores a chunk of a snapshot that is being received. A chunk at 0 starts the snapshot again.
     ///
     /// # Errors
     /// The snapshot is too long, the chunk leaves a gap, the chunks are too small, or the device failed.
-    pub async fn write_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
+    pub fn write_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
         let size = checked_len(id.size_bytes, self.ring.options.snapshot_bytes)?;
         if self.segment.contents.complete(id).is_some() {
             return Ok(());
@@ -178,23 +176,23 @@ impl<F: NorFlash> Flash<F> {
         // A part of the chunk may be stored already.
         let new = bytes.get((stored - offset as u32) as usize..).unwrap_or_default();
         if begun.is_none() {
-            self.write(Some((Kind::Name(slot), &encode_name(id)))).await?;
+            self.write(Some((Kind::Name(slot), &encode_name(id))))?;
         } else if used + Ring::<F>::entry_bytes(new.len() as u32) > self.ring.options.received_bytes::<F>() {
             return Err(FlashError::Full);
         }
-        self.write(Some((Kind::Chunk(slot), new))).await
+        self.write(Some((Kind::Chunk(slot), new)))
     }
 
     /// Replaces a few bytes that belong to the driver, and outlast checkpoints.
-    pub(crate) async fn write_note(&mut self, note: &[u8]) -> Result<(), F> {
+    pub(crate) fn write_note(&mut self, note: &[u8]) -> Result<(), F> {
         checked_len(note.len() as u64, MAX_NOTE_BYTES)?;
-        self.write(Some((Kind::Note, note))).await
+        self.write(Some((Kind::Note, note)))
     }
 
     /// Reads the last note, if there is one.
-    pub(crate) async fn read_note<'b>(&mut self, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, F> {
+    pub(crate) fn read_note<'b>(&mut self, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, F> {
         let Some(at) = self.segment.contents.note else { return Ok(None) };
-        let entry = self.ring.read_entry(at, 0, into).await?;
+        let entry = self.ring.read_entry(at, 0, into)?;
         into.get(..entry.len as usize).map(Some).ok_or(FlashError::BufferTooSmall)
     }
 
@@ -204,13 +202,13 @@ impl<F: NorFlash> Flash<F> {
     ///
     /// # Errors
     /// The buffer is too small, the log is damaged, or the device failed.
-    pub async fn read_log<'b>(
+    pub fn read_log<'b>(
         &mut self,
         buffer: &'b mut [u8],
     ) -> Result<impl Iterator<Item = &'b [u8]> + use<'b, F>, F> {
         let (mut at, mut used) = (self.segment.contents.log_start, 0);
         while at < self.segment.end {
-            let entry = self.ring.read_entry(at, 0, buffer.get_mut(used + 4..).unwrap_or_default()).await?;
+            let entry = self.ring.read_entry(at, 0, buffer.get_mut(used + 4..).unwrap_or_default())?;
             if let Kind::Record | Kind::Checkpoint(_) = entry.kind {
                 let room = buffer.get_mut(used..used + 4 + entry.len as usize);
                 let (len, _) =
@@ -231,14 +229,14 @@ impl<F: NorFlash> Flash<F> {
     ///
     /// # Errors
     /// The snapshot is damaged, or the device failed.
-    pub async fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
+    pub fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
         let end = offset.saturating_add(into.len() as u64);
         let Some((slot, mut at)) = self.segment.contents.find(id, end) else { return Ok(false) };
         let (offset, mut passed) = (offset as u32, 0_u32);
         while passed < end as u32 {
             // Other entries between the chunks write to the same place, and the next chunk replaces that.
             let rest = into.get_mut(passed.saturating_sub(offset) as usize..).unwrap_or_default();
-            let entry = self.ring.read_entry(at, offset.saturating_sub(passed), rest).await?;
+            let entry = self.ring.read_entry(at, offset.saturating_sub(passed), rest)?;
             if entry.kind == Kind::Chunk(slot) {
                 passed += entry.len;
             }
@@ -248,7 +246,7 @@ impl<F: NorFlash> Flash<F> {
     }
 
     /// Writes an entry. Begins a segment if it does not fit, or if there is none to write.
-    async fn write(&mut self, entry: Option<(Kind, &[u8])>) -> Result<(), F> {
+    fn write(&mut self, entry: Option<(Kind, &[u8])>) -> Result<(), F> {
         // Rule flash.poisoned: Nothing is written after a write that has not ended well.
         if core::mem::replace(&mut self.is_poisoned, true) {
             return Err(FlashError::Poisoned);
@@ -260,15 +258,15 @@ impl<F: NorFlash> Flash<F> {
             if let Some((kind, body)) = entry {
                 live.track::<F>(kind, self.segment.end, 0, body);
             }
-            self.copy_to_new_segment(&live).await?;
+            self.copy_to_new_segment(&live)?;
         }
         if let Some((kind, body)) = entry {
-            self.segment.append(&mut self.ring, kind, body.len() as u32, Body::New(body)).await?;
+            self.segment.append(&mut self.ring, kind, body.len() as u32, Body::New(body))?;
         }
         if !fits {
-            self.segment.commit(&mut self.ring).await?;
+            self.segment.commit(&mut self.ring)?;
             // Rule flash.seal: A segment is sealed before its successor acknowledges anything.
-            self.ring.write_mark(previous + Ring::<F>::SEAL).await?;
+            self.ring.write_mark(previous + Ring::<F>::SEAL)?;
             let FlashOptions { pages, .. } = self.ring.options;
             let live = self.ring.options.live_pages::<F>();
             // Rule flash.reserve: A segment leaves room for its successor.
@@ -279,15 +277,15 @@ impl<F: NorFlash> Flash<F> {
         Ok(())
     }
 
-    async fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
+    fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
         let (mut at, end) = (self.segment.start + Ring::<F>::FIRST_ENTRY, self.segment.end);
         self.segment = self.segment.successor(&self.ring);
         while at < end {
             let mut name = [0; NAME_BYTES as usize];
-            let entry = self.ring.read_entry(at, 0, &mut name).await?;
+            let entry = self.ring.read_entry(at, 0, &mut name)?;
             if live.needs(entry.kind, at) {
                 let body = Body::Stored { at: entry.content, name: &name };
-                self.segment.append(&mut self.ring, entry.kind, entry.len, body).await?;
+                self.segment.append(&mut self.ring, entry.kind, entry.len, body)?;
             }
             at = entry.next;
         }

@@ -1,8 +1,8 @@
 //! [`quorate`] on a microcontroller: frames over a lossy radio and records in flash, without an allocator.
 //!
 //! With embassy, use `quorate-embassy`, which runs these types. They have no clock, radio or executor of
-//! their own, so a main loop or another runtime can run them too. Only flash is awaited, and [`Blocking`]
-//! flash is ready at once.
+//! their own, so a main loop or another runtime can run them too. Nothing is `async`: a call that writes to
+//! flash returns when the flash is done.
 //!
 //! - [`Member`] is a voter or a learner of a replicated application, and [`Client`] a board that only sends
 //!   commands.
@@ -42,7 +42,7 @@ pub use auth::Key;
 pub use client::{Client, CommandError, JoinRefusal, Request, Response};
 pub use config::{BoardLink, Config, FRAME_BYTES, MAX_BOARDS, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
 pub use fence::{Fence, FenceDecision};
-pub use flash::{Blocking, Flash, FlashError, FlashOptions};
+pub use flash::{Flash, FlashError, FlashOptions};
 pub use link::{
     Backoff, ConfigError, Counters, DroppedFrames, DutyCycle, Link, LinkConfig, MessageBuffer, MessageKind,
     Received, Transmission,

@@ -16,7 +16,7 @@ use crate::{
     Request, Response,
 };
 use admission::{Admission, Greeting};
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
 use quorate::cluster::Finding;
@@ -114,12 +114,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     ///
     /// # Errors
     /// The member has stopped. Drop it.
-    pub async fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
+    #[inline(never)]
+    pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
         if self.admission.is_unsaved {
             let mut note = MessageBuffer::new(self.node.buffer);
             codec::encode(&self.admission.lineage, &mut note)?;
             // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
-            self.node.stores[0].write_note(note.filled()).await?;
+            self.node.stores[0].write_note(note.filled())?;
             self.admission.is_unsaved = false;
         }
         if self.admission.lineage.has_lost_data() {
@@ -155,7 +156,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             NodeOutput::Event(Event::SnapshotRefused(_)) => event = Some(Happened::Refusal),
             NodeOutput::Event(_) => {}
         };
-        let is_busy = self.node.poll(now, on_output).await?;
+        let is_busy = self.node.poll(now, on_output)?;
         match event {
             Some(Happened::Outcome(ticket, outcome)) => self.on_outcome(now, ticket, outcome),
             Some(Happened::Notification) => self.notified = self.node.machine.applied(),

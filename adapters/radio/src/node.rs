@@ -2,7 +2,7 @@
 
 use crate::{ConfigError, Flash, FlashError, MessageBuffer};
 use core::fmt;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::{BufferFull, Sink};
 use quorate::{
     DurableMachine, GroupId, Input, Instant, NodeId, Output, Pending, RecordKind, RestoreError, SnapshotId,
@@ -115,7 +115,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
     ///
     /// # Errors
     /// The store is damaged, or the machine cannot be restored from it.
-    pub async fn restore(
+    pub fn restore(
         memory: &'n mut Unrestored<M>,
         mut stores: [Flash<F>; LOGS],
         buffer: &'n mut [u8],
@@ -125,7 +125,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
         let mut logs = [const { None }; LOGS];
         let (part_bytes, mut rest) = (buffer.len() / LOGS, &mut *buffer);
         for (log, store) in logs.iter_mut().zip(&mut stores) {
-            *log = Some(store.read_log(rest.split_off_mut(..part_bytes).ok_or(BufferFull)?).await?);
+            *log = Some(store.read_log(rest.split_off_mut(..part_bytes).ok_or(BufferFull)?)?);
         }
         let records = logs.into_iter().flatten().flatten();
         let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
@@ -138,7 +138,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
     ///
     /// # Errors
     /// A store failed or is missing, or a snapshot is invalid. Drop the node, and open the store again.
-    pub async fn poll(
+    pub fn poll(
         &mut self,
         now: Instant,
         on_output: impl FnOnce(NodeOutput<'_, M>),
@@ -154,23 +154,23 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
                 let bytes = self.buffer.get(..len).ok_or(BufferFull)?;
                 match kind {
                     RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
-                        flash.append(bytes).await?
+                        flash.append(bytes)?
                     }
-                    RecordKind::Checkpoint { snapshot } => flash.checkpoint(bytes, snapshot).await?,
+                    RecordKind::Checkpoint { snapshot } => flash.checkpoint(bytes, snapshot)?,
                     RecordKind::SnapshotChunk { snapshot, offset, .. } => {
-                        flash.write_chunk(snapshot, offset, bytes).await?;
+                        flash.write_chunk(snapshot, offset, bytes)?;
                     }
                 }
                 self.machine.handle(now, Input::Saved(pending.assert_durable()));
                 return Ok(true);
             }
             Task::WriteSnapshot { snapshot, len } => {
-                flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?).await?;
+                flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?)?;
                 SnapshotResult::Written(snapshot)
             }
             Task::ReadSnapshot { to, snapshot, offset, len } => {
                 let bytes = self.buffer.get_mut(..len).ok_or(BufferFull)?;
-                let is_stored = flash.read_snapshot(snapshot, offset, bytes).await?;
+                let is_stored = flash.read_snapshot(snapshot, offset, bytes)?;
                 match to {
                     _ if !is_stored => return Ok(true),
                     Some(to) => SnapshotResult::Read { to, snapshot, offset, bytes },

@@ -1,7 +1,8 @@
 //! The flash store meets requirements 9 to 14 of `docs/driver.md`, whenever its power is cut.
 
-use embassy_futures::block_on;
-use embedded_storage::nor_flash::NorFlash;
+use embassy_futures::yield_now;
+use embedded_storage::nor_flash::{ErrorType, NorFlash, ReadNorFlash};
+use embedded_storage_async::nor_flash as asynchronous;
 use quorate::space::Fixed;
 use quorate::two_phase::{self, ByRole, Message, Participants, Transaction, coordinator, participant};
 use quorate::{
@@ -9,9 +10,10 @@ use quorate::{
     TxTimestamp, Unrestored,
 };
 use quorate_air::{Nor, NorError};
-use quorate_radio::{Blocking, Error, Flash, FlashError, FlashOptions, Node};
+use quorate_embassy::BlockOn;
+use quorate_radio::{Error, Flash, FlashError, FlashOptions, Node};
 
-type Store<'d, F> = Flash<Blocking<&'d mut F>>;
+type Store<'d, F> = Flash<&'d mut F>;
 type Result<T> = std::result::Result<T, FlashError<NorError>>;
 type Small = Nor<4, 256>;
 
@@ -42,14 +44,12 @@ fn snapshot(index: u64, size: u64) -> SnapshotId {
 
 fn perform<F: NorFlash<Error = NorError>>(store: &mut Store<'_, F>, write: &Write) -> Result<()> {
     match *write {
-        Write::Append(ref record) => block_on(store.append(record)),
-        Write::Checkpoint(ref record, keep) => block_on(store.checkpoint(record, keep)),
-        Write::Chunk(id, at) => block_on(store.write_chunk(
-            id,
-            at,
-            &content(id)[at as usize..(at + 64).min(id.size_bytes) as usize],
-        )),
-        Write::Snapshot(id) => block_on(store.write_snapshot(id, &content(id))),
+        Write::Append(ref record) => store.append(record),
+        Write::Checkpoint(ref record, keep) => store.checkpoint(record, keep),
+        Write::Chunk(id, at) => {
+            store.write_chunk(id, at, &content(id)[at as usize..(at + 64).min(id.size_bytes) as usize])
+        }
+        Write::Snapshot(id) => store.write_snapshot(id, &content(id)),
     }
 }
 
@@ -99,11 +99,11 @@ impl Model {
         let (expected, found): (Vec<_>, _) = (whole.chain(self.incoming).collect(), store.snapshots());
         for &(id, len) in &found {
             let (mut bytes, from) = (vec![0; len as usize], len as usize / 3);
-            assert!(block_on(store.read_snapshot(id, from as u64, &mut bytes[from..]))?);
-            assert!(block_on(store.read_snapshot(id, 0, &mut bytes[..from]))?);
+            assert!(store.read_snapshot(id, from as u64, &mut bytes[from..])?);
+            assert!(store.read_snapshot(id, 0, &mut bytes[..from])?);
             assert_eq!(bytes, content(id)[..len as usize]);
         }
-        let has_log = block_on(store.read_log(&mut [0; 872]))?.eq(self.log.iter().map(Vec::as_slice));
+        let has_log = store.read_log(&mut [0; 872])?.eq(self.log.iter().map(Vec::as_slice));
         Ok(has_log && found.len() == expected.len() && expected.iter().all(|stored| found.contains(stored)))
     }
 }
@@ -146,7 +146,7 @@ impl Board {
 /// sets how often.
 fn cut_power<const WORD: usize, const PAGE: usize, const READ: usize>(pages: Option<u32>, has_ecc: bool) {
     let cuts = std::env::var("POWER_CUTS").map_or(300, |cuts| cuts.parse().expect("a number"));
-    let pages = pages.unwrap_or(OPTIONS.min_pages::<Blocking<Nor<WORD, PAGE, READ>>>());
+    let pages = pages.unwrap_or(OPTIONS.min_pages::<Nor<WORD, PAGE, READ>>());
     let options = FlashOptions { start_bytes: PAGE as u32, pages, ..OPTIONS };
     // Each board starts with blank flash.
     for seed in 0..cuts / 50 {
@@ -237,7 +237,7 @@ fn flipped_bit_is_detected_or_harmless() {
 fn with_records(records: &[&[u8]]) -> Small {
     let mut device = Small::new(32, 1);
     let mut store = Flash::open(&mut device, OPTIONS).expect("it is blank");
-    records.iter().for_each(|record| block_on(store.append(record)).expect("there is room"));
+    records.iter().for_each(|record| store.append(record).expect("there is room"));
     device
 }
 
@@ -289,7 +289,7 @@ fn foreign_or_used_flash_is_refused() {
 
 #[test]
 fn invalid_region_is_refused() {
-    let (mut device, pages) = (Small::new(32, 1), OPTIONS.min_pages::<Blocking<Small>>());
+    let (mut device, pages) = (Small::new(32, 1), OPTIONS.min_pages::<Small>());
     assert_eq!(
         open(&mut device, FlashOptions { pages: pages - 1, ..OPTIONS }),
         Err(FlashError::TooSmall { pages })
@@ -341,11 +341,49 @@ fn worn_page_is_reported_and_stops_all_writes() {
     let mut device = Small::new(32, 1);
     device.worn_byte = Some(2 * 256 + 100);
     let mut store = Flash::open(&mut device, OPTIONS).expect("it is blank");
-    let worn = (0..10).find_map(|_| block_on(store.append(&[2; 50])).err());
-    assert_eq!(
-        (worn, block_on(store.append(&[3]))),
-        (Some(FlashError::Worn { page: 2 }), Err(FlashError::Poisoned))
-    );
+    let worn = (0..10).find_map(|_| store.append(&[2; 50]).err());
+    assert_eq!((worn, store.append(&[3])), (Some(FlashError::Worn { page: 2 }), Err(FlashError::Poisoned)));
+}
+
+/// A driver whose calls are not ready at once.
+struct Slow(Small);
+
+impl ErrorType for Slow {
+    type Error = NorError;
+}
+
+impl asynchronous::ReadNorFlash for Slow {
+    const READ_SIZE: usize = 1;
+
+    async fn read(&mut self, offset: u32, bytes: &mut [u8]) -> std::result::Result<(), NorError> {
+        yield_now().await;
+        self.0.read(offset, bytes)
+    }
+
+    fn capacity(&self) -> usize {
+        self.0.capacity()
+    }
+}
+
+impl asynchronous::NorFlash for Slow {
+    const WRITE_SIZE: usize = 4;
+    const ERASE_SIZE: usize = 256;
+
+    async fn erase(&mut self, from: u32, to: u32) -> std::result::Result<(), NorError> {
+        yield_now().await;
+        self.0.erase(from, to)
+    }
+
+    async fn write(&mut self, offset: u32, bytes: &[u8]) -> std::result::Result<(), NorError> {
+        yield_now().await;
+        self.0.write(offset, bytes)
+    }
+}
+
+#[test]
+fn async_driver_keeps_the_store() {
+    let (mut device, mut board) = (BlockOn(Slow(Small::new(32, 1))), Board::new(1));
+    (0..5).for_each(|_| assert_eq!(board.boot(&mut device, OPTIONS, 50), Ok(())));
 }
 
 /// Boots a node of two-phase commit, which writes to both of its logs. Returns the number of restored yes votes.
@@ -357,7 +395,7 @@ fn boot<const LOGS: usize>(
     let mut memory =
         Unrestored::<two_phase::Node<u32, Fixed<2, 2>>>::new(&two_phase::Config::new(nodes[0], &nodes), now);
     let stores = devices.each_mut().map(|device| Flash::open(device, OPTIONS).expect("it opens"));
-    let mut node = block_on(Node::restore(&mut memory, stores, &mut buffer, seed))?;
+    let mut node = Node::restore(&mut memory, stores, &mut buffer, seed)?;
     let restored = node.machine.participant().in_doubt().count();
 
     let begin = coordinator::Request::Begin(Transaction::of([(nodes[1], 1)]).expect("it is valid"));
@@ -367,7 +405,7 @@ fn boot<const LOGS: usize>(
     let (ended_below, is_one_phase, write_set) = (1, false, Batch::from_slice(&[2]));
     let message = Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set };
     node.machine.handle(now, Input::Message { from: nodes[1], message });
-    while block_on(node.poll(now, |_| ()))? {
+    while node.poll(now, |_| ())? {
         // It is accepted once, after the event that asks for it.
         let _ = node.machine.request(now, ByRole::Participant(participant::Request::VotePrepared(tx)));
     }

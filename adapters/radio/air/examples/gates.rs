@@ -121,8 +121,7 @@ async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
     let mut memory =
         Unrestored::<Board>::new(&ClusterConfig::new(id, &ids, Duration::from_millis(100)), now());
     let (mut buffer, mut frame) = ([0; 2_200], [0; 127]);
-    let mut node =
-        Node::restore(&mut memory, [flash], &mut buffer, id.get()).await.expect("the store is empty");
+    let mut node = Node::restore(&mut memory, [flash], &mut buffer, id.get()).expect("the store is empty");
     loop {
         let mut on_output = |output: NodeOutput<'_, Board>| match output {
             NodeOutput::Send { to, message } => {
@@ -134,7 +133,7 @@ async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
                 Ok((_, Reply::Done)) | Err(_) => {}
             },
         };
-        while node.poll(now(), &mut on_output).await.expect("this flash does not fail") {}
+        while node.poll(now(), &mut on_output).expect("this flash does not fail") {}
         gate.free_places.set(node.machine.document().free_places.value());
         if let Some(transmission) = link.transmit(now(), Antenna::MTU) {
             match radio.send(transmission.frame()).await {

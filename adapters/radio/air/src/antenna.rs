@@ -1,6 +1,7 @@
 //! Radios on a simulated channel. Like that of an nRF52840, each hears a frame only if it listens to all of
 //! it.
 
+use crate::world::end_of_stall;
 use crate::{Medium, Station};
 use embassy_time::Timer;
 use quorate::Instant;
@@ -81,6 +82,7 @@ impl Radio for Antenna {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        end_of_stall().await;
         let airtime = {
             let air = &mut *self.air.borrow_mut();
             air.power_off(self.station.number());
@@ -93,6 +95,7 @@ impl Radio for Antenna {
     }
 
     async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
+        end_of_stall().await;
         let listening = Listening(self);
         poll_fn(|context| {
             let air = &mut *listening.0.air.borrow_mut();
@@ -109,6 +112,7 @@ impl Radio for Antenna {
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
+        end_of_stall().await;
         self.air.borrow_mut().power_off(self.station.number());
     }
 }

@@ -1,8 +1,7 @@
 //! NOR flash in memory, whose power can fail at any word or page.
 
-use embassy_time::Timer;
+use crate::world::stall;
 use embedded_storage::nor_flash::{self as nor, ErrorType, NorFlash, NorFlashErrorKind, ReadNorFlash};
-use embedded_storage_async::nor_flash as nor_async;
 use quorate::Rng;
 use std::cell::RefCell;
 use std::ops::Range;
@@ -170,6 +169,9 @@ impl<const WORD: usize, const PAGE: usize, const READ: usize> NorFlash for Nor<W
 }
 
 /// The flash of a board, with the geometry and the times of an nRF52840: 41 µs for a word, 85 ms for a page.
+///
+/// Meanwhile the board neither hears nor sends, and its other tasks wait. [`Nor::power_cut_after`] cuts the
+/// power within that time. A board that is switched off within it has finished its writes.
 #[derive(Clone, Debug)]
 pub struct Chip(pub Rc<RefCell<Nor<4, 4096>>>);
 
@@ -177,10 +179,10 @@ impl ErrorType for Chip {
     type Error = NorError;
 }
 
-impl nor_async::ReadNorFlash for Chip {
+impl ReadNorFlash for Chip {
     const READ_SIZE: usize = 1;
 
-    async fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), NorError> {
+    fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), NorError> {
         self.0.borrow_mut().read(offset, bytes)
     }
 
@@ -189,17 +191,17 @@ impl nor_async::ReadNorFlash for Chip {
     }
 }
 
-impl nor_async::NorFlash for Chip {
+impl NorFlash for Chip {
     const WRITE_SIZE: usize = 4;
     const ERASE_SIZE: usize = 4096;
 
-    async fn erase(&mut self, from: u32, to: u32) -> Result<(), NorError> {
-        Timer::after_millis(85).await;
+    fn erase(&mut self, from: u32, to: u32) -> Result<(), NorError> {
+        stall(85_000);
         self.0.borrow_mut().erase(from, to)
     }
 
-    async fn write(&mut self, offset: u32, bytes: &[u8]) -> Result<(), NorError> {
-        Timer::after_micros(41 * bytes.len() as u64 / 4).await;
+    fn write(&mut self, offset: u32, bytes: &[u8]) -> Result<(), NorError> {
+        stall(41 * bytes.len() as u64 / 4);
         self.0.borrow_mut().write(offset, bytes)
     }
 }

@@ -3,6 +3,7 @@
 use crate::{Air, Antenna, Conditions, Medium, Station};
 use quorate::{Instant, Rng};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,17 +21,31 @@ const MAX_POLLS: usize = 10_000;
 thread_local! {
     /// The clock of the board whose task is polled, and the earliest timer of that task, in microseconds.
     static CLOCK: Cell<(u64, u64)> = const { Cell::new((0, u64::MAX)) };
+    /// The microseconds for which that task has blocked its board, whose clock is thus ahead of the world.
+    static STALL: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Blocks the board whose task is polled.
+pub(crate) fn stall(micros: u64) {
+    STALL.set(STALL.get() + micros);
+}
+
+/// Waits until the world has reached the time of the board whose task is polled.
+pub(crate) async fn end_of_stall() {
+    while STALL.get() > 0 {
+        embassy_futures::yield_now().await;
+    }
 }
 
 struct Clock;
 
 impl embassy_time_driver::Driver for Clock {
     fn now(&self) -> u64 {
-        CLOCK.get().0
+        CLOCK.get().0 + STALL.get()
     }
 
     fn schedule_wake(&self, at: u64, _: &Waker) {
-        CLOCK.set((self.now(), CLOCK.get().1.min(at)));
+        CLOCK.set((CLOCK.get().0, CLOCK.get().1.min(at)));
     }
 }
 
@@ -60,6 +75,8 @@ pub struct World {
     pub rng: Rng,
     /// When the clock of each board has started, and its rate in parts per million.
     clocks: [(Instant, u64); STATIONS],
+    /// The boards that their flash blocks, and until when.
+    stalls: BTreeMap<usize, Instant>,
     tasks: Vec<Task>,
 }
 
@@ -72,7 +89,7 @@ impl World {
     pub fn new(conditions: Conditions, seed: u64) -> Self {
         let (air, mut rng) = (Air::new(Medium::new(conditions, STATIONS, seed), STATIONS), Rng::new(seed));
         let clocks = [(); STATIONS].map(|()| (Instant::default(), 1_000_000 + rng.below(MAX_DRIFT_PPM)));
-        Self { air: Rc::new(RefCell::new(air)), rng, clocks, tasks: Vec::new() }
+        Self { air: Rc::new(RefCell::new(air)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
     }
 
     /// The time.
@@ -106,6 +123,7 @@ impl World {
     /// Ends all tasks of a board, and restarts its clock.
     pub fn power_off(&mut self, board: usize) {
         self.tasks.retain(|task| task.board != board);
+        self.stalls.remove(&board);
         self.clocks[board].0 = self.now();
     }
 
@@ -127,7 +145,8 @@ impl World {
             } else if self.now() >= start.after(limit) {
                 return None;
             }
-            let timers = self.tasks.iter().filter_map(|task| task.timer);
+            let timers =
+                self.tasks.iter().filter_map(|task| self.stalls.get(&task.board).copied().or(task.timer));
             let next =
                 timers.chain(self.air.borrow().medium.deadline()).fold(start.after(limit), Instant::min);
             self.air.borrow_mut().advance(next);
@@ -137,19 +156,26 @@ impl World {
     /// Polls each task that is due. Returns whether there was one.
     fn poll_tasks(&mut self) -> bool {
         let (now, mut has_polled) = (self.now(), false);
+        self.stalls.retain(|_, end| *end > now);
         self.tasks.retain_mut(|task| {
-            if !task.woken.0.swap(false, Relaxed) && task.timer.is_none_or(|timer| timer > now) {
+            if self.stalls.contains_key(&task.board)
+                || !task.woken.0.swap(false, Relaxed) && task.timer.is_none_or(|timer| timer > now)
+            {
                 return true;
             }
             has_polled = true;
             let (origin, rate) = (self.clocks[task.board].0, u128::from(self.clocks[task.board].1));
             CLOCK.set(((now.since(origin).as_micros() * rate / 1_000_000) as u64, u64::MAX));
+            STALL.set(0);
             let is_pending =
                 task.future.as_mut().poll(&mut Context::from_waker(&task.woken.clone().into())).is_pending();
             let timer = Some(CLOCK.get().1).filter(|&timer| timer < u64::MAX);
             task.timer = timer.map(|at| {
                 origin.after(Duration::from_micros((u128::from(at) * 1_000_000).div_ceil(rate) as u64))
             });
+            if let micros @ 1.. = STALL.take() {
+                self.stalls.insert(task.board, now.after(Duration::from_micros(micros)));
+            }
             is_pending
         });
         has_polled

@@ -1,7 +1,7 @@
 //! What the entries of a segment add up to: the log, the snapshots and the note.
 
 use super::ring::Ring;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::{Index, Position, SnapshotId, Term};
 
 /// Length of the name of a snapshot.

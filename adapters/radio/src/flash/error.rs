@@ -53,7 +53,7 @@ pub enum FlashError<E> {
         /// The offset of the next chunk.
         next_offset: u32,
     },
-    /// An earlier write has failed or was cancelled.
+    /// An earlier write has failed.
     Poisoned,
 }
 

@@ -8,7 +8,7 @@ use super::FlashError;
 use super::contents::NAME_BYTES;
 use super::ring::{Piece, Result, Ring};
 use super::segment::Segment;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 
 /// The order in which segments are tried, from the greatest: whether the header has its mark, and the serial.
 type Rank = (bool, u32);
@@ -16,19 +16,19 @@ type Rank = (bool, u32);
 impl<F: NorFlash> Ring<F> {
     /// Returns the segment with all acknowledged entries, and with the greatest serial of any segment.
     /// Formats blank flash.
-    pub(super) async fn recover(&mut self) -> Result<Segment, F> {
+    pub(super) fn recover(&mut self) -> Result<Segment, F> {
         let (mut tried, mut damage) = (None, None);
         for _ in 0..=self.options.pages {
-            let (best, last_serial) = self.best_segment(tried).await?;
+            let (best, last_serial) = self.best_segment(tried)?;
             if tried.is_none() && best.is_none_or(|((is_confirmed, _), _)| !is_confirmed) {
-                let Some(page) = self.first_used_page().await else { return self.format().await };
+                let Some(page) = self.first_used_page() else { return self.format() };
                 damage = best.is_none().then_some(FlashError::NotEmpty { page });
             }
             let Some((rank, start)) = best else { break };
             tried = Some(rank);
-            match self.scan(start).await {
+            match self.scan(start) {
                 // Rule flash.sealed: A segment whose successor is lost does not take its place.
-                Ok(_) if self.is_marked(start + Self::SEAL).await => {
+                Ok(_) if self.is_marked(start + Self::SEAL) => {
                     return Err(damage.unwrap_or(FlashError::Corrupt { page: self.page_of(start) }));
                 }
                 Ok(mut segment) => {
@@ -42,13 +42,13 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// The rank and the start of the best segment below a rank, and the greatest serial.
-    async fn best_segment(&mut self, below: Option<Rank>) -> Result<(Option<(Rank, u32)>, u32), F> {
+    fn best_segment(&mut self, below: Option<Rank>) -> Result<(Option<(Rank, u32)>, u32), F> {
         let (mut best, mut last_serial) = (None, 0);
         for page in 0..self.options.pages {
             let start = page * Self::PAGE;
-            let Some(Segment { serial, .. }) = Segment::read(self, start).await? else { continue };
+            let Some(Segment { serial, .. }) = Segment::read(self, start)? else { continue };
             // A header without its mark may be torn, and is the last resort.
-            let rank = (self.is_marked(start + Self::CONFIRMATION).await, serial);
+            let rank = (self.is_marked(start + Self::CONFIRMATION), serial);
             if below.is_none_or(|below| rank < below) {
                 best = best.max(Some((rank, start)));
             }
@@ -58,13 +58,13 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// Reads a segment up to its first entry without a mark.
-    async fn scan(&mut self, start: u32) -> Result<Segment, F> {
+    fn scan(&mut self, start: u32) -> Result<Segment, F> {
         let corrupt = FlashError::Corrupt { page: self.page_of(start) };
-        let Some(mut segment) = Segment::read(self, start).await? else { return Err(corrupt) };
+        let Some(mut segment) = Segment::read(self, start)? else { return Err(corrupt) };
         while segment.end < start + self.bytes() {
             let mut name = [0; NAME_BYTES as usize];
-            let is_marked = self.is_marked(segment.end).await;
-            let used = match self.read_entry(segment.end, 0, &mut name).await {
+            let is_marked = self.is_marked(segment.end);
+            let used = match self.read_entry(segment.end, 0, &mut name) {
                 Ok(entry) if is_marked => {
                     segment.contents.track::<F>(entry.kind, segment.end, entry.len, &name);
                     segment.end = entry.next;
@@ -73,7 +73,7 @@ impl<F: NorFlash> Ring<F> {
                 // Rule flash.damaged: An entry with a mark was complete, so it is damaged and not torn.
                 Err(error) if is_marked => return Err(error),
                 // Rule flash.mark.lost: An entry that another follows has had a mark.
-                Ok(entry) if self.is_marked(entry.next).await => break,
+                Ok(entry) if self.is_marked(entry.next) => break,
                 // Its mark may be torn, and be seen at the next boot. So the next segment must spare it.
                 Ok(entry) => entry.next,
                 Err(_) => segment.end,
@@ -85,11 +85,11 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// The first page with more than a power cut during [`format`](Self::format) leaves.
-    async fn first_used_page(&mut self) -> Option<u32> {
+    fn first_used_page(&mut self) -> Option<u32> {
         let (mut piece, mut at) = (Piece::BLANK, Self::SEAL);
         while at < self.bytes() {
             let bytes = piece.first(self.piece_len(at, Self::PAGE - at % Self::PAGE));
-            let is_blank = match self.read(at, bytes).await {
+            let is_blank = match self.read(at, bytes) {
                 Ok(()) => bytes.iter().all(|byte| *byte == 0xFF),
                 Err(_) => at < Self::PAGE,
             };
@@ -102,9 +102,9 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// Writes an empty segment. Data only ever go to its successors, so a store with data never looks blank.
-    async fn format(&mut self) -> Result<Segment, F> {
+    fn format(&mut self) -> Result<Segment, F> {
         let mut segment = Segment::new::<F>(0, 0, 0);
-        segment.commit(self).await?;
+        segment.commit(self)?;
         Ok(segment)
     }
 }

@@ -10,7 +10,7 @@
 use super::contents::Kind;
 use super::{FlashError, FlashOptions};
 use crate::frame::CRC;
-use embedded_storage_async::nor_flash::{ErrorType, NorFlash};
+use embedded_storage::nor_flash::{ErrorType, NorFlash};
 
 pub(super) type Result<T, F> = core::result::Result<T, FlashError<<F as ErrorType>::Error>>;
 
@@ -107,19 +107,16 @@ impl<F: NorFlash> Ring<F> {
         len.min(PIECE_BYTES as u32).min(self.bytes() - self.wrap(at))
     }
 
-    pub(super) async fn read(&mut self, at: u32, into: &mut [u8]) -> Result<(), F> {
-        self.flash.read(self.options.start_bytes + self.wrap(at), into).await.map_err(FlashError::Device)
+    pub(super) fn read(&mut self, at: u32, into: &mut [u8]) -> Result<(), F> {
+        self.flash.read(self.options.start_bytes + self.wrap(at), into).map_err(FlashError::Device)
     }
 
     /// Writes a piece, and verifies it.
-    pub(super) async fn write(&mut self, at: u32, bytes: &[u8]) -> Result<(), F> {
-        self.flash
-            .write(self.options.start_bytes + self.wrap(at), bytes)
-            .await
-            .map_err(FlashError::Device)?;
+    pub(super) fn write(&mut self, at: u32, bytes: &[u8]) -> Result<(), F> {
+        self.flash.write(self.options.start_bytes + self.wrap(at), bytes).map_err(FlashError::Device)?;
         let mut piece = Piece::BLANK;
         let stored = piece.first(bytes.len() as u32);
-        self.read(at, stored).await?;
+        self.read(at, stored)?;
         // Rule flash.verify: A write is read back.
         if stored != bytes {
             return Err(FlashError::Worn { page: self.page_of(at) });
@@ -127,31 +124,31 @@ impl<F: NorFlash> Ring<F> {
         Ok(())
     }
 
-    pub(super) async fn erase(&mut self, at: u32) -> Result<(), F> {
+    pub(super) fn erase(&mut self, at: u32) -> Result<(), F> {
         let from = self.options.start_bytes + self.wrap(at);
-        self.flash.erase(from, from + Self::PAGE).await.map_err(FlashError::Device)
+        self.flash.erase(from, from + Self::PAGE).map_err(FlashError::Device)
     }
 
-    pub(super) async fn write_mark(&mut self, at: u32) -> Result<(), F> {
-        self.write(at, Piece([0; PIECE_BYTES]).first(Self::WORD)).await
+    pub(super) fn write_mark(&mut self, at: u32) -> Result<(), F> {
+        self.write(at, Piece([0; PIECE_BYTES]).first(Self::WORD))
     }
 
     /// Returns true if the write of a mark has begun. So all that precedes it is complete.
-    pub(super) async fn is_marked(&mut self, at: u32) -> bool {
+    pub(super) fn is_marked(&mut self, at: u32) -> bool {
         let mut word = Piece::BLANK;
         // With error correction, a torn word cannot be read.
-        let is_torn = self.read(at, word.first(Self::WORD)).await.is_err();
+        let is_torn = self.read(at, word.first(Self::WORD)).is_err();
         // A single bit can flip by itself.
         is_torn || word.0.iter().map(|byte| byte.count_zeros()).sum::<u32>() > 1
     }
 
     /// Reads and checks the entry at `at`, whatever its mark is. Its body from `skip` on is copied to `into`,
     /// as far as it fits.
-    pub(super) async fn read_entry(&mut self, at: u32, skip: u32, into: &mut [u8]) -> Result<Entry, F> {
+    pub(super) fn read_entry(&mut self, at: u32, skip: u32, into: &mut [u8]) -> Result<Entry, F> {
         let (mut piece, mut content, mut head) = (Piece::BLANK, at, u32::MAX);
         while head == u32::MAX && content < at + 2 * Self::WORD {
             content += Self::WORD;
-            self.read(content, piece.first(Self::WORD)).await?;
+            self.read(content, piece.first(Self::WORD))?;
             head = piece.0.first_chunk().map_or(u32::MAX, |head| u32::from_le_bytes(*head));
         }
         let (len, page) = (head & 0xFF_FFFF, self.page_of(at));
@@ -160,7 +157,7 @@ impl<F: NorFlash> Ring<F> {
         let (total, mut done, mut sum, mut stored_sum) = (Self::content_bytes(len), 0, CRC.digest(), 0_u32);
         while done < total {
             let bytes = piece.first(self.piece_len(content + done, total - done));
-            self.read(content + done, bytes).await?;
+            self.read(content + done, bytes)?;
             for &byte in &*bytes {
                 if done < 4 + len {
                     sum.update(&[byte]);

@@ -4,7 +4,7 @@ use super::contents::{Contents, Kind};
 use super::ring::{HEADER_BYTES, Piece, Result, Ring};
 use super::{FlashError, FlashOptions};
 use crate::frame::CRC;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"qrtf");
 const VERSION: u32 = 1;
@@ -61,7 +61,7 @@ impl Segment {
     }
 
     /// Writes an entry with a body of `len` bytes.
-    pub(super) async fn append<F: NorFlash>(
+    pub(super) fn append<F: NorFlash>(
         &mut self,
         ring: &mut Ring<F>,
         kind: Kind,
@@ -77,7 +77,7 @@ impl Segment {
         if (content + total).is_multiple_of(Ring::<F>::PAGE) {
             content += Ring::<F>::WORD;
         }
-        self.erase_through(ring, content + total).await?;
+        self.erase_through(ring, content + total)?;
         let (Body::New(bytes) | Body::Stored { name: bytes, .. }) = body;
         let (head, mut sum) = ((u32::from(kind.encode()) << 24 | len).to_le_bytes(), CRC.digest());
         sum.update(&head);
@@ -87,40 +87,40 @@ impl Segment {
             let mut count = ring.piece_len(content + done, total - done);
             if let Body::Stored { at, .. } = body {
                 count = ring.piece_len(at + done, count);
-                ring.read(at + done, piece.first(count)).await?;
+                ring.read(at + done, piece.first(count))?;
             } else {
                 for (at, to) in (done as usize..).zip(piece.first(count)) {
                     let of_sum = || sum.get(at.checked_sub(total as usize - 4)?);
                     *to = *head.get(at).or_else(|| bytes.get(at - 4)).or_else(of_sum).unwrap_or(&0xFF);
                 }
             }
-            ring.write(content + done, piece.first(count)).await?;
+            ring.write(content + done, piece.first(count))?;
             done += count;
         }
         // The mark comes last, so that a torn entry differs from a damaged one.
-        ring.write_mark(self.end).await?;
+        ring.write_mark(self.end)?;
         self.contents.track::<F>(kind, self.end, len, bytes);
         self.end = content + total;
         Ok(())
     }
 
     /// Writes the header and its mark. The segment then replaces its predecessor.
-    pub(super) async fn commit<F: NorFlash>(&mut self, ring: &mut Ring<F>) -> Result<(), F> {
-        self.erase_through(ring, self.start).await?;
+    pub(super) fn commit<F: NorFlash>(&mut self, ring: &mut Ring<F>) -> Result<(), F> {
+        self.erase_through(ring, self.start)?;
         let mut header = Piece::BLANK;
         let words = self.header_words(ring);
         header.0.as_chunks_mut().0.iter_mut().zip(words).for_each(|(to, word)| *to = word.to_le_bytes());
         let (fields, rest) = header.0.split_at_mut(HEADER_BYTES - 4);
         rest.iter_mut().zip(CRC.checksum(fields).to_le_bytes()).for_each(|(to, byte)| *to = byte);
-        ring.write(self.start, header.first(Ring::<F>::CONFIRMATION)).await?;
-        ring.write_mark(self.start + Ring::<F>::CONFIRMATION).await
+        ring.write(self.start, header.first(Ring::<F>::CONFIRMATION))?;
+        ring.write_mark(self.start + Ring::<F>::CONFIRMATION)
     }
 
     /// The segment whose header is at `start`, without its entries.
-    pub(super) async fn read<F: NorFlash>(ring: &mut Ring<F>, start: u32) -> Result<Option<Self>, F> {
+    pub(super) fn read<F: NorFlash>(ring: &mut Ring<F>, start: u32) -> Result<Option<Self>, F> {
         let mut header = Piece::BLANK;
         // A torn header cannot be read on flash with error correction.
-        let is_read = ring.read(start, header.first(Ring::<F>::CONFIRMATION)).await.is_ok();
+        let is_read = ring.read(start, header.first(Ring::<F>::CONFIRMATION)).is_ok();
         let word = |at: usize| header.0.as_chunks().0.get(at).map_or(0, |word| u32::from_le_bytes(*word));
         if !is_read || word(0) != MAGIC || word(10) != CRC.checksum(header.0.split_at(HEADER_BYTES - 4).0) {
             return Ok(None);
@@ -144,9 +144,9 @@ impl Segment {
 
     /// Erases pages up to the one that holds `at`. One that looks blank is no exception: its erase may have
     /// been cut.
-    async fn erase_through<F: NorFlash>(&mut self, ring: &mut Ring<F>, at: u32) -> Result<(), F> {
+    fn erase_through<F: NorFlash>(&mut self, ring: &mut Ring<F>, at: u32) -> Result<(), F> {
         while self.erased <= at {
-            ring.erase(self.erased).await?;
+            ring.erase(self.erased)?;
             self.erased += Ring::<F>::PAGE;
         }
         Ok(())

@@ -6,7 +6,7 @@
 use super::Member;
 use crate::config::micros;
 use crate::{Error, JoinRefusal, MessageKind, Request, Response};
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::raft::{MemberRole, Role, WantedMember, WantedRole};
 use quorate::{Bounded, Instant, NodeId, codec};
 

@@ -2,7 +2,7 @@
 
 use super::Member;
 use crate::{CommandError, MessageKind, Request, Response};
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use quorate::replicated::{self, Outcome, Reason, Sequence, Ticket};
 use quorate::{Bounded, Instant, Machine, NodeId, codec};
 

@@ -8,7 +8,7 @@ use crate::client::Caller;
 use crate::config::{Timing, WINDOW, micros};
 use crate::{BoardLink, Config, Error, Flash, Node, Phy, Sizes};
 use core::ops::Range;
-use embedded_storage_async::nor_flash::NorFlash;
+use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::replicated::Settings;
 use quorate::{Bounded, Index, Instant, NodeId, Unrestored, codec, raft};
@@ -92,7 +92,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ///
     /// # Panics
     /// On the second call.
-    pub async fn start<F: NorFlash>(
+    #[inline(never)] // So that its stack is free again afterwards.
+    pub fn start<F: NorFlash>(
         &mut self,
         config: &Config,
         membership: Membership<'_>,
@@ -101,15 +102,14 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
         let joining = membership.joining::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
         let mut flash =
-            Flash::open_async(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))
-                .await?;
+            Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
         let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
         self.link.begin(incarnation, rng.next())?;
-        if let Some(note) = flash.read_note(&mut self.buffer).await? {
+        if let Some(note) = flash.read_note(&mut self.buffer)? {
             self.admission.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
         self.admission.on_boot(rng.next() as u32);
-        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next()).await?;
+        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         let founders = membership.founders(Some(config.id));
         if let Joining::Done = joining {
             self.admission.confirm(&founders);

@@ -9,14 +9,14 @@ use quorate::codec::{self, Sink};
 use quorate::lock_service::LockTable;
 use quorate::{DurableMachine, Instant, NodeId, StoredState};
 use quorate_air::Nor;
-use quorate_radio::{Blocking, Config, Error, FlashError, Member, Membership, Memory, MessageKind, Phy};
+use quorate_radio::{Config, Error, FlashError, Member, Membership, Memory, MessageKind, Phy};
 
 const MAX_STEPS: usize = 200;
 const MEMBER: NodeId = NodeId::new(2);
 const FOUNDERS: Membership<'static> = Membership::Founder(&[1, 2, 3]);
 
 type Locks = LockTable<quorate::space::Fixed, 4, 4, 4>;
-type TestMember<'m> = Member<'m, Locks, Blocking<Nor<4, 1024>>, 4, true>;
+type TestMember<'m> = Member<'m, Locks, Nor<4, 1024>, 4, true>;
 
 struct Peer {
     link: super::TestLink,
@@ -28,8 +28,7 @@ pub fn run(mut tape: Tape<'_>) {
     let (config, mut now) = (Config::new(CLUSTER.get(), MEMBER.get(), 1), 0);
     let mut memory =
         Memory::<Locks, 4, true, 4096>::new(&config, Phy::IEEE_802_15_4, FOUNDERS, Instant::default());
-    let started =
-        pollster::block_on(memory.start(&config, FOUNDERS, Blocking(Nor::new(32, 1)), 0..32 * 1024));
+    let started = memory.start(&config, FOUNDERS, Nor::new(32, 1), 0..32 * 1024);
     let mut member = started.expect("sound settings");
     let mut peers = [1, 3].map(|id| {
         let mut lineage = Lineage::default();
@@ -97,7 +96,7 @@ fn poll(
     peers: &mut [Peer],
     now: &mut u64,
 ) -> Result<(), Error<quorate_air::NorError>> {
-    while pollster::block_on(member.poll(Instant::from_micros(*now)))? {}
+    while member.poll(Instant::from_micros(*now))? {}
     while let Some(due) = member.link().deadline() {
         *now = due.as_micros().max(*now);
         let Some(transmission) = member.link().transmit(Instant::from_micros(*now), 127) else { continue };

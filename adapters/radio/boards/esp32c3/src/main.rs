@@ -16,7 +16,7 @@ use esp_hal::{rng::Rng, timer::timg::TimerGroup};
 use esp_println::println;
 use esp_radio::wifi::WifiController;
 use esp_storage::FlashStorage;
-use quorate_embassy::{Blocking, Board, Config, Lock, Locks, Membership, Region, Voter};
+use quorate_embassy::{Board, Config, Lock, Locks, Membership, Region, Voter};
 
 esp_bootloader_esp_idf::esp_app_desc!();
 
@@ -41,7 +41,7 @@ async fn main(_spawner: embassy_executor::Spawner) {
     radio.set_channel(11).expect("the channel exists");
     // The generator is truly random while Wi-Fi runs.
     let seed = u64::from(Rng::new().random()) << 32 | u64::from(Rng::new().random());
-    let flash = Blocking(FlashStorage::new(chip.FLASH));
+    let flash = FlashStorage::new(chip.FLASH);
     let board = Board { config: Config::new(CLUSTER, ID, seed), radio, flash, region: RECORDS };
     let mut button = Input::new(chip.GPIO9, InputConfig::default().with_pull(Pull::Up));
     let mut relay = Output::new(chip.GPIO7, Level::Low, OutputConfig::default());

@@ -3,7 +3,7 @@
 use async_io::Async;
 use embedded_storage::nor_flash::{ErrorType, NorFlash, NorFlashError, NorFlashErrorKind, ReadNorFlash};
 use quorate_embassy::radio::RadioError;
-use quorate_embassy::{Blocking, Phy, Radio};
+use quorate_embassy::{Phy, Radio};
 use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -53,7 +53,7 @@ pub struct FileFlash(File);
 
 impl FileFlash {
     /// Opens or creates the file, and locks it against other processes.
-    pub fn open(path: &Path) -> io::Result<Blocking<Self>> {
+    pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         file.try_lock().map_err(|_| io::Error::other("another process uses it"))?;
         match file.metadata()?.len() {
@@ -70,7 +70,7 @@ impl FileFlash {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             directory => directory?.sync_all()?,
         }
-        Ok(Blocking(Self(file)))
+        Ok(Self(file))
     }
 
     fn store(&self, offset: u32, bytes: &[u8]) -> Result<(), FileError> {

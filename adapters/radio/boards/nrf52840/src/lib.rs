@@ -12,7 +12,7 @@ use embassy_nrf::{
     radio,
     rng::Rng,
 };
-use quorate_embassy::{Blocking, Config, Error, Membership, Region, radio::Ieee802154};
+use quorate_embassy::{Config, Error, Membership, Region, radio::Ieee802154};
 
 const CLUSTER: u64 = 7;
 /// The records are in the flash from here to its end. The program must end before: see memory.x.
@@ -22,7 +22,7 @@ static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
 bind_interrupts!(struct Irqs { RADIO => radio::InterruptHandler<RADIO>; });
 
 /// The radio and the flash region of this chip. The task of a voter or a client owns them.
-pub type Board = quorate_embassy::Board<Ieee802154<'static>, Blocking<Nvmc<'static>>, RECORDS, 0x10_0000>;
+pub type Board = quorate_embassy::Board<Ieee802154<'static>, Nvmc<'static>, RECORDS, 0x10_0000>;
 
 /// The parts of a board.
 pub struct Parts {
@@ -46,7 +46,7 @@ pub fn init() -> Parts {
     let config = Config::new(CLUSTER, id.into(), Rng::new_blocking(chip.RNG).blocking_next_u64());
     let radio = Ieee802154::new(radio::ieee802154::Radio::new(chip.RADIO, Irqs));
     Parts {
-        board: Board { config, radio, flash: Blocking(Nvmc::new(chip.NVMC)), region: Region },
+        board: Board { config, radio, flash: Nvmc::new(chip.NVMC), region: Region },
         membership: word(2).map_or(Membership::Founder(founders), |old| Membership::Replaces(old.into())),
         button: Input::new(chip.P0_11, Pull::Up),
         led: Output::new(chip.P0_13, Level::High, OutputDrive::Standard),

@@ -68,21 +68,21 @@ pub async fn run<R: Radio, F: NorFlash>(
     mut device: impl Device,
 ) -> Result<Infallible, Error<F::Error>> {
     let (mut buffer, mut frame) = ([0; 2 * LOG_BYTES], [0; FRAME_BYTES]);
-    let mut store = open(&config, third).await?;
-    let stored = store.read_log(&mut buffer).await?.last().map(postcard::from_bytes);
+    let mut store = open(&config, third)?;
+    let stored = store.read_log(&mut buffer)?.last().map(postcard::from_bytes);
     let mut settings = stored.unwrap_or(Ok(Settings::FACTORY)).map_err(|_| Error::InvalidRecords)?;
     device.apply(settings);
 
     let link_config = LinkConfig::new(config.cluster, config.id, store.incarnation(), radio.phy());
     let mut link = CommitLink::new(link_config, config.seed)?;
     let mut memory = Unrestored::<Commit>::new(&timing(config.id), now());
-    let logs = [open(&config, first).await?, open(&config, second).await?];
-    let mut node = Node::restore(&mut memory, logs, &mut buffer, config.seed).await?;
+    let logs = [open(&config, first)?, open(&config, second)?];
+    let mut node = Node::restore(&mut memory, logs, &mut buffer, config.seed)?;
     let mut proposal = None;
 
     loop {
         let mut event = None;
-        while node.poll(now(), |output| event = route(output, &mut link)).await? {
+        while node.poll(now(), |output| event = route(output, &mut link))? {
             match event.take() {
                 Some(Event::Prepare(tx, new)) => {
                     vote(node.machine, tx, new.version == settings.version + 1 && device.supports(new));
@@ -91,7 +91,7 @@ pub async fn run<R: Radio, F: NorFlash>(
                     // The decision comes again after a reset, until it is acknowledged. So that is the last step.
                     let mut bytes = [0; 16];
                     let bytes = postcard::to_slice(&new, &mut bytes).map_err(|_| Error::InvalidEncoding)?;
-                    store.checkpoint(bytes, None).await?;
+                    store.checkpoint(bytes, None)?;
                     settings = new;
                     device.apply(settings);
                     answer(node.machine, participant::Request::Acknowledge(tx));
@@ -138,11 +138,11 @@ fn timing(id: NodeId) -> two_phase::Config<Space> {
     }
 }
 
-async fn open<F: NorFlash>(config: &Config, partition: F) -> Result<Flash<F>, Error<F::Error>> {
+fn open<F: NorFlash>(config: &Config, partition: F) -> Result<Flash<F>, Error<F::Error>> {
     let (cluster, node, pages) = (config.cluster, config.id, (partition.capacity() / F::ERASE_SIZE) as u32);
     let options =
         FlashOptions { cluster, node, start_bytes: 0, pages, record_bytes: RECORD_BYTES, snapshot_bytes: 0 };
-    Ok(Flash::open_async(partition, options).await?)
+    Ok(Flash::open(partition, options)?)
 }
 
 /// Returns `None` while earlier changes fill the table of the coordinator.

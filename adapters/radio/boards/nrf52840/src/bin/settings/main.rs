@@ -10,7 +10,6 @@ use embassy_nrf::gpio::{Input, Output};
 use embassy_sync::blocking_mutex::NoopMutex;
 use firmware::{Device, Settings};
 use quorate::two_phase::coordinator::Outcome;
-use quorate_embassy::Blocking;
 
 const PARTITION_BYTES: u32 = 64 << 10;
 const FAST_MS: u32 = 100;
@@ -42,10 +41,10 @@ impl Device for Panel {
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {
     let boards::Parts { board, button, led, .. } = boards::init();
-    let flash = NoopMutex::new(RefCell::new(board.flash.0));
+    let flash = NoopMutex::new(RefCell::new(board.flash));
     let partition =
         |at| BlockingPartition::new(&flash, boards::RECORDS + at * PARTITION_BYTES, PARTITION_BYTES);
-    let partitions = [0, 1, 2].map(partition).map(Blocking);
+    let partitions = [0, 1, 2].map(partition);
     let Err(error) = firmware::run(board.config, board.radio, partitions, Panel { button, led }).await;
     defmt::error!("stopped: {}", error);
 }
