@@ -35,6 +35,7 @@ mod quiescence;
 mod request;
 mod session;
 mod snapshot_check;
+mod upgrade;
 
 pub use detached::{DetachedState, WallClock, WrongClock};
 pub use durable_machine::Settings;
@@ -150,6 +151,10 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     commit_index: Index,
     /// The state was loaded from a snapshot, and the application was not informed yet.
     is_snapshot_loaded: bool,
+    /// The version of the application that is in force.
+    version: u8,
+    logs_version: bool,
+    is_outdated: bool,
 
     // Requests of this node.
     last_ticket: u64,

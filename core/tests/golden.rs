@@ -299,6 +299,11 @@ fn forwarded_operation_bytes_are_stable() {
 }
 
 #[test]
+fn upgrade_bytes_are_stable() {
+    assert_eq!(decode_exact(&[4, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
+}
+
+#[test]
 fn wrapped_raft_message_bytes_are_stable() {
     let time = Timestamp::from_micros(1000);
     let stamped = StampedOperation { time, operation: LogOperation::OpenSession { client_id: 7 } };

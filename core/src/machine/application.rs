@@ -80,8 +80,8 @@ pub struct EntryMeta {
     /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a certain
     /// hour. Only a `Replica` logs it: elsewhere it is zero.
     pub wall_time: WallTime,
-    /// The version of the application that is in force. It rises when an upgrade is finished. Only a `Replica`
-    /// logs it: elsewhere it is 1.
+    /// The version of the application that is in force. It rises when an upgrade is finished. A `Replica` and
+    /// a board log it: elsewhere it is 1.
     pub version: u8,
 }
 

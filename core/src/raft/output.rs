@@ -188,6 +188,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         None
     }
 
+    /// Makes a status event due.
+    pub(crate) const fn report_status(&mut self) {
+        self.status_due = true;
+    }
+
     fn plan_event(&mut self) -> Option<RaftPlan> {
         if core::mem::take(&mut self.status_due) {
             return Some(RaftPlan::Event(EventPlan::Status));

@@ -15,11 +15,26 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return false;
         }
         let Some((at, content)) = self.next_entry() else { return false };
+        let upgrade = match content {
+            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. })
+                if self.logs_version() =>
+            {
+                version
+            }
+            Some(_) | None => 0,
+        };
+        // Rule replicated.upgrade.outdated: A release applies nothing under a version that it does not know.
+        if upgrade > A::VERSION {
+            self.is_outdated = true;
+            return false;
+        }
         if S::IS_ON_HEAP && self.pace == Pace::One {
             self.pace = Pace::Paused;
         }
         let stamp = content.as_ref().map(|stamped| stamped.time);
         let entry = EntryMeta::new(at.index, self.clock.on_applied(at.term, stamp, self.now));
+        self.migrate(entry, upgrade);
+        let entry = EntryMeta { version: self.version(), ..entry };
         self.applied = at;
         if let Some(StampedOperation { operation, .. }) = content {
             self.application.tick(entry);
@@ -34,7 +49,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
-            LogOperation::Tick => {}
+            LogOperation::Tick | LogOperation::Upgrade { .. } => {}
             LogOperation::OpenSession { client_id } => {
                 let session = self.sessions.open(*client_id, entry.index);
                 self.on_session_opened(*client_id, session);
@@ -51,9 +66,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 };
                 let is_match = |pending: &LogOperation<_>| match pending {
                     LogOperation::CloseSession { session: closing } => closing == session,
-                    LogOperation::Tick | LogOperation::OpenSession { .. } | LogOperation::Apply { .. } => {
-                        false
-                    }
+                    LogOperation::Tick
+                    | LogOperation::OpenSession { .. }
+                    | LogOperation::Upgrade { .. }
+                    | LogOperation::Apply { .. } => false,
                 };
                 self.complete_commands(usize::MAX, &outcome, &is_match);
             }
@@ -92,7 +108,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         let is_match = |pending: &LogOperation<_>| match pending {
             LogOperation::OpenSession { client_id: opening } => *opening == client_id,
-            LogOperation::Tick | LogOperation::CloseSession { .. } | LogOperation::Apply { .. } => false,
+            LogOperation::Tick
+            | LogOperation::CloseSession { .. }
+            | LogOperation::Upgrade { .. }
+            | LogOperation::Apply { .. } => false,
         };
         self.complete_commands(usize::MAX, &|| CommandOutcome::Opened(session), &is_match);
     }

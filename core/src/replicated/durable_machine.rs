@@ -54,6 +54,10 @@ pub struct Settings<S: Space> {
     /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
     /// effect only on the heap.
     pub is_state_durable: bool,
+    /// The log and the snapshots hold the version of the application, which [`Replicated::upgrade`] raises. It is
+    /// the same on all nodes, for the life of a cluster. The default is false. Has no effect on the heap, where a
+    /// `Replica` logs the version.
+    pub logs_version: bool,
 }
 
 impl<S: Space> Settings<S> {
@@ -72,6 +76,7 @@ impl<S: Space> Settings<S> {
             snapshot_bytes: raft.window_bytes / 2,
             log_bytes: 0,
             is_state_durable: false,
+            logs_version: false,
             raft,
         }
     }
@@ -133,6 +138,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             applied: Position::ORIGIN,
             commit_index: Position::ORIGIN.index,
             is_snapshot_loaded: false,
+            version: 1,
+            logs_version: settings.logs_version,
+            is_outdated: false,
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
             own_session: OwnSession::Absent,
@@ -373,6 +381,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let (version, time): (u8, Timestamp) = decode(&mut bytes)?;
         if version != VERSION {
             return Err(Malformed::Version(version).into());
+        }
+        if self.logs_version() {
+            self.version = match decode(&mut bytes)? {
+                version if (1..=A::VERSION).contains(&version) => version,
+                version => return Err(Malformed::Version(version).into()),
+            };
         }
         let mut members = S::PeerList::<Member>::default();
         for _ in 0..decode::<u64>(&mut bytes)? {

@@ -42,6 +42,11 @@ pub enum LogOperation<C> {
         /// the leader.
         command: Option<C>,
     },
+    /// Puts a version of the application in force: see [`Replicated::upgrade`](super::Replicated::upgrade).
+    Upgrade {
+        /// The new version. An earlier one has no effect.
+        version: u8,
+    },
 }
 
 impl<C: Clone + Debug + Serialize + DeserializeOwned + 'static> Command for StampedOperation<C> {
@@ -71,7 +76,7 @@ impl<C> LogOperation<C> {
     pub(super) const fn command_id(&self) -> Option<(SessionId, Sequence)> {
         match self {
             Self::Apply { session, sequence, .. } => Some((*session, *sequence)),
-            Self::Tick | Self::OpenSession { .. } | Self::CloseSession { .. } => None,
+            Self::Tick | Self::OpenSession { .. } | Self::CloseSession { .. } | Self::Upgrade { .. } => None,
         }
     }
 }
@@ -81,7 +86,7 @@ impl<C: Serialize> LogOperation<C> {
     pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,
-            Self::OpenSession { .. } | Self::CloseSession { .. } => 10,
+            Self::OpenSession { .. } | Self::CloseSession { .. } | Self::Upgrade { .. } => 10,
             // Rule replicated.size: Logs and batches count the measured size of a command.
             Self::Apply { command, .. } => 16 + command.as_ref().map_or(0, encoded_bytes),
         }

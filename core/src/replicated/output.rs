@@ -2,6 +2,7 @@
 
 use super::pending::PendingChange;
 use super::session::Sessions;
+use super::upgrade::write_application;
 use super::{
     Failure, LogOperation, Outcome, OwnSession, RefusedSnapshot, Replicated, StampedOperation, Ticket,
 };
@@ -59,7 +60,7 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
     /// A snapshot was due, but could not have been read back. The node keeps its log, and refuses commands
     /// once that is full. Correct the encoding and restart the node.
     SnapshotRefused(RefusedSnapshot),
-    /// The role, the term or the leader changed.
+    /// The role, the term, the leader or the [version](Replicated::version) changed.
     Status(Status),
     /// Write this snapshot, so that the log can be compacted.
     WriteSnapshot {
@@ -138,6 +139,7 @@ pub struct StateSnapshot<'a, A: Application, S: Space, const SESSIONS: usize, co
     sessions: &'a Sessions<A::Reply, S, SESSIONS, REPLIES>,
     time: Timestamp,
     needs_state: bool,
+    version: Option<u8>,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snapshot
@@ -149,7 +151,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
-        let rest = self.application.freeze()?;
+        // A frozen state has the layout of this release.
+        let rest =
+            self.application.freeze().filter(|_| self.version.is_none_or(|version| version == A::VERSION))?;
         let mut encoded = alloc::vec::Vec::new();
         self.write_header(&mut encoded).ok()?;
         Some(alloc::boxed::Box::new(PartlyEncoded { encoded, rest }))
@@ -157,7 +161,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         self.write_header(sink)?;
-        self.application.write_snapshot(sink)
+        write_application(self.application, self.version, sink)
     }
 }
 
@@ -166,16 +170,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Encodes everything but the application.
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&(VERSION, self.time, self.members.len() as u64), sink)?;
+        encode(&(VERSION, self.time), sink)?;
+        sink.put(self.version.as_slice())?;
+        encode(&(self.members.len() as u64), sink)?;
         self.members.iter().try_for_each(|member| encode(member, sink))?;
         self.sessions.write_snapshot(sink)
     }
 }
 
 impl<A: Bounded, S: Space, const SESSIONS: usize, const REPLIES: usize> Replicated<A, S, SESSIONS, REPLIES> {
-    /// Length of the longest snapshot in bytes: version, time, members, sessions with their replies, and
+    /// Length of the longest snapshot in bytes: versions, time, members, sessions with their replies, and
     /// state.
-    pub const SNAPSHOT_BYTES: usize = (1 + 3 * NUMBER_BYTES)
+    pub const SNAPSHOT_BYTES: usize = (2 + 3 * NUMBER_BYTES)
         + S::PEERS * (NUMBER_BYTES + 1)
         + SESSIONS * (4 * NUMBER_BYTES + 3 + REPLIES * (1 + A::REPLY_BYTES + 2 * NUMBER_BYTES))
         + A::STATE_BYTES;
@@ -297,7 +303,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Follows a change of the leader: pending commands are sent again, and a new leader sets its clock.
-    fn update_route(&mut self) {
+    pub(super) fn update_route(&mut self) {
         let status = self.raft.status();
         let route = (status.leader, status.term);
         if self.leader_route != route {
@@ -586,7 +592,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn snapshot(&self) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
         let members = self.raft.members_at(self.applied.index);
         let (time, needs_state) = (self.clock.applied(), !(self.is_writing_snapshot && self.omits_state));
-        StateSnapshot { members, application: &self.application, sessions: &self.sessions, time, needs_state }
+        StateSnapshot {
+            members,
+            application: &self.application,
+            sessions: &self.sessions,
+            time,
+            needs_state,
+            version: self.snapshot_version(),
+        }
     }
 
     /// The next committed entry that is not applied: its position, and its operation unless it is empty.

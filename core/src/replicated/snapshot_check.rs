@@ -4,6 +4,7 @@
 //! until the log is full, and repeats the check as the state changes.
 
 use super::Replicated;
+use super::upgrade::write_application;
 use crate::codec::{self, EncodingError};
 use crate::{Application, Index, Space};
 use core::fmt;
@@ -41,9 +42,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Ok(());
         }
         let checked = self.sessions.check_replies().map_err(RefusedSnapshot::Reply).and_then(|()| {
-            codec::check_readable(&|sink| self.application.write_snapshot(sink), &|bytes| {
-                A::restore(bytes).is_ok()
-            })
+            codec::check_readable(
+                &|sink| write_application(&self.application, self.snapshot_version(), sink),
+                &|bytes| A::restore(bytes).is_ok(),
+            )
             .map_err(RefusedSnapshot::State)
         });
         self.refused_snapshot = checked.err().map(|refused| (self.applied.index, refused));

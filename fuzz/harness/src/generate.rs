@@ -255,7 +255,7 @@ pub fn request<A: FuzzApplication>(tape: &mut Tape<'_>) -> Request<A> {
         0 => Request::Command(A::generate_command(tape)),
         1 => Request::Query(A::generate_query(tape)),
         _ => match operation::<A>(tape) {
-            LogOperation::Tick => Request::OpenSession { client_id: 1 },
+            LogOperation::Tick | LogOperation::Upgrade { .. } => Request::OpenSession { client_id: 1 },
             LogOperation::OpenSession { client_id } => Request::OpenSession { client_id },
             LogOperation::CloseSession { session } => Request::CloseSession { session },
             LogOperation::Apply { session, sequence, acknowledged, command } => {

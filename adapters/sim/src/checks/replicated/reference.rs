@@ -315,7 +315,7 @@ where
         operation: LogOperation<A::Command>,
     ) -> Option<A::Command> {
         match operation {
-            LogOperation::Tick => {}
+            LogOperation::Tick | LogOperation::Upgrade { .. } => {}
             LogOperation::OpenSession { client_id } => self.sessions.open(index, client_id),
             LogOperation::CloseSession { session } => _ = self.sessions.open.remove(&session),
             LogOperation::Apply { session, sequence, acknowledged, command } => {
