@@ -21,6 +21,7 @@
 //! only through the log.
 
 mod apply;
+mod catch_up;
 mod clock;
 mod detached;
 mod durable_machine;

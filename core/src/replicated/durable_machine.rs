@@ -58,6 +58,10 @@ pub struct Settings<S: Space> {
     /// the same on all nodes, for the life of a cluster. The default is false. Has no effect on the heap, where a
     /// `Replica` logs the version.
     pub logs_version: bool,
+    /// A leader slows the commands that it has accepted while a follower receives a snapshot, so that a short log
+    /// lasts until the transfer ends. It still appends four in a `request_timeout`. The default is false. Has no
+    /// effect on the heap, which has `log_bytes` for that.
+    pub paces_commands: bool,
 }
 
 impl<S: Space> Settings<S> {
@@ -77,15 +81,29 @@ impl<S: Space> Settings<S> {
             log_bytes: 0,
             is_state_durable: false,
             logs_version: false,
+            paces_commands: false,
             raft,
         }
     }
 
     fn limits(&self) -> Limits {
         let &Self {
-            request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, ..
+            request_timeout,
+            forward_timeout,
+            tick_interval,
+            snapshot_entries,
+            snapshot_bytes,
+            paces_commands,
+            ..
         } = self;
-        Limits { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes }
+        Limits {
+            request_timeout,
+            forward_timeout,
+            tick_interval,
+            snapshot_entries,
+            snapshot_bytes,
+            paces_commands,
+        }
     }
 }
 
@@ -97,6 +115,7 @@ pub(super) struct Limits {
     pub(super) tick_interval: Duration,
     pub(super) snapshot_entries: usize,
     pub(super) snapshot_bytes: u64,
+    pub(super) paces_commands: bool,
 }
 
 impl Limits {

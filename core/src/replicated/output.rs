@@ -354,7 +354,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 return;
             };
             let operation = operation.clone();
-            if !self.propose(operation) {
+            if self.is_waiting_for_transfer() || !self.propose(operation) {
                 return;
             }
             self.pending_commands.sent_count += 1;

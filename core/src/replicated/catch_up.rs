@@ -1,0 +1,30 @@
+//! Paces commands while a follower receives a snapshot, with
+//! [`paces_commands`](super::Settings::paces_commands).
+//!
+//! The follower then needs all entries after that snapshot. If a short log fills first, the next snapshot restarts
+//! the transfer, maybe for ever. So the leader spreads the free places of its log over the transfer.
+//!
+//! Commands never stop. One passes after each quarter of the request timeout. A transfer that stalls therefore
+//! falls behind the log, and slows nothing until the next snapshot.
+
+use super::Replicated;
+use crate::time::duration_to_micros;
+use crate::{Application, Space};
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
+{
+    /// Returns true if the next command has to wait. The next chunk or heartbeat causes another call.
+    pub(super) fn is_waiting_for_transfer(&self) -> bool {
+        if S::IS_ON_HEAP || !self.limits.paces_commands {
+            return false;
+        }
+        let pause = self.time().as_micros().saturating_sub(self.last_stamp.as_micros());
+        // Rule replicated.pace.pause: A slow transfer does not stop the commands.
+        if pause >= duration_to_micros(self.limits.request_timeout) / 4 {
+            return false;
+        }
+        // Rule replicated.pace.transfer: The log grows no faster than a follower receives the snapshot before it.
+        self.raft.is_log_just_ahead_of_transfer()
+    }
+}
