@@ -58,6 +58,9 @@ pub fn report(error: Error<nvmc::Error>) {
     defmt::error!("stopped: {}", error);
 }
 
+// Saves 4 kB of flash. Remove it if the program copies or divides much.
+core::arch::global_asm!(include_str!("builtins.s"), options(raw));
+
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo) -> ! {
     cortex_m::asm::udf()
