@@ -168,7 +168,7 @@ pub struct Raft<C: Command, S: Space> {
     /// Until then, the lease of a leader may rest on this node.
     promised_until: S::HeapOnly<Instant>,
     heartbeat_at: Instant,
-    reads: Reads,
+    reads: Reads<S>,
     pending_load: Option<PendingLoad>,
     retention: older::IfOnDisk<retention::Retention<S>, S>,
 
@@ -267,6 +267,8 @@ pub enum Reason {
     NotCompactable,
     /// The members cannot be changed in this way now.
     Membership(ChangeRefusal),
+    /// The [`Space`] lacks the [part](crate::space::parts) for this request.
+    Unsupported,
 }
 
 impl fmt::Display for Reason {
@@ -280,6 +282,9 @@ impl fmt::Display for Reason {
             Self::LeadershipTransfer => f.write_str("another node is about to lead: retry there"),
             Self::TooLarge { limit_bytes } => command::explain_too_large(*limit_bytes, f),
             Self::Encoding(error) => write!(f, "the command cannot be stored, because {error}"),
+            Self::Unsupported => {
+                f.write_str("this node has no code for the request: add its part to the `Space`")
+            }
             Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
             Self::Membership(refusal) => write!(f, "the members cannot be changed in this way: {refusal:?}"),
         }
@@ -483,18 +488,25 @@ impl<C: Command, S: Space> Raft<C, S> {
             Message::InstallSnapshotReply { round, snapshot, offset, .. } => {
                 self.on_install_snapshot_reply(from, snapshot, offset, round)
             }
-            Message::ReadIndex { id, .. } => self.on_read_index(from, id),
-            Message::ReadIndexReply { id, index, .. } => self.on_read_index_reply(from, id, index),
-            Message::TimeoutNow { last, .. } => self.on_timeout_now(from, last),
+            Message::ReadIndex { id, .. } if S::READS => self.on_read_index(from, id),
+            Message::ReadIndexReply { id, index, .. } if S::READS => {
+                self.on_read_index_reply(from, id, index)
+            }
+            Message::TimeoutNow { last, .. } if S::LEADERSHIP_TRANSFER => self.on_timeout_now(from, last),
             Message::RequestSnapshot { applied, round, .. } if S::IS_ON_HEAP => {
                 self.on_request_snapshot(from, applied, round)
             }
-            Message::RequestSnapshot { .. } => {}
+            Message::ReadIndex { .. }
+            | Message::ReadIndexReply { .. }
+            | Message::TimeoutNow { .. }
+            | Message::RequestSnapshot { .. } => {}
         }
     }
 
     fn on_saved(&mut self) {
-        self.timing.on_receipt(&self.ledger, self.now);
+        if S::ADAPTIVE_TIMING {
+            self.timing.on_receipt(&self.ledger, self.now);
+        }
         self.peers_due = self.peers_due.union(self.peers_gated);
         self.peers_gated = NodeSet::EMPTY;
         let advanced = self.log.advance_durable(&self.ledger);
@@ -540,6 +552,7 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
                 self.propose(now, command)
                     .map_err(|(command, reason)| Refusal { request: Request::Propose(command), reason })?,
             ),
+            Request::Read if !S::READS => return Err(Refusal { request, reason: Reason::Unsupported }),
             Request::Read => Ticket::Read(self.request_read_index(now)),
             Request::Compact(snapshot) => {
                 self.compact(now, snapshot, self.last_applied, 0)

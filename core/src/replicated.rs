@@ -373,6 +373,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// same.
     fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
         let (command, is_own) = match request {
+            Request::Command(_) if !S::FORWARDING => return Err(Reason::Unsupported),
+            Request::Query(_) if !S::READS => return Err(Reason::Unsupported),
             Request::Command(command) => (Some(command), true),
             Request::Submit { command, .. } => (Some(command), false),
             Request::OpenSession { .. } | Request::CloseSession { .. } => (None, false),
@@ -380,6 +382,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
             Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
         };
+        if !S::FORWARDING && self.raft.leader_first_index().is_none() {
+            return Err(Reason::NotLeader(self.raft.status().leader));
+        }
         let command_bytes = command.as_deref().map_or(0, codec::encoded_bytes);
         let limit_bytes = self.max_command_bytes();
         // Rule replicated.command.size: A command that does not fit into a message is refused.
@@ -399,7 +404,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Err(Reason::Busy);
         }
         // Rule replicated.command.decodes: The log holds a command as other nodes decode it, or not at all.
-        if let Some(command) = command.filter(|_| A::CHECKS_COMMANDS) {
+        if let Some(command) = command.filter(|_| S::ENCODING_CHECKS && A::CHECKS_COMMANDS) {
             *command = codec::round_trip(command).map_err(Reason::Encoding)?;
         }
         Ok(())
@@ -421,7 +426,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 .first_requested_before(expired_before)
                 .and_then(|at| self.pending_commands.expire(at));
         }
-        if self.expired.is_none()
+        if S::READS
+            && self.expired.is_none()
             && self.pending_queries.get(0).is_some_and(|query| query.requested_at <= expired_before)
         {
             self.expired = self.pending_queries.pop_front().map(|query| query.ticket);
@@ -441,6 +447,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(if due <= self.last_stamp && !is_new { latest } else { due.min(latest) })
     }
 
+    const fn own_session(&self) -> OwnSession {
+        if S::FORWARDING { self.own_session } else { OwnSession::Absent }
+    }
+
     /// Commands of the node's own session whose replies it has not received yet.
     const fn own_in_flight(&self) -> u64 {
         self.own_sequence.get() - self.own_acknowledged.get()
@@ -450,13 +460,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn assert_invariants(&self) {
         assert!(self.applied.index <= self.commit_index, "only committed entries are applied");
         assert!(self.commit_index <= self.raft.last_applied(), "Raft delivers an entry before it is applied");
-        assert!(self.own_acknowledged <= self.own_sequence, "only replies to sent commands are acknowledged");
-        assert!(
-            self.own_in_flight() <= REPLIES as u64,
-            "the session caches a reply for each of its commands"
-        );
-        let is_absent = matches!(self.own_session, OwnSession::Absent);
-        assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
+        if S::FORWARDING {
+            assert!(
+                self.own_acknowledged <= self.own_sequence,
+                "only replies to sent commands are acknowledged"
+            );
+            assert!(
+                self.own_in_flight() <= REPLIES as u64,
+                "the session caches a reply for each of its commands"
+            );
+            let is_absent = matches!(self.own_session, OwnSession::Absent);
+            assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
+        }
         let max_pending_bytes = self.raft.config().window_bytes + ENVELOPE_BYTES as u64;
         assert!(
             self.pending_commands.size_bytes() <= max_pending_bytes,
@@ -540,17 +555,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                 }
                 self.raft.handle(now, Input::Message { from, message });
             }
-            Input::Message { from, message: Message::Forward(operations) } => {
+            Input::Message { from, message: Message::Forward(operations) } if S::FORWARDING => {
                 self.on_forward(from, operations)
             }
-            Input::Message { from, message: Message::Flush { id } } => self.on_flush(from, id),
-            Input::Message { from, message: Message::FlushReply { id, last } } => {
+            Input::Message { from, message: Message::Flush { id } } if S::FORWARDING => {
+                self.on_flush(from, id)
+            }
+            Input::Message { from, message: Message::FlushReply { id, last } } if S::FORWARDING => {
                 self.on_flush_reply(from, id, last)
             }
+            Input::Message { .. } => {}
             Input::Saved(receipt) => self.raft.handle(now, Input::Saved(receipt)),
             Input::Wake => {
                 // A leader whose full log waits for a snapshot notices if its disk hangs.
-                if self.is_writing_snapshot
+                if S::ADAPTIVE_TIMING
+                    && self.is_writing_snapshot
                     && self.raft.leader_first_index().is_some()
                     && self.is_log_nearly_full()
                 {
@@ -575,10 +594,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             .pending_commands
             .oldest_request_at()
             .map(|requested_at| requested_at.after(self.limits.request_timeout));
-        let query_timeout =
-            self.pending_queries.get(0).map(|query| query.requested_at.after(self.limits.request_timeout));
-        let change_timeout =
-            self.pending_change.map(|change| change.requested_at.after(self.limits.request_timeout));
+        let query_timeout = self
+            .pending_queries
+            .get(0)
+            .filter(|_| S::READS)
+            .map(|query| query.requested_at.after(self.limits.request_timeout));
+        let change_timeout = self
+            .pending_change
+            .filter(|_| S::MEMBERSHIP_CHANGES)
+            .map(|change| change.requested_at.after(self.limits.request_timeout));
         let others = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
         Some(others.iter().fold(raft, |first, other| other.map_or(first, |other| other.min(first))))
     }

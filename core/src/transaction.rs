@@ -457,7 +457,10 @@ where
             multi_raft::Refusal::NotHosted(refused) => (refused.request, Reason::NotHosted(group)),
             multi_raft::Refusal::RefusedByGroup { refusal, .. } => {
                 let reason = match refusal.reason {
-                    replicated::Reason::Busy | replicated::Reason::Membership(_) => Reason::Busy,
+                    replicated::Reason::Busy
+                    | replicated::Reason::Membership(_)
+                    | replicated::Reason::NotLeader(_)
+                    | replicated::Reason::Unsupported => Reason::Busy,
                     replicated::Reason::TooLarge { limit_bytes } => Reason::TooLarge { limit_bytes },
                     replicated::Reason::Encoding(error) => Reason::Encoding(error),
                     replicated::Reason::Snapshot(refused) => Reason::Snapshot(refused),

@@ -23,6 +23,18 @@ pub trait Space: Copy + Debug + 'static {
     const REQUESTS: usize;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
+    /// See [`parts::READS`].
+    const READS: bool = true;
+    /// See [`parts::FORWARDING`].
+    const FORWARDING: bool = true;
+    /// See [`parts::LEADERSHIP_TRANSFER`].
+    const LEADERSHIP_TRANSFER: bool = true;
+    /// See [`parts::ADAPTIVE_TIMING`].
+    const ADAPTIVE_TIMING: bool = true;
+    /// See [`parts::COMMIT_NOTICES`].
+    const COMMIT_NOTICES: bool = true;
+    /// See [`parts::ENCODING_CHECKS`].
+    const ENCODING_CHECKS: bool = true;
     /// True if the collections are on the heap. It affects default settings, and a few settings have no
     /// effect without it.
     const IS_ON_HEAP: bool = false;
@@ -45,6 +57,43 @@ pub trait Space: Copy + Debug + 'static {
     type Queue<T: Debug, const N: usize>: Window<T>;
     /// State that takes neither memory nor code on a chip.
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
+}
+
+/// The optional parts of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated), for the parameter `PARTS` of
+/// [`Fixed`]. Combine them with `|`. A chip has no code for the others.
+///
+/// Messages and records have the same format with any parts. A node drops the messages of a part that it lacks, so
+/// give all nodes of a cluster the same ones.
+///
+/// ```
+/// use quorate::space::{Fixed, Space, parts};
+///
+/// type Small = Fixed<3, 16, 64, 4, false, { parts::READS | parts::ENCODING_CHECKS }>;
+/// assert!(Small::READS && !Small::FORWARDING);
+/// ```
+pub mod parts {
+    /// Elections, the log, snapshots and the sessions of clients alone.
+    pub const NONE: u8 = 0;
+    /// Reads and queries (thesis 6.4). Without this part they are refused, and a client reads with a command.
+    pub const READS: u8 = 1;
+    /// Any node accepts commands, and has a session of its own. Without this part, only the leader accepts them,
+    /// in the sessions of clients and in the order of their numbers.
+    pub const FORWARDING: u8 = 1 << 1;
+    /// Leadership transfer (thesis 3.10). Membership changes include it, to remove a leader.
+    pub const LEADERSHIP_TRANSFER: u8 = 1 << 2;
+    /// Timeouts follow the network and the disk, and a leader steps down if its disk hangs. Without this part,
+    /// [`election_timeout`](crate::raft::Config::election_timeout) is fixed, and has to cover a round trip and two
+    /// syncs.
+    pub const ADAPTIVE_TIMING: u8 = 1 << 3;
+    /// Messages and records that carry only a commit index. Without this part, the index is
+    /// [piggybacked](crate::raft::CommitPropagation::Piggybacked), and
+    /// [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
+    pub const COMMIT_NOTICES: u8 = 1 << 4;
+    /// A node decodes each command and each snapshot before it stores them. Without this part, a type that does
+    /// not [decode again](crate::codec::round_trip) makes the store unreadable: test the application on a host.
+    pub const ENCODING_CHECKS: u8 = 1 << 5;
+    /// All parts, as on the heap.
+    pub const ALL: u8 = u8::MAX;
 }
 
 /// A value that exists only [on the heap](Space::IS_ON_HEAP).
@@ -184,6 +233,7 @@ pub trait Window<T>: Default + Debug {
 /// | `CHUNK_BYTES` | the part of a snapshot in one message | `CHUNK` |
 /// | `MAX_REQUESTS` | the requests in flight on one node | `REQUESTS` |
 /// | `MEMBERSHIP_CHANGES` | whether nodes can be added and removed | `MEMBERSHIP_CHANGES` |
+/// | `PARTS` | the other optional [`parts`] | a constant for each |
 ///
 /// ```
 /// use quorate::{Raft, Space, space::Fixed};
@@ -199,6 +249,7 @@ pub enum Fixed<
     const CHUNK_BYTES: usize = 64,
     const MAX_REQUESTS: usize = LOG_ENTRIES,
     const MEMBERSHIP_CHANGES: bool = false,
+    const PARTS: u8 = { parts::ALL },
 > {}
 
 impl<
@@ -207,13 +258,20 @@ impl<
     const CHUNK_BYTES: usize,
     const MAX_REQUESTS: usize,
     const MEMBERSHIP_CHANGES: bool,
-> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES>
+    const PARTS: u8,
+> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES, PARTS>
 {
     const PEERS: usize = MAX_NODES;
     const WINDOW: usize = LOG_ENTRIES;
     const CHUNK: usize = CHUNK_BYTES;
     const REQUESTS: usize = MAX_REQUESTS;
     const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
+    const READS: bool = PARTS & parts::READS != 0;
+    const FORWARDING: bool = PARTS & parts::FORWARDING != 0;
+    const LEADERSHIP_TRANSFER: bool = PARTS & parts::LEADERSHIP_TRANSFER != 0 || MEMBERSHIP_CHANGES;
+    const ADAPTIVE_TIMING: bool = PARTS & parts::ADAPTIVE_TIMING != 0;
+    const COMMIT_NOTICES: bool = PARTS & parts::COMMIT_NOTICES != 0;
+    const ENCODING_CHECKS: bool = PARTS & parts::ENCODING_CHECKS != 0;
     type PeerList<T: Debug> = heapless::Vec<T, MAX_NODES>;
     type Window<T: Debug> = heapless::Deque<T, LOG_ENTRIES>;
     type Requests<T: Debug> = heapless::Deque<T, MAX_REQUESTS>;

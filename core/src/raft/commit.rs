@@ -53,8 +53,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         match self.config.commit_propagation {
             CommitPropagation::Immediate => self.announce_commit_to_all(),
-            CommitPropagation::OnDemand => self.schedule_commit_notices(),
-            CommitPropagation::Piggybacked => {}
+            CommitPropagation::OnDemand if S::COMMIT_NOTICES => self.schedule_commit_notices(),
+            CommitPropagation::OnDemand | CommitPropagation::Piggybacked => {}
         }
         self.complete_change();
     }
@@ -74,7 +74,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Ends the delay of the commit notices, if it has passed.
     pub(super) fn announce_commit_if_due(&mut self) {
-        if let RoleState::Leader(leader) = &mut self.state
+        if S::COMMIT_NOTICES
+            && let RoleState::Leader(leader) = &mut self.state
             && self.now >= leader.commit_notice_at
         {
             leader.commit_notice_at = NEVER;
@@ -98,6 +99,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// On a leader, sends these followers each commit up to `index` without a delay.
     pub(super) fn announce_commit(&mut self, peers: NodeSet, index: Index) {
+        if !S::COMMIT_NOTICES {
+            return;
+        }
         let RoleState::Leader(leader) = &mut self.state else { return };
         for (at, progress) in leader.progress.iter_mut().enumerate() {
             if peers.contains(at) {

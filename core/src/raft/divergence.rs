@@ -60,6 +60,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// On a heartbeat: saves the commit index if no entries have carried it for a heartbeat interval.
     pub(super) fn save_commit_if_idle(&mut self) {
+        if !S::COMMIT_NOTICES {
+            return;
+        }
         let idle_at = self.stored_commit.saved_at.after_micros(self.config.heartbeat_interval_micros());
         // Rule raft.diverged.idle: An idle node saves the commit index of its last entries.
         if self.config.saves_idle_commit && self.now >= idle_at && self.commit_index == self.log.last().index

@@ -45,11 +45,11 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 
     fn encode_message(message: &Message<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        encode_message(message, sink)
+        encode_message::<C, S>(message, sink)
     }
 
     fn decode_message(bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
-        decode_message(bytes)
+        decode_message::<C, S>(bytes)
     }
 
     fn is_urgent(message: &Message<'_, C>) -> bool {
@@ -127,7 +127,10 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 }
 
-fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+fn encode_message<C: Serialize, S: Space>(
+    message: &Message<'_, C>,
+    sink: &mut dyn Sink,
+) -> Result<(), BufferFull> {
     let term = message.term().get();
     match *message {
         Message::RequestVote { last_log, campaign, .. } => {
@@ -159,9 +162,13 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
             encode_snapshot_id(snapshot, sink)?;
             encode_numbers(&[offset], sink)
         }
-        Message::ReadIndex { id, .. } => encode_numbers(&[8, term, id], sink),
-        Message::ReadIndexReply { id, index, .. } => encode_numbers(&[9, term, id, index.get()], sink),
-        Message::TimeoutNow { last, .. } => encode_numbers(&[10, term, last.get()], sink),
+        Message::ReadIndex { id, .. } if S::READS => encode_numbers(&[8, term, id], sink),
+        Message::ReadIndexReply { id, index, .. } if S::READS => {
+            encode_numbers(&[9, term, id, index.get()], sink)
+        }
+        Message::TimeoutNow { last, .. } if S::LEADERSHIP_TRANSFER => {
+            encode_numbers(&[10, term, last.get()], sink)
+        }
         Message::Heartbeat { matched, leader_commit, round, sent_at, round_trip_micros, .. } => {
             encode_numbers(&[11, term, matched.term.get(), matched.index.get(), leader_commit.get()], sink)?;
             encode_numbers(&[round.0, sent_at.into(), round_trip_micros.into()], sink)
@@ -173,13 +180,17 @@ fn encode_message<C: Serialize>(message: &Message<'_, C>, sink: &mut dyn Sink) -
         Message::RequestSnapshot { applied, round, .. } => {
             encode_numbers(&[13, term, applied.term.get(), applied.index.get(), round.0], sink)
         }
+        // A node never sends the message of a part that it lacks.
+        Message::ReadIndex { .. } | Message::ReadIndexReply { .. } | Message::TimeoutNow { .. } => {
+            Err(BufferFull)
+        }
     }
 }
 
 /// The number of numeric fields at the front of each message, by tag.
 const NUMERIC_FIELDS: [u8; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 5, 4];
 
-fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
+fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
     let tag = decode::<u8>(input)?;
     let mut fields = [0; 7];
@@ -221,9 +232,9 @@ fn decode_message<C: DeserializeOwned>(mut bytes: &[u8]) -> Result<Message<'_, C
             let (snapshot, offset) = (decode_snapshot_id(input)?, decode(input)?);
             Message::InstallSnapshotReply { term, round: Round(a), snapshot, offset }
         }
-        8 => Message::ReadIndex { term, id: a },
-        9 => Message::ReadIndexReply { term, id: a, index: Index::new(b) },
-        10 => Message::TimeoutNow { term, last: Index::new(a) },
+        8 if S::READS => Message::ReadIndex { term, id: a },
+        9 if S::READS => Message::ReadIndexReply { term, id: a, index: Index::new(b) },
+        10 if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last: Index::new(a) },
         11 => Message::Heartbeat {
             term,
             matched: position(a, b),

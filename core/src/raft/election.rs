@@ -149,7 +149,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Candidate(candidate) = &mut self.state else { return };
         let is_pre_vote = candidate.campaign == Campaign::PreVote;
         // Rule raft.timeout.late-vote: A vote that arrives after the end of its election measures the round trip.
-        if is_pre_vote && !pre_vote && term == self.term {
+        if S::ADAPTIVE_TIMING && is_pre_vote && !pre_vote && term == self.term {
             self.timing.on_vote(self.now);
             return self.adapt_election_timer();
         }
@@ -212,7 +212,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             candidate.votes.insert(self.me);
             // The requests for votes leave only now.
             self.election_timer.started_at = self.now;
-            if candidate.campaign != Campaign::PreVote {
+            if S::ADAPTIVE_TIMING && candidate.campaign != Campaign::PreVote {
                 self.timing.votes_requested_at = self.now;
             }
             // A candidate expects the voters to sync as slowly as it just has.
@@ -234,9 +234,11 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     fn become_leader(&mut self) {
         let first_entry = self.make_room_to_lead();
-        self.timing.on_vote(self.now);
-        self.stalls.on_disk_recovered();
-        self.update_timeout();
+        if S::ADAPTIVE_TIMING {
+            self.timing.on_vote(self.now);
+            self.stalls.on_disk_recovered();
+            self.update_timeout();
+        }
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
@@ -319,6 +321,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Applies a new election timeout to the timer that runs.
     pub(super) fn adapt_election_timer(&mut self) {
+        if !S::ADAPTIVE_TIMING {
+            return;
+        }
         let before_micros = self.timing.timeout_micros;
         self.update_timeout();
         if self.timing.timeout_micros != before_micros {
@@ -373,7 +378,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a node that
         // was cut off keeps its timeout.
-        if self.role() == Role::Candidate {
+        if S::ADAPTIVE_TIMING && self.role() == Role::Candidate {
             self.timing.back_off();
         }
         self.start_election(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election });

@@ -92,8 +92,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
-        progress.sync_micros = sync_micros;
+        if S::ADAPTIVE_TIMING {
+            progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
+            progress.sync_micros = sync_micros;
+        }
         if S::IS_ON_HEAP {
             progress.expire_refill(self.now);
         }

@@ -164,7 +164,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let closes_epoch = self.log.saved() == last
             && !self.unsaved.commit
             && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
-        self.timing.on_write(&self.ledger, self.now);
+        if S::ADAPTIVE_TIMING {
+            self.timing.on_write(&self.ledger, self.now);
+        }
         self.ledger.write(record, closes_epoch)
     }
 
@@ -281,11 +283,14 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             MessagePlan::InstallSnapshot { round } => self.build_install_snapshot(round),
             MessagePlan::InstallSnapshotReply { round } => self.build_install_snapshot_reply(round),
-            MessagePlan::ReadIndex { id } => Message::ReadIndex { term, id },
-            MessagePlan::ReadIndexReply { id, index } => Message::ReadIndexReply { term, id, index },
-            MessagePlan::TimeoutNow { last } => Message::TimeoutNow { term, last },
+            MessagePlan::ReadIndex { id } if S::READS => Message::ReadIndex { term, id },
+            MessagePlan::ReadIndexReply { id, index } if S::READS => {
+                Message::ReadIndexReply { term, id, index }
+            }
+            MessagePlan::TimeoutNow { last } if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last },
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
-                let (leader_commit, sent_at) = (self.commit_index, timing::stamp(self.now));
+                let leader_commit = self.commit_index;
+                let sent_at = if S::ADAPTIVE_TIMING { timing::stamp(self.now) } else { 0 };
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
             }
             MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => Message::HeartbeatReply {
@@ -300,7 +305,12 @@ impl<C: Command, S: Space> Raft<C, S> {
                 applied: self.applied(),
                 round: self.snapshot_request_round(),
             },
-            MessagePlan::HigherTerm | MessagePlan::RequestSnapshot => Message::HigherTerm { term },
+            // A node never plans the message of a part that it lacks.
+            MessagePlan::HigherTerm
+            | MessagePlan::ReadIndex { .. }
+            | MessagePlan::ReadIndexReply { .. }
+            | MessagePlan::TimeoutNow { .. }
+            | MessagePlan::RequestSnapshot => Message::HigherTerm { term },
         }
     }
 

@@ -13,15 +13,17 @@ use super::output::{MessagePlan, ReadTicket};
 use super::progress::FollowerRead;
 use super::role::{Follower, RoleState};
 use crate::{Command, Index, Instant, Space};
+use core::marker::PhantomData;
 
 /// The reads that were requested on this node.
 #[derive(Debug)]
-pub(super) struct Reads {
+pub(super) struct Reads<S> {
     last_requested: u64,
     last_confirmed: u64,
     in_flight: Option<ReadBatch>,
     /// The last confirmed read, and the read index for all reads up to it.
     ready: Option<(u64, Index)>,
+    space: PhantomData<S>,
 }
 
 /// A batch of reads in flight: all unconfirmed ones up to `through`.
@@ -34,17 +36,23 @@ struct ReadBatch {
     request_due: bool,
 }
 
-impl Reads {
+impl<S: Space> Reads<S> {
     /// Creates an empty list. The first number depends on the incarnation, so that a delayed reply from
     /// before a restart does not confirm a new read.
     pub(super) const fn new(incarnation: u64) -> Self {
         let last_requested = incarnation >> 1;
-        Self { last_requested, last_confirmed: last_requested, in_flight: None, ready: None }
+        Self {
+            last_requested,
+            last_confirmed: last_requested,
+            in_flight: None,
+            ready: None,
+            space: PhantomData,
+        }
     }
 
     /// Returns true if any read waits for its read index.
     pub(super) const fn has_unconfirmed(&self) -> bool {
-        self.last_requested > self.last_confirmed
+        S::READS && self.last_requested > self.last_confirmed
     }
 
     /// Returns true if no read is unconfirmed or unreported.
@@ -59,7 +67,9 @@ impl Reads {
     }
 
     pub(super) fn retry(&mut self) {
-        if let Some(batch) = &mut self.in_flight {
+        if S::READS
+            && let Some(batch) = &mut self.in_flight
+        {
             batch.request_due = true;
         }
     }
@@ -70,7 +80,7 @@ impl Reads {
             self.in_flight =
                 Some(ReadBatch { through: self.last_requested, leader_round: None, request_due: true });
         }
-        let batch = self.in_flight.as_mut().filter(|batch| batch.request_due)?;
+        let batch = self.in_flight.as_mut().filter(|batch| S::READS && batch.request_due)?;
         batch.request_due = false;
         Some(MessagePlan::ReadIndex { id: batch.through })
     }
@@ -83,13 +93,13 @@ impl Reads {
     }
 
     pub(super) fn take_ready(&mut self) -> Option<(ReadTicket, Index)> {
-        self.ready.take().map(|(through, index)| (ReadTicket(through), index))
+        self.ready.take_if(|_| S::READS).map(|(through, index)| (ReadTicket(through), index))
     }
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Requests a read index. [`Event::Readable`](super::Event::Readable) confirms this read and all earlier
-    /// ones. There is no confirmation while the cluster has no leader.
+    /// ones. There is no confirmation while the cluster has no leader, and none without [`Space::READS`].
     pub fn request_read_index(&mut self, now: Instant) -> ReadTicket {
         self.advance_clock(now);
         let is_first = !self.reads.has_unconfirmed();
@@ -161,7 +171,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         for progress in leader.progress.iter_mut() {
             progress.heartbeat_due = true;
-            if let Some(read) = &mut progress.pending_read {
+            if S::READS
+                && let Some(read) = &mut progress.pending_read
+            {
                 read.round = read.round.or(Some(round));
             }
         }
@@ -173,7 +185,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn on_round_reply(&mut self, from: usize, round: Round) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        if round > progress.acknowledged_round && round <= leader.round {
+        if S::READS && round > progress.acknowledged_round && round <= leader.round {
             progress.acknowledged_round = round;
             self.confirm_reads();
         }
@@ -184,7 +196,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let has_follower_reads =
             leader.progress.iter().any(|progress| progress.pending_read.is_some_and(|read| !read.confirmed));
-        if !has_follower_reads && self.reads.in_flight.is_none() {
+        if !S::READS || !has_follower_reads && self.reads.in_flight.is_none() {
             return;
         }
         // Rule raft.read.committed: A read index is committed. The log of the next leader may never reach another one.
@@ -220,7 +232,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn plan_read_index_reply(&mut self, to: usize) -> Option<MessagePlan> {
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
-        let FollowerRead { id, index, .. } = progress.pending_read.take_if(|read| read.confirmed)?;
+        let FollowerRead { id, index, .. } =
+            progress.pending_read.take_if(|read| S::READS && read.confirmed)?;
         Some(MessagePlan::ReadIndexReply { id, index })
     }
 }

@@ -35,7 +35,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Err((command, reason));
         }
         // Rule raft.command.decodes: The log holds a command as other nodes decode it, or not at all.
-        match checked_copy(&command) {
+        match if S::ENCODING_CHECKS { checked_copy(&command) } else { Ok(None) } {
             Ok(Some(copy)) => command = copy,
             Ok(None) => {}
             Err(error) => return Err((command, Reason::Encoding(error))),
@@ -254,7 +254,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             let missing_bytes = self.log.bytes_between(matched, self.log.last().index);
             progress.fill.on_acknowledged(missing_bytes > self.config.inflight_bytes);
         }
-        if !was_replicating || progress.next <= self.log.last().index || leader.transfer != Transfer::Inactive
+        if !was_replicating
+            || progress.next <= self.log.last().index
+            || S::LEADERSHIP_TRANSFER && leader.transfer != Transfer::Inactive
         {
             self.peers_due.insert(from);
         }
@@ -325,7 +327,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.
-        if progress.matched == last && leader.transfer == (Transfer::CatchingUp { to }) {
+        if progress.matched == last
+            && S::LEADERSHIP_TRANSFER
+            && leader.transfer == (Transfer::CatchingUp { to })
+        {
             leader.transfer = Transfer::Requested { to };
             // Rule raft.lease.transfer: `TimeoutNow` voids the lease until a later entry is committed.
             if let Some(lease) = leader.lease.get_mut() {
@@ -341,7 +346,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         {
             // The next entry was compacted.
             progress.state = ProgressState::Snapshot { snapshot, received_bytes: 0 };
-            progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
+            if S::ADAPTIVE_TIMING {
+                progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
+            }
             leader.chunk_reads_due.insert(to);
         }
         let after = match progress.state {
@@ -363,7 +370,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             };
         let last_sent =
             if may_send_entries { self.log.message_end(to, after, &self.config, self.now) } else { after };
-        let commit_notice_due = matches!(progress.state, ProgressState::Replicate)
+        let commit_notice_due = S::COMMIT_NOTICES
+            && matches!(progress.state, ProgressState::Replicate)
             && self.config.commit_propagation != CommitPropagation::Piggybacked
             && progress.awaits_commit()
             && progress.sent_commit < commit;
@@ -380,7 +388,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let reply_now = progress.append_due || probe_due && last_sent == after;
         progress.append_due = false;
-        progress.backlog.on_sent(self.log.bytes_between(after, last_sent));
+        if S::ADAPTIVE_TIMING {
+            progress.backlog.on_sent(self.log.bytes_between(after, last_sent));
+        }
         progress.sent_commit = commit;
         if !matches!(progress.state, ProgressState::Snapshot { .. }) {
             progress.next = last_sent.next();
@@ -408,7 +418,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             follower.heartbeat_sent_at = None;
             // Rule raft.lease.promise: A promise starts with its reply, which may name a later round than the heartbeat.
             self.promise();
-            let sync_micros = self.timing.sync_micros(self.now);
+            let sync_micros = self.sync_micros();
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });
         }
         if let Some((prev_index, hint, round)) = follower.conflict.take() {

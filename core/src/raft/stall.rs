@@ -103,14 +103,21 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Counts a heartbeat interval in the waits of a leader.
     pub(super) fn count_waits(&mut self) {
-        let (is_slow, voters) = (self.quorum.is_met(self.faster_disks()), self.other_voters());
         let RoleState::Leader(leader) = &mut self.state else { return };
         let last = self.log.last().index;
         for progress in leader.progress.iter_mut() {
             let waited = progress.backlog.heartbeats.saturating_add(1);
             progress.backlog.heartbeats = if progress.matched < last { waited } else { 0 };
         }
-        let misses_voter = !voters.difference(leader.active_peers()).is_empty();
+        if S::ADAPTIVE_TIMING {
+            self.count_disk_wait();
+        }
+    }
+
+    fn count_disk_wait(&mut self) {
+        let RoleState::Leader(leader) = &self.state else { return };
+        let (is_slow, last) = (self.quorum.is_met(self.faster_disks()), self.log.last().index);
+        let misses_voter = !self.other_voters().difference(leader.active_peers()).is_empty();
         self.stalls.waits_for_disk = is_slow && self.timing.is_writing();
         if !is_slow {
             self.stalls.on_disk_recovered();
@@ -139,7 +146,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return };
         let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
         // Rule raft.disk.leader: A leader cannot go on with a disk that hangs or crawls.
-        let has_disk = self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
+        let has_disk =
+            !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader cannot go on without a quorum that stores its entries (thesis 6.2).
         let has_quorum = !self.config.check_quorum || self.has_working_quorum(&|at| self.patience_micros(at));
         if has_disk && has_quorum {
@@ -147,7 +155,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let is_heard = self.quorum.is_met(self.quorum.all_voters().difference(leader.silent_voters()));
         // A transfer spares the followers their election timeout.
-        if has_quorum && !core::mem::replace(&mut self.stalls.has_tried_transfer, true) {
+        if S::LEADERSHIP_TRANSFER
+            && has_quorum
+            && !core::mem::replace(&mut self.stalls.has_tried_transfer, true)
+        {
             self.transfer_to_any(self.now, self.faster_disks());
         }
         if has_quorum && self.is_transferring() {
@@ -167,7 +178,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         (self.stalls.commit, self.stalls.count) = (self.commit_index, MAX_DOUBLINGS.min(count + 1));
         // Rule raft.stall.refuse: A node whose entries did not get through refuses to take over. Unlike a slow disk,
         // the next leader cannot see that fault.
-        if !had_quorum {
+        if S::LEADERSHIP_TRANSFER && !had_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
     }
@@ -192,7 +203,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.stall.narrow: A leader waits longer for a large message.
         let bytes = leader.progress.get(at).map_or(0, |progress| progress.backlog.largest_bytes);
         // Rule raft.stall.slow: A leader waits for disks that are as slow as its own, however long that takes.
-        let own_micros = self.timing.sync_micros(self.now);
+        let own_micros = self.sync_micros();
         let micros = (self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS))
             .saturating_add(self.timeout_micros_with(at))
             .saturating_add(u64::from(bytes) * MICROS_PER_BYTE + 2 * u64::from(own_micros));
@@ -204,7 +215,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The other voters whose disks are much faster than that of this leader. Silent ones may be.
     fn faster_disks(&self) -> NodeSet {
         let RoleState::Leader(leader) = &self.state else { return NodeSet::EMPTY };
-        let (own_micros, mut faster) = (self.timing.sync_micros(self.now), self.other_voters());
+        let (own_micros, mut faster) = (self.sync_micros(), self.other_voters());
         for (at, progress) in leader.progress.iter().enumerate() {
             // Rule raft.stall.silent: A leader's hanging disk may be the reason why it does not hear a voter.
             let sync_micros = if leader.silent_voters().contains(at) { 0 } else { progress.sync_micros };

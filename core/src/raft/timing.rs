@@ -9,6 +9,7 @@
 //! quiescent group, where it then does not delay the election after the leader's node has gone silent.
 //!
 //! All of this decides when a node acts, and never what it may do. Safety does not depend on it.
+//! Without [`Space::ADAPTIVE_TIMING`], a node measures nothing and keeps the shortest timeout.
 
 use super::Raft;
 use super::role::RoleState;
@@ -127,8 +128,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         time::duration_from_micros(self.timing.timeout_micros)
     }
 
+    /// The duration of a sync on this node; 0 if it measures none.
+    pub(super) fn sync_micros(&self) -> u32 {
+        if S::ADAPTIVE_TIMING { self.timing.sync_micros(self.now) } else { 0 }
+    }
+
     /// The election timeout for this round trip and sync.
     pub(super) fn timeout_micros_for(&self, round_trip_micros: u32, sync_micros: u32) -> u64 {
+        if !S::ADAPTIVE_TIMING {
+            return time::duration_to_micros(self.config.election_timeout);
+        }
         let needed =
             round_trip_micros.saturating_mul(ROUND_TRIPS).saturating_add(sync_micros.saturating_mul(SYNCS));
         let max = time::duration_to_micros(self.config.max_election_timeout);
@@ -162,6 +171,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Updates the leader's estimate of the round trip, before each heartbeat. It rises at once, and falls slowly.
     pub(super) fn estimate_round_trip(&mut self) {
+        if !S::ADAPTIVE_TIMING {
+            return;
+        }
         let RoleState::Leader(leader) = &self.state else { return };
         let round_trip = |at: usize| {
             let micros = leader.progress.get(at)?.round_trip_micros;

@@ -34,7 +34,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Until the transfer ends, [`propose`](Self::propose) refuses commands with
     /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). The target has an election timeout to catch up,
     /// and another one to be elected. A transfer to a node with a much slower disk does not start, or fails at once,
-    /// unless this node [resigns](Self::resign).
+    /// unless this node [resigns](Self::resign). None starts without [`Space::LEADERSHIP_TRANSFER`].
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
@@ -47,7 +47,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_slow = may_stay && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
             && (!is_slow || target.matched == self.log.last().index);
-        let can_start = to != self.me && is_ready && is_voter && leader.transfer == Transfer::Inactive;
+        let can_start = S::LEADERSHIP_TRANSFER
+            && to != self.me
+            && is_ready
+            && is_voter
+            && leader.transfer == Transfer::Inactive;
         if can_start && is_slow {
             // The disk may have recovered since its last write. The empty entry measures it for the next attempt.
             leader.refusals.insert(to);
@@ -78,7 +82,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node is the leader, and another voter has not refused to take over within the last election
     /// timeout.
     pub fn has_successor(&self) -> bool {
-        !self.successors().is_empty()
+        S::LEADERSHIP_TRANSFER && !self.successors().is_empty()
     }
 
     pub(super) fn successors(&self) -> NodeSet {
@@ -118,14 +122,18 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node is the leader, and refuses commands because another one is about to lead.
     pub fn is_transferring(&self) -> bool {
-        matches!(&self.state, RoleState::Leader(leader) if leader.transfer != Transfer::Inactive)
+        S::LEADERSHIP_TRANSFER
+            && matches!(&self.state, RoleState::Leader(leader) if leader.transfer != Transfer::Inactive)
     }
 
     /// Resumes if the target of a transfer has not taken over in time.
     pub(super) fn expire_transfer(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         // Rule raft.transfer.timeout: A leader resumes if a transfer takes longer than an election timeout.
-        if leader.transfer != Transfer::Inactive && self.now >= leader.transfer_expires_at {
+        if S::LEADERSHIP_TRANSFER
+            && leader.transfer != Transfer::Inactive
+            && self.now >= leader.transfer_expires_at
+        {
             leader.transfer = Transfer::Inactive;
             // Rule raft.transfer.void: A late `TimeoutNow` has no effect, because the log has grown since.
             self.append_entry(Content::Noop);
@@ -150,7 +158,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// A node refuses its vote. If it is the target of a transfer, this leader resumes.
     pub(super) fn on_transfer_refused(&mut self, from: usize) {
-        if let RoleState::Leader(leader) = &mut self.state
+        if S::LEADERSHIP_TRANSFER
+            && let RoleState::Leader(leader) = &mut self.state
             && leader.transfer == (Transfer::Requested { to: from })
         {
             leader.transfer = Transfer::Inactive;

@@ -102,7 +102,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn on_session_opened(&mut self, client_id: u64, session: SessionId) {
-        if matches!(self.own_session, OwnSession::Opening(number) if number == client_id) {
+        if matches!(self.own_session(), OwnSession::Opening(number) if number == client_id) {
             self.own_session = OwnSession::Open(session);
             self.pending_commands.set_own_session(session);
         }
@@ -136,7 +136,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.is_out_of_order = true;
             return;
         }
-        let is_own = matches!(self.own_session, OwnSession::Open(own) if own == session);
+        let is_own = matches!(self.own_session(), OwnSession::Open(own) if own == session);
         if is_own && matches!(dedup, Dedup::Failed(Failure::SessionExpired)) {
             return self.on_own_session_expired(session);
         }
@@ -166,7 +166,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// An idle node whose session has made room for newer ones opens another with its next command.
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
-        if let OwnSession::Open(own) = self.own_session
+        if let OwnSession::Open(own) = self.own_session()
             && self.own_in_flight() == 0
             && !self.sessions.contains(own)
         {
@@ -193,7 +193,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.commit_index = self.commit_index.max(last_included.index);
         self.is_snapshot_loaded = true;
         self.refused_snapshot = None;
-        if let OwnSession::Opening(client) = self.own_session
+        if let OwnSession::Opening(client) = self.own_session()
             && let Some(session) = self.sessions.find_by_client(client)
         {
             self.on_session_opened(client, session);

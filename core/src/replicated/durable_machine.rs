@@ -123,7 +123,9 @@ impl Limits {
         if S::REQUESTS < 2 {
             return Err(RestoreError::InvalidSettings("`Space::REQUESTS` is less than 2"));
         }
-        if self.forward_timeout.is_some_and(|timeout| crate::time::duration_to_micros(timeout) == 0) {
+        if S::FORWARDING
+            && self.forward_timeout.is_some_and(|timeout| crate::time::duration_to_micros(timeout) == 0)
+        {
             return Err(RestoreError::InvalidSettings("`forward_timeout` is 0"));
         }
         let (entries, bytes) = raft.proposal_limits();
@@ -237,6 +239,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                 encode(&0_u8, sink)?;
                 Raft::<StampedOperation<A::Command>, S>::encode_message(message, sink)
             }
+            _ if !S::FORWARDING => Err(BufferFull),
             Message::Forward(operations) => {
                 encode(&1_u8, sink)?;
                 encode_batch(operations, sink)
@@ -250,6 +253,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         let input = &mut bytes;
         let message = match decode::<u8>(input)? {
             0 => return Raft::<StampedOperation<A::Command>, S>::decode_message(bytes).map(Message::Raft),
+            _ if !S::FORWARDING => return Err(Malformed::Content),
             1 => Message::Forward(decode_batch(input)?),
             2 => Message::Flush { id: decode(input)? },
             3 => {

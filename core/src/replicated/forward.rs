@@ -26,14 +26,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Restarts the wait for the pending commands.
     pub(super) const fn note_progress(&mut self) {
-        self.delivery = Delivery::Progressing { since: self.now };
+        if S::FORWARDING {
+            self.delivery = Delivery::Progressing { since: self.now };
+        }
     }
 
     /// The time at which to check on the commands that were sent. A leader repeats only commands that arrived
     /// out of order, since its own log loses none.
     pub(super) fn delivery_deadline(&self) -> Option<Instant> {
         let may_be_lost = self.raft.leader_first_index().is_none() || self.is_out_of_order;
-        if self.pending_commands.sent_count == 0 || !may_be_lost {
+        if !S::FORWARDING || self.pending_commands.sent_count == 0 || !may_be_lost {
             return None;
         }
         let (since, default_timeout) = match self.delivery {
@@ -46,6 +48,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Schedules the pending commands again if they were lost. Returns whether it did.
     pub(super) fn resend_if_lost(&mut self) -> bool {
+        if !S::FORWARDING {
+            return false;
+        }
         let is_lost = match self.delivery {
             // Rule replicated.forward.slow: A follower sends a command again only if the leader has not
             // appended it.
@@ -67,6 +72,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The leader's answer to a `Flush`, or the next `Flush` of a follower.
     pub(super) fn plan_flush(&mut self) -> Option<ReplicatedPlan<A>> {
+        if !S::FORWARDING {
+            return None;
+        }
         if let Some((to, id)) = self.pending_flush.take() {
             return Some(ReplicatedPlan::FlushReply { to, id });
         }

@@ -254,11 +254,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Send { to, message } => Output::Send { to, message: Message::Raft(message) },
                 Output::Event(event) => Output::Event(self.build_event(event)),
             },
-            ReplicatedPlan::Forward { to, from, until } => {
+            ReplicatedPlan::Forward { to, from, until } if S::FORWARDING => {
                 Output::Send { to, message: Message::Forward(self.pending_commands.operations(from, until)) }
             }
-            ReplicatedPlan::Flush { to, id } => Output::Send { to, message: Message::Flush { id } },
-            ReplicatedPlan::FlushReply { to, id } => {
+            ReplicatedPlan::Flush { to, id } if S::FORWARDING => {
+                Output::Send { to, message: Message::Flush { id } }
+            }
+            ReplicatedPlan::FlushReply { to, id } if S::FORWARDING => {
                 Output::Send { to, message: Message::FlushReply { id, last: self.raft.last_entry().index } }
             }
             ReplicatedPlan::RequestCompleted { ticket, outcome } => {
@@ -269,8 +271,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::ReadEntries { first })
             }
             ReplicatedPlan::FillAbandoned(fill) if S::IS_ON_HEAP => Output::Event(Event::FillAbandoned(fill)),
-            // A chip plans neither of these two, and has no code for them.
+            // A node never plans the output of a part that it lacks.
             ReplicatedPlan::SnapshotLoaded
+            | ReplicatedPlan::Forward { .. }
+            | ReplicatedPlan::Flush { .. }
+            | ReplicatedPlan::FlushReply { .. }
             | ReplicatedPlan::ReadEntries(_)
             | ReplicatedPlan::FillAbandoned(_) => {
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
@@ -321,7 +326,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The end of the commands that can be sent. Commands of the node's own session wait until it is open.
     fn sendable_end(&self) -> usize {
-        if let OwnSession::Open(_) = self.own_session {
+        if !S::FORWARDING || matches!(self.own_session, OwnSession::Open(_)) {
             return self.pending_commands.len();
         }
         let is_waiting_for_session = |at: &usize| {
@@ -422,7 +427,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a follower, sends pending commands to the leader.
     fn plan_forward(&mut self) -> Option<ReplicatedPlan<A>> {
-        let to = self.leader_route.0.filter(|_| self.raft.leader_first_index().is_none())?;
+        let to = self.leader_route.0.filter(|_| S::FORWARDING && self.raft.leader_first_index().is_none())?;
         if self.pending_commands.sent_count == self.pending_commands.len() {
             return None;
         }
@@ -444,7 +449,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The reply to the oldest query, once the state includes its read index.
     fn plan_query_reply(&mut self) -> Option<ReplicatedPlan<A>> {
-        let first = self.pending_queries.get(0).filter(|first| first.read_ticket <= self.confirmed.0)?;
+        let first =
+            self.pending_queries.get(0).filter(|first| S::READS && first.read_ticket <= self.confirmed.0)?;
         // Rule read.steady: Later reads do not raise the index for which a query waits.
         if first.read_ticket > self.readable.0 {
             self.readable = self.confirmed;

@@ -38,7 +38,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Checks the state after the last applied entry, and remembers a failure.
     pub(super) fn check_snapshot(&mut self) -> Result<(), RefusedSnapshot> {
-        if !A::CHECKS_SNAPSHOTS {
+        if !(S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS) {
             return Ok(());
         }
         let checked = self.sessions.check_replies().map_err(RefusedSnapshot::Reply).and_then(|()| {
@@ -68,6 +68,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The last check, if it failed. A chip has no code for that if its application is not checked.
     pub(super) fn last_refused_snapshot(&self) -> Option<(Index, RefusedSnapshot)> {
-        self.refused_snapshot.filter(|_| A::CHECKS_SNAPSHOTS)
+        self.refused_snapshot.filter(|_| S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS)
     }
 }

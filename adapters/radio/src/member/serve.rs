@@ -56,7 +56,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Err(Reason::TooLarge { .. } | Reason::Encoding(_)) => {
                 self.respond(now, board, number, Response::Failed(CommandError::Invalid));
             }
-            Err(Reason::Busy | Reason::Snapshot(_) | Reason::Membership(_)) => {}
+            Err(
+                Reason::Busy
+                | Reason::Snapshot(_)
+                | Reason::Membership(_)
+                | Reason::NotLeader(_)
+                | Reason::Unsupported,
+            ) => {}
         }
     }
 

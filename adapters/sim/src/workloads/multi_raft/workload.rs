@@ -462,7 +462,11 @@ impl Workload<Machine> for BurstClients {
                 match refusal.reason {
                     Reason::TooLarge { .. } => self.hit(Path::TooLarge),
                     Reason::Encoding(_) => self.hit(Path::Undecodable),
-                    Reason::Busy | Reason::Snapshot(_) | Reason::Membership(_) => {}
+                    Reason::Busy
+                    | Reason::Snapshot(_)
+                    | Reason::Membership(_)
+                    | Reason::NotLeader(_)
+                    | Reason::Unsupported => {}
                 }
                 self.on_lost(id);
             }

@@ -290,6 +290,7 @@ impl Workload<Machine> for Proposals {
                 Reason::TooLarge { .. }
                 | Reason::Encoding(_)
                 | Reason::NotCompactable
+                | Reason::Unsupported
                 | Reason::LeadershipTransfer
                 | Reason::Membership(_) => {}
             },
