@@ -28,8 +28,8 @@
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
 //! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `lease` (thesis 6.4.1),
 //! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state,
-//! `retention` for a log on the disk, and `stall` for a leader that cannot commit. Every majority decision
-//! goes through [`Quorum`].
+//! `retention` for a log on the disk, `stall` for a leader that cannot commit, and `width` for narrow numbers.
+//! Every majority decision goes through [`Quorum`].
 
 mod commit;
 mod config;
@@ -59,6 +59,7 @@ mod snapshot;
 mod stall;
 mod timing;
 mod transfer;
+mod width;
 
 pub use crate::groups::{Member, MemberRole, Stall, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
@@ -269,6 +270,8 @@ pub enum Reason {
     Membership(ChangeRefusal),
     /// The [`Space`] lacks the [part](crate::space::parts) for this request.
     Unsupported,
+    /// Indexes or terms have [reached the end](Raft::is_exhausted) of their width.
+    Exhausted,
 }
 
 impl fmt::Display for Reason {
@@ -284,6 +287,9 @@ impl fmt::Display for Reason {
             Self::Encoding(error) => write!(f, "the command cannot be stored, because {error}"),
             Self::Unsupported => {
                 f.write_str("this node has no code for the request: add its part to the `Space`")
+            }
+            Self::Exhausted => {
+                f.write_str("the log has run out of numbers: raise `NUMBER_BITS` on all nodes")
             }
             Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
             Self::Membership(refusal) => write!(f, "the members cannot be changed in this way: {refusal:?}"),
@@ -570,6 +576,10 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
     fn handle(&mut self, now: Instant, input: Input<Message<'_, C>>) {
         self.advance_clock(now);
         match input {
+            // Rule raft.width.message: A node takes no number from a peer that exceeds its width.
+            Input::Message { from, ref message } if !width::message_fits::<C, S>(from, message) => {
+                self.counters.invalid_messages += 1
+            }
             Input::Message { from, message } => match self.sender_index(from) {
                 Some(peer_index) if peer_index != self.me => self.on_message(peer_index, message),
                 Some(_) | None => self.counters.unknown_senders += 1,

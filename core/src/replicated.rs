@@ -261,6 +261,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.has_diverged()
     }
 
+    /// Returns true if the log has run out of numbers: see [`Raft::is_exhausted`].
+    pub const fn is_exhausted(&self) -> bool {
+        self.raft.is_exhausted()
+    }
+
     /// The followers of this node, if it is the leader.
     pub fn followers(&self) -> impl Iterator<Item = raft::FollowerStatus> {
         self.raft.followers()
@@ -382,6 +387,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
             Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
         };
+        if self.is_exhausted() {
+            return Err(Reason::Exhausted);
+        }
         if !S::FORWARDING && self.raft.leader_first_index().is_none() {
             return Err(Reason::NotLeader(self.raft.status().leader));
         }

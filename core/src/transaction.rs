@@ -460,7 +460,8 @@ where
                     replicated::Reason::Busy
                     | replicated::Reason::Membership(_)
                     | replicated::Reason::NotLeader(_)
-                    | replicated::Reason::Unsupported => Reason::Busy,
+                    | replicated::Reason::Unsupported
+                    | replicated::Reason::Exhausted => Reason::Busy,
                     replicated::Reason::TooLarge { limit_bytes } => Reason::TooLarge { limit_bytes },
                     replicated::Reason::Encoding(error) => Reason::Encoding(error),
                     replicated::Reason::Snapshot(refused) => Reason::Snapshot(refused),

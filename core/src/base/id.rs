@@ -3,22 +3,35 @@
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
+/// Holds the ID of a node, a term or an index: see [`Space::NUMBER_BITS`](crate::Space::NUMBER_BITS).
+#[cfg(not(quorate_narrow))]
+pub(crate) type Word = u64;
+#[cfg(quorate_narrow)]
+pub(crate) type Word = u32;
+
+#[cfg(all(quorate_narrow, feature = "alloc"))]
+compile_error!("the feature `alloc` needs numbers of 64 bits: build without `--cfg quorate_narrow`");
+
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $show:literal) => {
+        name! { $(#[$doc])* $name, $show, u64 }
+    };
+    ($(#[$doc:meta])* $name:ident, $show:literal, $word:ty) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(transparent)]
-        pub struct $name(u64);
+        pub struct $name($word);
 
         impl $name {
             /// Wraps a number from a configuration, a frame or a record.
             pub const fn new(number: u64) -> Self {
-                Self(number)
+                // In a narrow word, the greatest value stands for all that do not fit. Raft refuses it.
+                Self(if number < <$word>::MAX as u64 { number as $word } else { <$word>::MAX })
             }
 
             /// The plain number, for encoding and display.
             pub const fn get(self) -> u64 {
-                self.0
+                self.0 as u64
             }
 
             /// The following number. Saturates, which no real sequence reaches.
@@ -41,15 +54,15 @@ pub(crate) use name;
 
 name! {
     /// A node of a cluster. A node that lost its disk must not return under its old ID.
-    NodeId, "n"
+    NodeId, "n", Word
 }
 name! {
     /// A Raft term (Raft 5.1). Term 0 precedes the first election.
-    Term, "t"
+    Term, "t", Word
 }
 name! {
     /// The index of a log entry, from 1. Index 0 precedes the first entry.
-    Index, "i"
+    Index, "i", Word
 }
 name! {
     /// A cluster. Nodes reject frames of other clusters.
@@ -57,7 +70,7 @@ name! {
 }
 name! {
     /// One of many Raft groups on the same nodes. Each has its own log.
-    GroupId, "g"
+    GroupId, "g", Word
 }
 name! {
     /// The wound-wait timestamp of a transaction: a Lamport time, where smaller is older. [`TxId`] breaks
@@ -110,12 +123,12 @@ impl Index {
 
     /// Number of entries after `earlier` up to this one; 0 if this index is not greater.
     pub(crate) const fn since(self, earlier: Self) -> u64 {
-        self.0.saturating_sub(earlier.0)
+        Self(self.0.saturating_sub(earlier.0)).get()
     }
 
     /// The index `count` entries later.
     pub(crate) const fn forward(self, count: u64) -> Self {
-        Self(self.0.saturating_add(count))
+        Self(self.0.saturating_add(Self::new(count).0))
     }
 }
 

@@ -35,6 +35,14 @@ pub trait Space: Copy + Debug + 'static {
     const COMMIT_NOTICES: bool = true;
     /// See [`parts::ENCODING_CHECKS`].
     const ENCODING_CHECKS: bool = true;
+    /// The width of the IDs of nodes, of terms and of indexes, from 8 to 64. Raft refuses settings, records and
+    /// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
+    ///
+    /// A firmware whose spaces have at most 32 bits can be built with `--cfg quorate_narrow`. [`NodeId`],
+    /// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour and
+    /// formats stay the same, and a wider space does not compile. The IDs of all other machines then have to be
+    /// below 2³² − 1 as well.
+    const NUMBER_BITS: u32 = 64;
     /// True if the collections are on the heap. It affects default settings, and a few settings have no
     /// effect without it.
     const IS_ON_HEAP: bool = false;
@@ -234,6 +242,7 @@ pub trait Window<T>: Default + Debug {
 /// | `MAX_REQUESTS` | the requests in flight on one node | `REQUESTS` |
 /// | `MEMBERSHIP_CHANGES` | whether nodes can be added and removed | `MEMBERSHIP_CHANGES` |
 /// | `PARTS` | the other optional [`parts`] | a constant for each |
+/// | `NUMBER_BITS` | IDs, terms and indexes | `NUMBER_BITS` |
 ///
 /// ```
 /// use quorate::{Raft, Space, space::Fixed};
@@ -250,6 +259,7 @@ pub enum Fixed<
     const MAX_REQUESTS: usize = LOG_ENTRIES,
     const MEMBERSHIP_CHANGES: bool = false,
     const PARTS: u8 = { parts::ALL },
+    const NUMBER_BITS: u32 = 64,
 > {}
 
 impl<
@@ -259,7 +269,8 @@ impl<
     const MAX_REQUESTS: usize,
     const MEMBERSHIP_CHANGES: bool,
     const PARTS: u8,
-> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES, PARTS>
+    const NUMBER_BITS: u32,
+> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES, PARTS, NUMBER_BITS>
 {
     const PEERS: usize = MAX_NODES;
     const WINDOW: usize = LOG_ENTRIES;
@@ -272,6 +283,7 @@ impl<
     const ADAPTIVE_TIMING: bool = PARTS & parts::ADAPTIVE_TIMING != 0;
     const COMMIT_NOTICES: bool = PARTS & parts::COMMIT_NOTICES != 0;
     const ENCODING_CHECKS: bool = PARTS & parts::ENCODING_CHECKS != 0;
+    const NUMBER_BITS: u32 = NUMBER_BITS;
     type PeerList<T: Debug> = heapless::Vec<T, MAX_NODES>;
     type Window<T: Debug> = heapless::Deque<T, LOG_ENTRIES>;
     type Requests<T: Debug> = heapless::Deque<T, MAX_REQUESTS>;

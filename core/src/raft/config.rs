@@ -1,5 +1,6 @@
 //! The configuration of a Raft node, constant while it runs.
 
+use super::width;
 use crate::durable_machine::RestoreError;
 use crate::quorum::NodeSet;
 use crate::space::List;
@@ -130,6 +131,10 @@ impl<S: Space> Config<S> {
                 "`voters` contains a node twice",
             ),
             (S::PEERS > NodeSet::MAX_NODES, "`Space::PEERS` exceeds the bits of a machine word"),
+            (
+                !voters.iter().chain([&self.id]).all(|id| width::fits::<S>(id.get())),
+                "an ID exceeds `NUMBER_BITS`",
+            ),
             (S::WINDOW < 4, "`Space::WINDOW` is less than 4"),
             (S::CHUNK == 0, "`Space::CHUNK` is 0"),
             (self.heartbeat_interval.is_zero(), "`heartbeat_interval` is 0"),

@@ -5,7 +5,7 @@ use super::message::{Campaign, Message};
 use super::output::MessagePlan;
 use super::progress::Progress;
 use super::role::{Candidate, Follower, Leader, Role, RoleState, Transfer};
-use super::{Raft, Round};
+use super::{Raft, Round, width};
 use crate::quorum::NodeSet;
 use crate::space::List;
 use crate::{Command, Instant, Position, Space, Term};
@@ -164,8 +164,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Starts an election, unless this node may not lead. Another node has to lead then.
     pub(super) fn start_election(&mut self, campaign: Campaign) {
-        // The maximum term has no successor. Only an invalid message leads there.
-        let has_next_term = self.term < self.term.next();
+        // Rule raft.width.term: The last term has no successor.
+        let has_next_term = self.term < self.term.next() && width::fits::<S>(self.term.next().get());
         let can_stand = has_next_term && !self.has_diverged && self.has_room_to_lead() && self.may_lead();
         // Rule raft.lease.stand: A node does not stand during its promise, unless its leader asks it to.
         let is_free = campaign == Campaign::Transfer || !self.has_promised();

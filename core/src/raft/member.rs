@@ -79,7 +79,7 @@ pub enum ChangeRefusal {
         /// The greatest ID of any member so far.
         greatest: NodeId,
     },
-    /// The ID of a member that joins has at most 32 bits.
+    /// The ID of a member that joins has at most 32 bits, and fits [`NUMBER_BITS`](crate::Space::NUMBER_BITS).
     IdTooLarge,
     /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps a place for a
     /// leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.

@@ -133,9 +133,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.advance_clock(now);
         self.check_change(change)?;
         if !self.accepts_command(0) {
-            return Err(if self.is_transferring() { Reason::LeadershipTransfer } else { Reason::LogFull });
+            return Err(self.refusal());
         }
-        let Some(logged) = LoggedChange::new(change) else {
+        let Some(logged) = LoggedChange::new(change).filter(|_| super::width::fits::<S>(change.node().get()))
+        else {
             return Err(Reason::Membership(ChangeRefusal::IdTooLarge));
         };
         let at = self.append_entry(Content::Membership(logged));

@@ -27,7 +27,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.log.ends_with_placeholder() {
             self.known_commit() < self.log.last().index
         } else {
-            self.log.len() < S::WINDOW
+            // Rule raft.width.leader: A node without an index for its first entry does not stand.
+            self.has_indexes(1) && self.log.len() < S::WINDOW
         }
     }
 

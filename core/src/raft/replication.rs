@@ -31,8 +31,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Err((command, Reason::TooLarge { limit_bytes }));
         }
         if !self.accepts_command(size_bytes) {
-            let reason = if self.is_transferring() { Reason::LeadershipTransfer } else { Reason::LogFull };
-            return Err((command, reason));
+            return Err((command, self.refusal()));
         }
         // Rule raft.command.decodes: The log holds a command as other nodes decode it, or not at all.
         match if S::ENCODING_CHECKS { checked_copy(&command) } else { Ok(None) } {
@@ -73,6 +72,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// does. A node that compacts later than the leader may be the next one, and needs space for its first
     /// entry.
     pub(super) fn has_room_for_entry(&self, entry: &Entry<C>) -> bool {
+        // Rule raft.width.entry: No entry has an index beyond the width.
+        if !self.has_indexes(1) {
+            return false;
+        }
         let (len, bytes) = (self.log.len(), self.config.window_bytes);
         let used_bytes = self.log.size_bytes() + log::entry_size_bytes(entry);
         match entry.content {
@@ -96,9 +99,24 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.is_transferring() {
             return false;
         }
+        // Rule raft.width.command: Commands end before the indexes do.
+        if self.is_exhausted() {
+            return false;
+        }
         let (entries, bytes) = self.config.proposal_limits();
         let fits = self.log.len() < entries && self.log.size_bytes() + command_bytes as u64 <= bytes;
         fits || self.log.len() == 0
+    }
+
+    /// The reason why this leader does not [accept a command](Self::accepts_command).
+    pub(super) fn refusal(&self) -> Reason {
+        if self.is_exhausted() {
+            Reason::Exhausted
+        } else if self.is_transferring() {
+            Reason::LeadershipTransfer
+        } else {
+            Reason::LogFull
+        }
     }
 
     /// Processes the sender and round of a leader's message. Returns whether this node accepts the sender as

@@ -10,7 +10,7 @@ use super::retention::Retention;
 use super::role::{Follower, RoleState};
 use super::snapshot::IncomingSnapshot;
 use super::timing::Timing;
-use super::{Config, Counters, Entry, Member, MemberRole, Raft, UnsavedRecords};
+use super::{Config, Counters, Entry, Member, MemberRole, Raft, UnsavedRecords, width};
 use crate::codec::Malformed;
 use crate::durable::Ledger;
 use crate::durable_machine::RestoreError;
@@ -210,6 +210,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.promise();
         }
         self.restore_snapshots(snapshots)?;
+        // Rule raft.width.restore: A node does not start from records whose numbers exceed its width.
+        if !width::fits::<S>(self.term.get()) || !self.has_indexes(0) {
+            return Err(RestoreError::InvalidSettings("the log exceeds `NUMBER_BITS`"));
+        }
         // Rule raft.restore.evicted: Entries that have left memory are committed.
         if self.is_log_on_disk() {
             self.commit_index = self.commit_index.max(self.log.base().index);

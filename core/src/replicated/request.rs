@@ -70,6 +70,8 @@ pub enum Reason {
     NotLeader(Option<NodeId>),
     /// The [`Space`](crate::Space) lacks the [part](crate::space::parts) for this request.
     Unsupported,
+    /// Indexes or terms have [reached the end](crate::Raft::is_exhausted) of their width.
+    Exhausted,
 }
 
 impl fmt::Display for Reason {
@@ -82,6 +84,7 @@ impl fmt::Display for Reason {
             Self::Membership(reason) => reason.fmt(f),
             Self::NotLeader(leader) => raft::Reason::NotLeader(*leader).fmt(f),
             Self::Unsupported => raft::Reason::Unsupported.fmt(f),
+            Self::Exhausted => raft::Reason::Exhausted.fmt(f),
         }
     }
 }

@@ -61,7 +61,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 | Reason::Snapshot(_)
                 | Reason::Membership(_)
                 | Reason::NotLeader(_)
-                | Reason::Unsupported,
+                | Reason::Unsupported
+                | Reason::Exhausted,
             ) => {}
         }
     }

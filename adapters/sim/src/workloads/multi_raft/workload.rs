@@ -466,7 +466,8 @@ impl Workload<Machine> for BurstClients {
                     | Reason::Snapshot(_)
                     | Reason::Membership(_)
                     | Reason::NotLeader(_)
-                    | Reason::Unsupported => {}
+                    | Reason::Unsupported
+                    | Reason::Exhausted => {}
                 }
                 self.on_lost(id);
             }

@@ -291,6 +291,7 @@ impl Workload<Machine> for Proposals {
                 | Reason::Encoding(_)
                 | Reason::NotCompactable
                 | Reason::Unsupported
+                | Reason::Exhausted
                 | Reason::LeadershipTransfer
                 | Reason::Membership(_) => {}
             },
