@@ -3,9 +3,9 @@
 use crate::{ConfigError, Flash, FlashError, MessageBuffer};
 use core::fmt;
 use embedded_storage::nor_flash::NorFlash;
-use quorate::codec::{BufferFull, Sink};
+use quorate::codec::BufferFull;
 use quorate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, Pending, RecordKind, RestoreError, SnapshotId,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, RecordKind, RestoreError, SnapshotId,
     SnapshotRequest, SnapshotResult, StoredState, Unrestored,
 };
 
@@ -101,14 +101,6 @@ pub struct Node<'n, M, F, const LOGS: usize = 1> {
     pub(crate) buffer: &'n mut [u8],
 }
 
-/// Work on the flash, once the output that asks for it is no longer borrowed. Lengths refer to the buffer.
-enum Task {
-    Save { pending: Pending, group: GroupId, kind: RecordKind<'static>, len: usize },
-    WriteSnapshot { snapshot: SnapshotId, len: usize },
-    ReadSnapshot { to: Option<NodeId>, snapshot: SnapshotId, offset: u64, len: usize },
-    Nothing,
-}
-
 impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS> {
     /// Restores the machine in place. `seed` must differ between boots and between nodes. Each log is read
     /// into an equal part of the buffer.
@@ -143,52 +135,6 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
         now: Instant,
         on_output: impl FnOnce(NodeOutput<'_, M>),
     ) -> Result<bool, Error<F::Error>> {
-        let Some(task) = self.next_task(now, on_output)? else { return Ok(false) };
-        // Rule flash.logs: Each log has its own store, because a checkpoint replaces all records of a store.
-        let log = if let Task::Save { group, .. } = &task { group.get() as usize } else { 0 };
-        let missing = "the machine has several logs: give the node a store for each";
-        let flash = self.stores.get_mut(log).ok_or(Error::InvalidConfig(missing))?;
-        let result = match task {
-            Task::Nothing => return Ok(true),
-            Task::Save { pending, kind, len, .. } => {
-                let bytes = self.buffer.get(..len).ok_or(BufferFull)?;
-                match kind {
-                    RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
-                        flash.append(bytes)?
-                    }
-                    RecordKind::Checkpoint { snapshot } => flash.checkpoint(bytes, snapshot)?,
-                    RecordKind::SnapshotChunk { snapshot, offset, .. } => {
-                        flash.write_chunk(snapshot, offset, bytes)?;
-                    }
-                }
-                self.machine.handle(now, Input::Saved(pending.assert_durable()));
-                return Ok(true);
-            }
-            Task::WriteSnapshot { snapshot, len } => {
-                flash.write_snapshot(snapshot, self.buffer.get(..len).ok_or(BufferFull)?)?;
-                SnapshotResult::Written(snapshot)
-            }
-            Task::ReadSnapshot { to, snapshot, offset, len } => {
-                let bytes = self.buffer.get_mut(..len).ok_or(BufferFull)?;
-                let is_stored = flash.read_snapshot(snapshot, offset, bytes)?;
-                match to {
-                    _ if !is_stored => return Ok(true),
-                    Some(to) => SnapshotResult::Read { to, snapshot, offset, bytes },
-                    None if snapshot.matches(bytes) => SnapshotResult::Loaded { snapshot, bytes },
-                    None => return Err(Error::InvalidRecords),
-                }
-            }
-        };
-        self.machine.handle_snapshot_result(now, result)?;
-        Ok(true)
-    }
-
-    #[inline(never)]
-    fn next_task(
-        &mut self,
-        now: Instant,
-        on_output: impl FnOnce(NodeOutput<'_, M>),
-    ) -> Result<Option<Task>, BufferFull> {
         for (store, group) in self.stores.iter().zip(0..) {
             if store.needs_checkpoint() {
                 self.machine.checkpoint_group(now, GroupId::new(group));
@@ -197,54 +143,80 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
         if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
             self.machine.handle(now, Input::Wake);
         }
-        let mut buffer = MessageBuffer::new(self.buffer);
-        let output = match self.machine.poll() {
-            None => return Ok(None),
+        // The machine gets these once its output no longer borrows it.
+        let (mut receipt, mut result) = (None, None);
+        match self.machine.poll() {
+            None => return Ok(false),
             Some(Output::Save(write)) => {
-                let (record, pending) = write.split();
-                let group = M::record_group(&record);
-                let kind = match M::record_kind(&record) {
-                    RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
-                        RecordKind::Log
-                    }
-                    RecordKind::Checkpoint { snapshot } => RecordKind::Checkpoint { snapshot },
-                    RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
-                        buffer.put(bytes)?;
-                        let kind = RecordKind::SnapshotChunk { snapshot, offset, bytes: &[] };
-                        return Ok(Some(Task::Save { pending, group, kind, len: bytes.len() }));
-                    }
-                };
-                M::encode_record(&record, &mut buffer)?;
-                return Ok(Some(Task::Save { pending, group, kind, len: buffer.filled().len() }));
+                save::<M, F>(write.record(), &mut self.stores, self.buffer)?;
+                receipt = Some(write.split().1.assert_durable());
             }
-            Some(Output::Send { to, message }) => NodeOutput::Send { to, message },
-            Some(Output::Event(event)) => match M::snapshot_request(&event) {
-                Some(request) => return snapshot_task(request, buffer).map(Some),
-                None => NodeOutput::Event(event),
+            Some(Output::Send { to, message }) => on_output(NodeOutput::Send { to, message }),
+            Some(Output::Event(event)) => match (M::snapshot_request(&event), self.stores.first_mut()) {
+                (Some(request), Some(flash)) => result = serve(request, flash, self.buffer)?,
+                _ => on_output(NodeOutput::Event(event)),
             },
-        };
-        on_output(output);
-        Ok(Some(Task::Nothing))
+        }
+        if let Some(receipt) = receipt {
+            self.machine.handle(now, Input::Saved(receipt));
+        } else if let Some(result) = result {
+            self.machine.handle_snapshot_result(now, result)?;
+        }
+        Ok(true)
     }
 }
 
-fn snapshot_task(request: SnapshotRequest<'_>, mut buffer: MessageBuffer<'_>) -> Result<Task, BufferFull> {
-    Ok(match request {
-        SnapshotRequest::Write { last_included, snapshot, .. } => {
-            snapshot.write(&mut buffer)?;
-            Task::WriteSnapshot {
-                snapshot: SnapshotId::of(last_included, buffer.filled()),
-                len: buffer.filled().len(),
-            }
+/// Writes a record to the store of its log.
+fn save<M: DurableMachine, F: NorFlash>(
+    record: &M::Record<'_>,
+    stores: &mut [Flash<F>],
+    buffer: &mut [u8],
+) -> Result<(), Error<F::Error>> {
+    // Rule flash.logs: Each log has its own store, because a checkpoint replaces all records of a store.
+    let log = M::record_group(record).get() as usize;
+    let missing = "the machine has several logs: give the node a store for each";
+    let flash = stores.get_mut(log).ok_or(Error::InvalidConfig(missing))?;
+    let (kind, mut encoded) = (M::record_kind(record), MessageBuffer::new(buffer));
+    if !matches!(kind, RecordKind::SnapshotChunk { .. }) {
+        M::encode_record(record, &mut encoded)?;
+    }
+    Ok(match kind {
+        RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
+            flash.append(encoded.filled())
         }
-        SnapshotRequest::Read { to, snapshot, offset, len } => {
-            Task::ReadSnapshot { to: Some(to), snapshot, offset, len }
+        RecordKind::Checkpoint { snapshot } => flash.checkpoint(encoded.filled(), snapshot),
+        RecordKind::SnapshotChunk { snapshot, offset, bytes } => flash.write_chunk(snapshot, offset, bytes),
+    }?)
+}
+
+/// Writes or reads a snapshot. There is no result if the store lacks what is to be read.
+fn serve<'b, F: NorFlash>(
+    request: SnapshotRequest<'_>,
+    flash: &mut Flash<F>,
+    buffer: &'b mut [u8],
+) -> Result<Option<SnapshotResult<'b>>, Error<F::Error>> {
+    let (to, snapshot, offset, len) = match request {
+        SnapshotRequest::Write { last_included, snapshot, .. } => {
+            let mut encoded = MessageBuffer::new(buffer);
+            snapshot.write(&mut encoded)?;
+            let id = SnapshotId::of(last_included, encoded.filled());
+            flash.write_snapshot(id, encoded.filled())?;
+            return Ok(Some(SnapshotResult::Written(id)));
+        }
+        SnapshotRequest::Read { to, snapshot, offset, len } => (Some(to), snapshot, offset, len),
+        SnapshotRequest::Load { snapshot } => {
+            (None, snapshot, 0, usize::try_from(snapshot.size_bytes).map_err(|_| BufferFull)?)
         }
         // The log of a board is in its memory.
-        SnapshotRequest::ReadEntries { .. } => Task::Nothing,
-        SnapshotRequest::Load { snapshot } => {
-            let len = usize::try_from(snapshot.size_bytes).map_err(|_| BufferFull)?;
-            Task::ReadSnapshot { to: None, snapshot, offset: 0, len }
-        }
-    })
+        SnapshotRequest::ReadEntries { .. } => return Ok(None),
+    };
+    let bytes = buffer.get_mut(..len).ok_or(BufferFull)?;
+    if !flash.read_snapshot(snapshot, offset, bytes)? {
+        return Ok(None);
+    }
+    match to {
+        Some(to) => Ok(Some(SnapshotResult::Read { to, snapshot, offset, bytes })),
+        None if snapshot.matches(bytes) => Ok(Some(SnapshotResult::Loaded { snapshot, bytes })),
+        None => Err(Error::InvalidRecords),
+    }
 }
