@@ -197,6 +197,13 @@ impl Timing {
     }
 }
 
+/// The first `NODES` of these IDs.
+pub(crate) fn node_ids<const NODES: usize>(ids: &[u64]) -> heapless::Vec<NodeId, NODES> {
+    let mut nodes = heapless::Vec::new();
+    ids.iter().for_each(|&id| _ = nodes.push(NodeId::new(id)));
+    nodes
+}
+
 /// One division for all conversions, since it is a long routine on a small chip.
 #[inline(never)]
 pub(crate) const fn micros(micros: u64) -> Duration {

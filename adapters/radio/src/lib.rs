@@ -25,6 +25,7 @@
 #[cfg(test)]
 extern crate std;
 
+mod admission;
 #[cfg(feature = "auth")]
 mod auth;
 mod client;

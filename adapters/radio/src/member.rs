@@ -1,6 +1,5 @@
 //! A board that holds a copy of a replicated application.
 
-mod admission;
 mod joining;
 mod serve;
 mod sleep;
@@ -9,17 +8,16 @@ mod start;
 pub use sleep::Receiver;
 pub use start::{Membership, Memory};
 
+use crate::admission::{Admission, Greeting};
 use crate::client::Caller;
 use crate::config::{Timing, WINDOW, micros};
 use crate::{
     BoardLink, CommandError, Error, MAX_BOARDS, MessageBuffer, MessageKind, Node, NodeOutput, Received,
     Request, Response,
 };
-use admission::{Admission, Greeting};
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
-use quorate::cluster::Finding;
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
 use quorate::space::Fixed;
@@ -54,8 +52,6 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
     wakeful_until: Instant,
     malformed: u32,
-    /// The other first voters, if this is one.
-    founders: Vec<NodeId, NODES>,
     caller: Caller<A>,
     served: Vec<Served<A::Command>, MAX_SERVED>,
     node: Node<'m, Machine<A, NODES, CHANGES>, F>,
@@ -77,7 +73,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         };
         let machine = &mut *self.node.machine;
-        let is_peer = CHANGES || self.founders.contains(&from);
+        let is_peer = CHANGES || self.admission.knows(from);
         let is_decoded = match kind {
             MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon if is_peer => {
                 let is_admitted = self.admission.admits(from, incarnation);
@@ -116,16 +112,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// The member has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
-        if self.admission.is_unsaved {
-            let mut note = MessageBuffer::new(self.node.buffer);
-            codec::encode(&self.admission.lineage, &mut note)?;
-            // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
-            self.node.stores[0].write_note(note.filled())?;
-            self.admission.is_unsaved = false;
-        }
-        if self.admission.lineage.has_lost_data() {
-            return Err(Error::DataLost);
-        }
+        self.admission.save(&mut self.node.stores[0], self.node.buffer)?;
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             return Err(refusal.error());
         }
@@ -211,14 +198,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES {
             self.make_room_for(from);
         }
-        // Rule radio.lineage.link: A founder that was erased before it took part is heard, though its link
-        // starts again.
-        if self.admission.on_greeting(from, incarnation, greeting) == Finding::Recorded {
-            self.link.forget(from);
-        }
-        if !self.founders.is_empty() {
-            self.admission.confirm(&self.founders);
-        }
+        _ = self.admission.on_greeting(self.link, from, incarnation, greeting);
     }
 
     fn on_response(&mut self, number: u64, response: Response<A::Reply>) {
@@ -255,14 +235,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     #[inline(never)]
     fn poll_claims(&mut self, now: Instant) -> bool {
         for outdated in self.node.machine.outdated_followers() {
-            self.admission.is_unsaved |= self.admission.lineage.reject(outdated);
+            self.admission.reject(outdated);
         }
-        while !self.admission.is_unsaved
-            && let Some((to, greeting)) = self.admission.next_greeting()
-        {
-            self.link.enqueue(now, to, MessageKind::Claim, |buffer| codec::encode(&greeting, buffer));
-        }
-        self.admission.is_unsaved
+        self.admission.send_claims(now, self.link, ())
     }
 }
 

@@ -75,8 +75,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     pub(super) fn on_joining(&mut self, answer: Result<(), JoinRefusal>) {
         let Joining::Asking { .. } = self.joining else { return };
         match answer {
-            Ok(()) => self.admission.confirm(&[]),
-
+            Ok(()) => self.admission.confirm(),
             Err(refusal) => self.joining = Joining::Refused(refusal),
         }
     }

@@ -1,17 +1,17 @@
 //! The memory of a member, and its start.
 
-use super::admission::Admission;
 use super::joining::Joining;
 use super::sleep::Sleep;
 use super::{Machine, Member};
+use crate::admission::Admission;
 use crate::client::Caller;
-use crate::config::{Timing, WINDOW, micros};
+use crate::config::{Timing, WINDOW, micros, node_ids};
 use crate::{BoardLink, Config, Error, Flash, Node, Phy, Sizes};
 use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::replicated::Settings;
-use quorate::{Bounded, Index, Instant, NodeId, Unrestored, codec, raft};
+use quorate::{Bounded, Index, Instant, NodeId, Unrestored, raft};
 
 /// How a board becomes a member. It stays the same for the life of the board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     pub fn new(config: &Config, phy: Phy, membership: Membership<'_>, now: Instant) -> Self {
         let (link, timing) = config.link(0, phy, NODES);
         let mut raft = match membership {
-            Membership::Founder(_) => raft::Config::new(config.id, &membership.founders::<NODES>(None)),
+            Membership::Founder(ids) => raft::Config::new(config.id, &node_ids::<NODES>(ids)),
             Membership::Replaces(_) | Membership::Learner => raft::Config::joining(config.id),
         };
         (raft.heartbeat_interval, raft.election_timeout) =
@@ -105,16 +105,11 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
         let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
         self.link.begin(incarnation, rng.next())?;
-        if let Some(note) = flash.read_note(&mut self.buffer)? {
-            self.admission.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
-        }
-        self.admission.on_boot(rng.next() as u32);
+        self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
         let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
-        let founders = membership.founders(Some(config.id));
-        if let Joining::Done = joining {
-            self.admission.confirm(&founders);
+        if let Membership::Founder(founders) = membership {
+            self.admission.meet_founders(config.id, founders);
         }
-        founders.iter().for_each(|&peer| _ = self.admission.greet(peer));
         Ok(Member {
             id: config.id,
             admission: &mut self.admission,
@@ -125,7 +120,6 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             joining,
             wakeful_until: Instant::default(),
             malformed: 0,
-            founders,
             caller: Caller::new(incarnation, &self.timing, rng.next()),
             served: Vec::new(),
             node,
@@ -153,17 +147,5 @@ impl Membership<'_> {
             Self::Replaces(old) => asking(Some(NodeId::new(old))),
             Self::Learner => asking(None),
         }
-    }
-
-    /// The first voters without one, as far as they fit.
-    fn founders<const NODES: usize>(self, except: Option<NodeId>) -> Vec<NodeId, NODES> {
-        let mut founders = Vec::new();
-        if let Self::Founder(ids) = self {
-            ids.iter()
-                .map(|&id| NodeId::new(id))
-                .filter(|&id| Some(id) != except)
-                .for_each(|id| _ = founders.push(id));
-        }
-        founders
     }
 }
