@@ -1,11 +1,11 @@
 //! The hardware of a board, and the one place where its task waits.
 
-use crate::{Handle, Radio, now, on_clock};
+use crate::mailbox::Mailbox;
+use crate::{Radio, now, on_clock};
 use embassy_futures::select::{Either3, select3};
 use embassy_time::{Duration, Timer, with_timeout};
 use embedded_storage::nor_flash::NorFlash;
-use quorate::Application;
-use quorate_radio::{BoardLink, Config, FRAME_BYTES, MIN_FRAME_BYTES, Receiver, Request, Sizes};
+use quorate_radio::{BoardLink, Config, FRAME_BYTES, MIN_FRAME_BYTES, Receiver, Sizes};
 
 /// A radio that needs this much longer than its frame has hung.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,20 +54,20 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
 }
 
 /// What has ended a wait.
-pub(crate) enum Wake<C> {
+pub(crate) enum Wake<Q> {
     Frame(usize),
-    Request(u32, Request<C>),
+    Request(Q),
     Time,
 }
 
 /// Sends a frame if one is due. If not, waits for a frame, a request or the time.
-pub(crate) async fn exchange<R: Radio, A: Application>(
+pub(crate) async fn exchange<R: Radio, Q, A>(
     radio: &mut R,
     link: &mut BoardLink,
     receiver: Receiver,
-    handle: &Handle<A>,
+    mailbox: &Mailbox<Q, A>,
     frame: &mut [u8; FRAME_BYTES],
-) -> Wake<A::Command> {
+) -> Wake<Q> {
     if let Some(transmission) = link.transmit(now(), R::MTU) {
         let airtime = Duration::from_micros(radio.phy().airtime(FRAME_BYTES).as_micros() as u64);
         match with_timeout(airtime + SEND_TIMEOUT, radio.send(transmission.frame())).await {
@@ -83,8 +83,8 @@ pub(crate) async fn exchange<R: Radio, A: Application>(
     embassy_futures::yield_now().await;
     let receive =
         async { if receiver.is_on { radio.receive(frame).await } else { core::future::pending().await } };
-    match select3(handle.next_request(), receive, Timer::at(on_clock(receiver.until))).await {
-        Either3::First((ticket, request)) => return Wake::Request(ticket, request),
+    match select3(mailbox.next_request(), receive, Timer::at(on_clock(receiver.until))).await {
+        Either3::First(request) => return Wake::Request(request),
         Either3::Second(Ok(len)) => return Wake::Frame(len),
         Either3::Second(Err(_)) => Timer::after(RECEIVE_PAUSE).await,
         Either3::Third(()) => {}

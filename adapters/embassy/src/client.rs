@@ -35,7 +35,7 @@ impl<A: Bounded> Client<A> {
         voters: &[u64],
     ) -> Error<F::Error> {
         const { Board::<R, F, START, END>::check(Sizes::CLIENT) };
-        let _running = self.handle.start();
+        let _running = self.handle.mailbox.start();
         let Err(error) = self.try_run(board, voters).await;
         error
     }
@@ -62,18 +62,16 @@ impl<A: Bounded> Client<A> {
         let incarnation = Flash::open(board.flash, options)?.incarnation();
         let mut client =
             quorate_radio::Client::<A>::new(&board.config, incarnation, board.radio.phy(), voters)?;
-        self.handle.on_started(board.config.rng(incarnation));
-        let (mut ticket, mut frame) = (0, [0; FRAME_BYTES]);
+        self.handle.mailbox.on_started(board.config.rng(incarnation));
+        let mut frame = [0; FRAME_BYTES];
         loop {
             client.poll(now());
-            self.handle.respond(ticket, client.take_response());
+            self.handle.mailbox.respond(client.take_response());
             let receiver = client.receiver();
-            match exchange(&mut board.radio, client.link(), receiver, &self.handle, &mut frame).await {
+            match exchange(&mut board.radio, client.link(), receiver, &self.handle.mailbox, &mut frame).await
+            {
                 Wake::Frame(len) => client.receive(now(), frame.get_mut(..len).unwrap_or_default()),
-                Wake::Request(next, request) => {
-                    ticket = next;
-                    client.request(now(), request);
-                }
+                Wake::Request(request) => client.request(now(), request),
                 Wake::Time => {}
             }
         }

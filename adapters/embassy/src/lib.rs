@@ -48,6 +48,7 @@ mod board;
 mod client;
 mod handle;
 mod lock;
+mod mailbox;
 pub mod radio;
 mod turns;
 mod voter;

@@ -79,7 +79,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
         let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
             shared.until(|status| matches!(status, Status::Closed(_) | Status::Abandoned(_))).await;
-            let Some(client) = self.handle.unique() else {
+            let Some(client) = self.handle.mailbox.unique() else {
                 wait_until(now().after(PAUSE)).await;
                 continue;
             };

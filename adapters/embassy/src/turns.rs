@@ -25,7 +25,7 @@ struct Line {
 pub(crate) struct Turn<'t> {
     turns: &'t Turns,
     /// Differs from the numbers of all recent turns.
-    pub(crate) number: u32,
+    number: u32,
 }
 
 impl Turns {

@@ -85,15 +85,15 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         mut on_change: impl FnMut(&A),
     ) -> Error<F::Error> {
         const { Board::<R, F, START, END>::check(Self::SIZES) };
-        let _running = self.handle.start();
+        let _running = self.handle.mailbox.start();
         let mut memory =
             Memory::<A, NODES, CHANGES, BUFFER>::new(&board.config, board.radio.phy(), membership, now());
         let mut member = match memory.start(&board.config, membership, board.flash, START..END) {
             Ok(member) => member,
             Err(error) => return error,
         };
-        self.handle.on_started(board.config.rng(member.incarnation()));
-        let (mut ticket, mut applied, mut frame) = (0, Index::default(), [0; FRAME_BYTES]);
+        self.handle.mailbox.on_started(board.config.rng(member.incarnation()));
+        let (mut applied, mut frame) = (Index::default(), [0; FRAME_BYTES]);
         loop {
             match member.poll(now()) {
                 Ok(true) => continue,
@@ -103,14 +103,12 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             if core::mem::replace(&mut applied, member.machine().applied()) != applied {
                 on_change(member.machine().application());
             }
-            self.handle.respond(ticket, member.take_response());
+            self.handle.mailbox.respond(member.take_response());
             let receiver = member.receiver(now());
-            match exchange(&mut board.radio, member.link(), receiver, &self.handle, &mut frame).await {
+            match exchange(&mut board.radio, member.link(), receiver, &self.handle.mailbox, &mut frame).await
+            {
                 Wake::Frame(len) => member.receive(now(), frame.get_mut(..len).unwrap_or_default()),
-                Wake::Request(next, request) => {
-                    ticket = next;
-                    member.request(now(), request);
-                }
+                Wake::Request(request) => member.request(now(), request),
                 Wake::Time => {}
             }
         }

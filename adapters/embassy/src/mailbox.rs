@@ -1,0 +1,125 @@
+//! Passes the requests of other tasks to the one that runs a board, one at a time.
+
+use crate::turns::Turns;
+use core::cell::RefCell;
+use core::future::poll_fn;
+use core::mem;
+use core::task::Poll;
+use embassy_sync::blocking_mutex::CriticalSectionMutex;
+use embassy_sync::waitqueue::AtomicWaker;
+use quorate::Rng;
+
+/// Carries requests `Q` and responses `R`.
+pub(crate) struct Mailbox<Q, R> {
+    turns: Turns,
+    shared: CriticalSectionMutex<RefCell<Shared<Q, R>>>,
+    /// Wakes the task that runs the board.
+    board: AtomicWaker,
+    /// Wakes the task that has its turn.
+    caller: AtomicWaker,
+}
+
+struct Shared<Q, R> {
+    slot: Slot<Q, R>,
+    /// Set once the board runs.
+    rng: Option<Rng>,
+    has_stopped: bool,
+}
+
+#[repr(u8)] // So that a new mailbox is all zeros, and a `static` takes no flash.
+enum Slot<Q, R> {
+    Empty,
+    Request(Q),
+    Response(R),
+}
+
+impl<Q, R> Mailbox<Q, R> {
+    pub(crate) const fn new() -> Self {
+        let shared = CriticalSectionMutex::new(RefCell::new(Shared {
+            slot: Slot::Empty,
+            rng: None,
+            has_stopped: false,
+        }));
+        Self { turns: Turns::new(), shared, board: AtomicWaker::new(), caller: AtomicWaker::new() }
+    }
+
+    /// Waits for its turn, and for the response. Returns `None` if the board has stopped.
+    pub(crate) async fn call(&self, request: Q) -> Option<R> {
+        let _turn = self.turns.take().await;
+        self.with(|shared| shared.slot = Slot::Request(request));
+        self.board.wake();
+        poll_fn(|context| {
+            self.caller.register(context.waker());
+            self.with(|shared| {
+                if !matches!(shared.slot, Slot::Response(_)) && !shared.has_stopped {
+                    return Poll::Pending;
+                }
+                Poll::Ready(if let Slot::Response(response) = shared.take() { Some(response) } else { None })
+            })
+        })
+        .await
+    }
+
+    /// A number that no other call on any board returns, once the board runs.
+    pub(crate) fn unique(&self) -> Option<u64> {
+        self.with(|shared| shared.rng.as_mut().map(Rng::next))
+    }
+
+    /// Marks the board as running until the result is dropped.
+    pub(crate) fn start(&self) -> Running<'_, Q, R> {
+        self.with(|shared| shared.has_stopped = false);
+        Running(self)
+    }
+
+    pub(crate) fn on_started(&self, mut rng: Rng) {
+        // The board uses the first numbers itself.
+        let rng = Rng::new(!rng.next());
+        self.with(|shared| shared.rng = Some(rng));
+    }
+
+    pub(crate) fn next_request(&self) -> impl Future<Output = Q> {
+        poll_fn(|context| {
+            self.board.register(context.waker());
+            self.with(|shared| {
+                if let Slot::Request(_) = shared.slot
+                    && let Slot::Request(request) = shared.take()
+                {
+                    Poll::Ready(request)
+                } else {
+                    Poll::Pending
+                }
+            })
+        })
+    }
+
+    /// Passes on the response to the request that the board has taken last.
+    pub(crate) fn respond(&self, response: Option<R>) {
+        let Some(response) = response else { return };
+        self.with(|shared| {
+            // If the next request is there already, this one was cancelled.
+            if let Slot::Empty = shared.slot {
+                shared.slot = Slot::Response(response);
+            }
+        });
+        self.caller.wake();
+    }
+
+    fn with<T>(&self, access: impl FnOnce(&mut Shared<Q, R>) -> T) -> T {
+        self.shared.lock(|shared| access(&mut shared.borrow_mut()))
+    }
+}
+
+impl<Q, R> Shared<Q, R> {
+    const fn take(&mut self) -> Slot<Q, R> {
+        mem::replace(&mut self.slot, Slot::Empty)
+    }
+}
+
+pub(crate) struct Running<'m, Q, R>(&'m Mailbox<Q, R>);
+
+impl<Q, R> Drop for Running<'_, Q, R> {
+    fn drop(&mut self) {
+        self.0.with(|shared| (shared.has_stopped, shared.rng) = (true, None));
+        self.0.caller.wake();
+    }
+}
