@@ -21,6 +21,7 @@
 //! only through the log.
 
 mod apply;
+mod call;
 mod catch_up;
 mod clock;
 mod detached;
@@ -38,6 +39,7 @@ mod session;
 mod snapshot_check;
 mod upgrade;
 
+pub use call::{Call, CallStatus};
 pub use detached::{DetachedState, WallClock, WrongClock};
 pub use durable_machine::Settings;
 pub use operation::{LogOperation, StampedOperation};
@@ -387,6 +389,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
             Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
         };
+        if !S::QUEUES_COMMANDS {
+            return Err(Reason::Unsupported);
+        }
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
         }
@@ -485,7 +490,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.pending_commands.size_bytes() <= max_pending_bytes,
             "pending commands are limited in bytes"
         );
-        self.pending_commands.assert_invariants();
+        if S::QUEUES_COMMANDS {
+            self.pending_commands.assert_invariants();
+        }
     }
 }
 

@@ -21,6 +21,9 @@ pub trait Space: Copy + Debug + 'static {
     /// Maximum number of pending requests of each kind. One of them is reserved for the node itself, so at
     /// least 2.
     const REQUESTS: usize;
+    /// A [`Replicated`](crate::Replicated) keeps commands until they have an outcome, which takes two requests or
+    /// more. Otherwise it takes [calls](crate::replicated::Call). All nodes of a cluster must agree in this.
+    const QUEUES_COMMANDS: bool = Self::REQUESTS > 1;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
     /// See [`parts::READS`].

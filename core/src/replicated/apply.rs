@@ -38,7 +38,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied = at;
         if let Some(StampedOperation { operation, .. }) = content {
             self.application.tick(entry);
-            self.apply(entry, &operation);
+            if S::QUEUES_COMMANDS {
+                self.apply(entry, &operation);
+            } else {
+                self.apply_call(entry, &operation);
+            }
             // Only a replica has watchers, and it applies the commands itself.
             #[cfg(feature = "alloc")]
             drop(self.application.take_events());

@@ -120,7 +120,7 @@ pub(super) struct Limits {
 
 impl Limits {
     fn check<S: Space>(&self, raft: &Config<S>) -> Result<(), RestoreError> {
-        if S::REQUESTS < 2 {
+        if S::FORWARDING && !S::QUEUES_COMMANDS {
             return Err(RestoreError::InvalidSettings("`Space::REQUESTS` is less than 2"));
         }
         if S::FORWARDING

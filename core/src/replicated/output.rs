@@ -343,7 +343,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a leader, appends pending commands to the log.
     fn propose_pending(&mut self) {
-        if self.raft.leader_first_index().is_none()
+        if !S::QUEUES_COMMANDS
+            || self.raft.leader_first_index().is_none()
             || self.pending_commands.sent_count == self.pending_commands.len()
         {
             return;
@@ -466,6 +467,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn plan_expired(&mut self) -> Option<ReplicatedPlan<A>> {
+        if !S::QUEUES_COMMANDS && !S::READS {
+            return None;
+        }
         self.expire_requests();
         let ticket = self.expired.take()?;
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Failed(super::Failure::TimedOut) })

@@ -110,7 +110,7 @@ impl<A: Application, S: Space> Default for PendingCommands<A, S> {
 
 impl<A: Application, S: Space> PendingCommands<A, S> {
     pub(super) fn len(&self) -> usize {
-        self.commands.len()
+        if S::QUEUES_COMMANDS { self.commands.len() } else { 0 }
     }
 
     /// Releases unused memory.
@@ -243,10 +243,10 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// The next outcome to report.
     pub(super) fn take_completed(&mut self) -> Option<(Ticket, CommandOutcome<A::Reply>)> {
-        if self.completed_count == 0 {
+        if !S::QUEUES_COMMANDS || self.completed_count == 0 {
             return None;
         }
-        let at = (0..self.commands.len()).find(|&at| {
+        let at = (0..self.len()).find(|&at| {
             self.commands.get(at).is_some_and(|command| matches!(command.state, PendingState::Completed(_)))
         })?;
         let command = self.commands.get_mut(at)?;
@@ -272,7 +272,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// The oldest command in flight that was requested at or before `deadline`.
     pub(super) fn first_requested_before(&self, deadline: Instant) -> Option<usize> {
-        (0..self.commands.len())
+        (0..self.len())
             .map_while(|at| {
                 self.commands
                     .get(at)
@@ -285,7 +285,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// The time at which the oldest command in flight was requested.
     pub(super) fn oldest_request_at(&self) -> Option<Instant> {
-        let mut commands = (0..self.commands.len()).filter_map(|at| self.commands.get(at));
+        let mut commands = (0..self.len()).filter_map(|at| self.commands.get(at));
         commands
             .find(|command| matches!(command.state, PendingState::InFlight))
             .map(|command| command.requested_at)

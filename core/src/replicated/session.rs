@@ -1,6 +1,6 @@
 //! Client sessions, which execute each command once and in order (Raft 8, thesis 6.3).
 
-use super::{Failure, LogOperation};
+use super::{Call, CallStatus, Failure, LogOperation};
 use crate::codec::{
     self, BufferFull, EncodingError, Malformed, Sink, decode, decode_numbers, encode, encode_numbers,
 };
@@ -29,6 +29,7 @@ pub(super) struct CachedReply<R> {
 
 #[derive(Debug)]
 struct Session<R: Debug, S: Space, const REPLIES: usize> {
+    /// For a [`Call`], its index `since`.
     id: SessionId,
     /// A random number chosen by the client. Opening a session again with the same number returns this one.
     client_id: u64,
@@ -158,6 +159,43 @@ where
         let cached = CachedReply { reply, index: entry.index, time: entry.time };
         let fits = session.replies.push_back(cached).is_ok();
         assert!(fits, "a command beyond the cache of its session is not executed");
+    }
+
+    /// Compares a call with the last one of its client. The sessions of calls are in the order of their last use.
+    pub(super) fn call_status(&self, call: &Call) -> CallStatus<'_, R> {
+        let is_new = if let Some(session) = self.list.iter().find(|session| session.client_id == call.client)
+        {
+            let last = session.acknowledged.0.wrapping_add(1);
+            if let Some(cached) = session.replies.get(0).filter(|_| call.number == last) {
+                return CallStatus::Applied(cached.index, cached.reply.as_ref());
+            }
+            // Rule call.later: A call follows one that its client had given up only if it is later in both ways.
+            let is_later = call.number > last && call.since.get() >= session.id.0;
+            is_later || call.since >= session.last_used
+        } else {
+            let oldest = self.list.first().filter(|_| self.list.len() == SESSIONS);
+            // Rule call.floor: A call without a session is refused if a removed session may have applied it.
+            oldest.is_none_or(|oldest| call.since >= oldest.last_used)
+        };
+        if is_new && call.number > 0 { CallStatus::New } else { CallStatus::Stale }
+    }
+
+    /// Replaces the session of a client, or else the least recently used one if there is no room.
+    pub(super) fn record_call(&mut self, call: &Call, reply: Option<R>, entry: EntryMeta) {
+        let own = self.list.iter().position(|session| session.client_id == call.client);
+        if own.is_some() || self.list.len() == SESSIONS {
+            self.list.remove(own.unwrap_or(0));
+        }
+        let mut session = Session::<R, S, REPLIES> {
+            id: SessionId(call.since.get()),
+            client_id: call.client,
+            last_used: entry.index,
+            acknowledged: Sequence(call.number - 1),
+            replies: Default::default(),
+        };
+        let cached = CachedReply { reply, index: entry.index, time: Timestamp::default() };
+        let fits = session.replies.push_back(cached).is_ok() && self.list.push(session).is_ok();
+        assert!(fits, "a session was removed");
     }
 
     /// Checks that each cached reply can be decoded from a snapshot.

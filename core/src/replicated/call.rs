@@ -1,0 +1,106 @@
+//! Commands of any number of clients, each in one entry, for a node that queues none.
+
+use super::{LogOperation, Reason, Replicated, Sequence, SessionId};
+use crate::{Application, EntryMeta, Index, Instant, Space, codec};
+
+/// Identifies a command of a client that has one in flight at a time, and repeats it until it has the reply.
+///
+/// A call takes effect at most once, and never after a later call of its client. That holds for ever, although
+/// only the last `SESSIONS` clients have a session. The first call of a client opens one.
+///
+/// The proof is `since`. A call that was applied has used its session after that index. Sessions are removed in
+/// the order of their last use. So the call is new if its client has no session, and none that was used after
+/// `since` has been removed.
+///
+/// Calls replace [`Request`](super::Request)s for commands in a space without
+/// [`QUEUES_COMMANDS`](Space::QUEUES_COMMANDS).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call {
+    /// The ID of the client.
+    pub client: u64,
+    /// Greater than 0, and than that of the client's earlier calls. A client that has lost count begins at random.
+    pub number: u64,
+    /// An index up to which the call is known to have had no effect: one that a node had applied before the
+    /// client first sent the call, or one at which the call was [new](CallStatus::New).
+    pub since: Index,
+}
+
+/// The state of a [`Call`] after the last applied entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallStatus<'a, R> {
+    /// The call has had no effect so far.
+    New,
+    /// This entry has applied the call. It has a reply if it had a command.
+    Applied(Index, Option<&'a R>),
+    /// The call is refused, since it may have been applied, or its client has made a later one.
+    Stale,
+}
+
+impl Call {
+    /// The three numbers of an `Apply` hold those of the call, so that servers decode no further operation.
+    const fn operation<C>(&self, command: Option<C>) -> LogOperation<C> {
+        let (sequence, acknowledged) = (Sequence::new(self.number), Sequence::new(self.client));
+        LogOperation::Apply {
+            session: SessionId::new(self.since.next().get()),
+            sequence,
+            acknowledged,
+            command,
+        }
+    }
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
+{
+    /// Returns true if this node leads, and has applied the entries of all earlier leaders.
+    pub fn accepts_calls(&self) -> bool {
+        self.raft.leader_first_index().is_some_and(|first| first <= self.applied.index)
+    }
+
+    /// Returns true if the log is full, or waits for a follower that catches up.
+    pub fn delays_calls(&self) -> bool {
+        self.is_waiting_for_transfer() || self.is_log_nearly_full() && !self.is_exhausted()
+    }
+
+    /// Appends a call to the log. No event follows: its [status](Self::call_status) changes, unless this node
+    /// loses its leadership. The caller checks that the command [decodes](codec::round_trip).
+    ///
+    /// # Errors
+    /// The command is too large, the indexes are exhausted, or this node is busy: it
+    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied `since`.
+    pub fn propose_call(
+        &mut self,
+        now: Instant,
+        call: &Call,
+        command: Option<A::Command>,
+    ) -> Result<(), Reason> {
+        const { assert!(!S::QUEUES_COMMANDS, "calls need a space whose `MAX_REQUESTS` is 1") };
+        self.advance_clock(now);
+        if self.is_exhausted() {
+            return Err(Reason::Exhausted);
+        }
+        let limit_bytes = self.max_command_bytes();
+        if command.as_ref().map_or(0, codec::encoded_bytes) > limit_bytes {
+            return Err(Reason::TooLarge { limit_bytes });
+        }
+        let is_ready = self.accepts_calls() && !self.delays_calls() && call.since <= self.applied.index;
+        if is_ready && self.propose(call.operation(command)) { Ok(()) } else { Err(Reason::Busy) }
+    }
+
+    /// Looks a call up in the sessions.
+    pub fn call_status(&self, call: &Call) -> CallStatus<'_, A::Reply> {
+        self.sessions.call_status(call)
+    }
+
+    pub(super) fn apply_call(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
+        let LogOperation::Apply { session, sequence, acknowledged, command } = operation else { return };
+        let mut apply = || command.as_ref().map(|command| self.application.apply(entry, command));
+        // A tick command has the default session.
+        let Some(since) = session.get().checked_sub(1) else { return drop(A::IS_STAMPED.then(apply)) };
+        let call = Call { client: acknowledged.get(), number: sequence.get(), since: Index::new(since) };
+        // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it stale.
+        if matches!(self.sessions.call_status(&call), CallStatus::New) {
+            self.sessions.record_call(&call, apply(), entry);
+        }
+    }
+}
