@@ -2,7 +2,7 @@
 //! it.
 
 use crate::world::end_of_stall;
-use crate::{Medium, Station};
+use crate::{Medium, Station, World};
 use embassy_time::Timer;
 use quorate::Instant;
 use quorate_embassy::radio::RadioError;
@@ -23,6 +23,8 @@ pub struct Air {
     pub medium: Medium,
     /// The last frame that was sent, for somebody who replays it.
     pub last_frame: Vec<u8>,
+    /// If set, gets every frame that a board sends.
+    pub recording: Option<Vec<Vec<u8>>>,
     pub(crate) now: Instant,
     receivers: Vec<Receiver>,
 }
@@ -36,23 +38,35 @@ struct Receiver {
 }
 
 impl Air {
-    pub(crate) fn new(medium: Medium, stations: usize) -> Self {
-        let receivers = (0..stations).map(|_| Receiver::default()).collect();
-        Self { medium, last_frame: Vec::new(), now: Instant::default(), receivers }
+    pub(crate) fn new(medium: Medium) -> Self {
+        Self {
+            medium,
+            last_frame: Vec::new(),
+            recording: None,
+            now: Instant::default(),
+            receivers: Vec::new(),
+        }
+    }
+
+    /// The station of a board, which is added at its first use.
+    pub(crate) fn station(&mut self, board: usize) -> Station {
+        let station = station_of(board);
+        self.medium.extend_to(station);
+        self.receivers.resize_with(self.receivers.len().max(station.0 + 1), Receiver::default);
+        station
     }
 
     /// The time for which the receiver of a board has been powered.
     #[must_use]
     pub fn powered(&self, board: usize) -> Duration {
-        let receiver = &self.receivers[board];
-        receiver.powered_before + receiver.powered_since.map_or(Duration::ZERO, |since| self.now.since(since))
+        self.receivers.get(station_of(board).0).map_or(Duration::ZERO, |receiver| receiver.powered(self.now))
     }
 
     pub(crate) fn advance(&mut self, now: Instant) {
         self.now = now;
         while let Some(arrival) = self.medium.next_arrival(now) {
             let airtime = self.medium.conditions().airtime(arrival.frame.len());
-            let receiver = &mut self.receivers[arrival.to.number()];
+            let receiver = &mut self.receivers[arrival.to.0];
             if let Some((_, waker)) =
                 receiver.listener.take_if(|(since, _)| since.after(airtime) <= arrival.at)
             {
@@ -62,9 +76,21 @@ impl Air {
         }
     }
 
-    fn power_off(&mut self, board: usize) {
-        self.receivers[board] = Receiver { powered_before: self.powered(board), ..Receiver::default() };
+    fn power_off(&mut self, station: Station) {
+        let receiver = &mut self.receivers[station.0];
+        *receiver = Receiver { powered_before: receiver.powered(self.now), ..Receiver::default() };
     }
+}
+
+impl Receiver {
+    fn powered(&self, now: Instant) -> Duration {
+        self.powered_before + self.powered_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+}
+
+/// The first station is that of [`World::INTERFERENCE`].
+const fn station_of(board: usize) -> Station {
+    Station(board.wrapping_add(1))
 }
 
 /// The radio of a board.
@@ -85,10 +111,16 @@ impl Radio for Antenna {
         end_of_stall().await;
         let airtime = {
             let air = &mut *self.air.borrow_mut();
-            air.power_off(self.station.number());
-            air.receivers[self.station.number()].powered_before += RAMP_UP;
+            air.power_off(self.station);
+            air.receivers[self.station.0].powered_before += RAMP_UP;
             air.last_frame = frame.to_vec();
-            air.medium.send(air.now, self.station, frame).map_err(|_| RadioError)?.since(air.now)
+            let end = air.medium.send(air.now, self.station, frame).map_err(|_| RadioError)?;
+            if let Some(recording) = &mut air.recording
+                && self.station != station_of(World::INTERFERENCE)
+            {
+                recording.push(frame.to_vec());
+            }
+            end.since(air.now)
         };
         Timer::after_micros(airtime.as_micros() as u64).await;
         Ok(())
@@ -99,7 +131,7 @@ impl Radio for Antenna {
         let listening = Listening(self);
         poll_fn(|context| {
             let air = &mut *listening.0.air.borrow_mut();
-            let receiver = &mut air.receivers[listening.0.station.number()];
+            let receiver = &mut air.receivers[listening.0.station.0];
             if let Some(frame) = receiver.frame.take().filter(|frame| frame.len() <= buffer.len()) {
                 buffer[..frame.len()].copy_from_slice(&frame);
                 return Poll::Ready(Ok(frame.len()));
@@ -113,13 +145,13 @@ impl Radio for Antenna {
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
         end_of_stall().await;
-        self.air.borrow_mut().power_off(self.station.number());
+        self.air.borrow_mut().power_off(self.station);
     }
 }
 
 impl Drop for Antenna {
     fn drop(&mut self) {
-        self.air.borrow_mut().power_off(self.station.number());
+        self.air.borrow_mut().power_off(self.station);
     }
 }
 
@@ -128,7 +160,7 @@ struct Listening<'a>(&'a Antenna);
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
-        let receiver = &mut self.0.air.borrow_mut().receivers[self.0.station.number()];
+        let receiver = &mut self.0.air.borrow_mut().receivers[self.0.station.0];
         (receiver.listener, receiver.frame) = (None, None);
     }
 }

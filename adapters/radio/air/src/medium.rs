@@ -1,33 +1,12 @@
 //! A shared radio channel in virtual time.
 
 use quorate::{Instant, Rng};
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// A station on the channel, numbered from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Station(u8);
-
-impl Station {
-    /// The largest number of stations: a set of them is a `u64`.
-    pub const MAX_STATIONS: usize = 64;
-
-    /// The station with this number, if it is below [`MAX_STATIONS`](Self::MAX_STATIONS).
-    #[must_use]
-    pub fn new(number: usize) -> Option<Self> {
-        u8::try_from(number).ok().filter(|&number| usize::from(number) < Self::MAX_STATIONS).map(Self)
-    }
-
-    /// Its number.
-    #[must_use]
-    pub fn number(self) -> usize {
-        usize::from(self.0)
-    }
-
-    const fn bit(self) -> u64 {
-        1 << self.0
-    }
-}
+pub struct Station(pub usize);
 
 /// The properties of the channel.
 #[derive(Clone, Debug, PartialEq)]
@@ -119,12 +98,30 @@ struct Transmission {
     start: Instant,
     end: Instant,
     frame: Vec<u8>,
-    /// The stations that can receive it.
-    receivers: u64,
-    /// The stations where it collides with another frame.
-    collided_at: u64,
-    /// The stations that were jammed meanwhile; all, if the sender was.
-    jammed_at: u64,
+    /// What happens to it at each station.
+    receptions: Vec<Reception>,
+}
+
+/// The state of a frame at a station. A later variant replaces an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reception {
+    Clear,
+    Collided,
+    /// The station or the sender was jammed meanwhile.
+    Jammed,
+    OutOfRange,
+}
+
+impl Transmission {
+    fn reaches(&self, station: Station) -> bool {
+        self.receptions.get(station.0).is_some_and(|reception| *reception != Reception::OutOfRange)
+    }
+
+    fn spoil(&mut self, station: Station, by: Reception) {
+        if let Some(reception) = self.receptions.get_mut(station.0) {
+            *reception = by.max(*reception);
+        }
+    }
 }
 
 /// A shared channel. A station receives frames of its own partition, unless it is sending or jammed.
@@ -135,29 +132,35 @@ pub struct Medium {
     now: Instant,
     /// The partition of each station.
     partitions: Vec<u8>,
-    jammed: u64,
+    jammed: BTreeSet<Station>,
+    /// Senders, each with a station that does not hear it.
+    cuts: BTreeSet<(Station, Station)>,
     transmissions: Vec<Transmission>,
-    arrivals: BTreeMap<(Instant, u64), Arrival>,
-    serial: u64,
+    /// In the order of their times.
+    arrivals: VecDeque<Arrival>,
     counters: Counters,
 }
 
 impl Medium {
-    /// A channel with up to [`Station::MAX_STATIONS`] stations.
+    /// A channel with this many stations.
     #[must_use]
     pub fn new(conditions: Conditions, stations: usize, seed: u64) -> Self {
-        assert!(stations <= Station::MAX_STATIONS, "a set of stations is a u64");
         Self {
             conditions,
             rng: Rng::new(seed ^ 0xA1),
             now: Instant::default(),
             partitions: vec![0; stations],
-            jammed: 0,
+            jammed: BTreeSet::new(),
+            cuts: BTreeSet::new(),
             transmissions: Vec::new(),
-            arrivals: BTreeMap::new(),
-            serial: 0,
+            arrivals: VecDeque::new(),
             counters: Counters::default(),
         }
+    }
+
+    /// Adds stations up to this one.
+    pub fn extend_to(&mut self, station: Station) {
+        self.partitions.resize(self.partitions.len().max(station.0 + 1), 0);
     }
 
     /// Changes the properties of the channel.
@@ -181,24 +184,35 @@ impl Medium {
     /// senses a busy channel.
     pub fn set_jammed(&mut self, station: Station, jammed: bool) {
         if !jammed {
-            self.jammed &= !station.bit();
+            self.jammed.remove(&station);
             return;
         }
-        self.jammed |= station.bit();
+        self.jammed.insert(station);
         for flight in &mut self.transmissions {
-            flight.jammed_at |= if flight.from == station { u64::MAX } else { station.bit() };
+            let spoiled =
+                if flight.from == station { 0..self.partitions.len() } else { station.0..station.0 + 1 };
+            spoiled.for_each(|to| flight.spoil(Station(to), Reception::Jammed));
+        }
+    }
+
+    /// Cuts or restores the path from one station to another, in that direction only.
+    pub fn set_cut(&mut self, from: Station, to: Station, is_cut: bool) {
+        if is_cut {
+            self.cuts.insert((from, to));
+        } else {
+            self.cuts.remove(&(from, to));
         }
     }
 
     /// Returns true if a station is jammed.
     #[must_use]
     pub fn is_jammed(&self, station: Station) -> bool {
-        self.jammed & station.bit() != 0
+        self.jammed.contains(&station)
     }
 
     /// Puts a station into a partition; all begin in partition 0. Frames on their way are not affected.
     pub fn set_partition(&mut self, station: Station, partition: u8) {
-        if let Some(of) = self.partitions.get_mut(station.number()) {
+        if let Some(of) = self.partitions.get_mut(station.0) {
             *of = partition;
         }
     }
@@ -208,8 +222,7 @@ impl Medium {
     pub fn is_free(&self, now: Instant, station: Station) -> bool {
         let received = |flight: &Transmission| {
             flight.from == station
-                || flight.receivers & station.bit() != 0
-                    && flight.start.after(self.conditions.sensing_delay) <= now
+                || flight.reaches(station) && flight.start.after(self.conditions.sensing_delay) <= now
         };
         !self.is_jammed(station)
             && !self.transmissions.iter().any(|flight| flight.end > now && received(flight))
@@ -225,21 +238,22 @@ impl Medium {
             return Err(ChannelBusy);
         }
         let airtime = self.conditions.airtime(frame.len());
-        let receivers = self.receivers_of(from);
+        let stations = (0..self.partitions.len()).map(Station);
         let mut flight = Transmission {
             from,
             start: self.now,
             end: self.now.after(airtime),
             frame: frame.to_vec(),
-            receivers,
-            collided_at: 0,
-            jammed_at: self.jammed,
+            receptions: stations.clone().map(|to| self.reception(from, to)).collect(),
         };
-        for other in self.transmissions.iter_mut().filter(|other| other.end > flight.start) {
+        for other in self.transmissions.iter_mut().filter(|other| other.end > self.now) {
             // A receiver in range of both senders gets neither frame, and a sender receives nothing.
-            let both = other.receivers & receivers;
-            other.collided_at |= both | from.bit();
-            flight.collided_at |= both | other.from.bit();
+            for to in stations.clone() {
+                if (to == from || flight.reaches(to)) && (to == other.from || other.reaches(to)) {
+                    other.spoil(to, Reception::Collided);
+                    flight.spoil(to, Reception::Collided);
+                }
+            }
         }
         self.counters.sent += 1;
         self.counters.airtime_micros += airtime.as_micros() as u64;
@@ -252,7 +266,7 @@ impl Medium {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let landing = self.transmissions.iter().map(|flight| flight.end).min();
-        let arriving = self.arrivals.keys().next().map(|&(at, _)| at);
+        let arriving = self.arrivals.front().map(|arrival| arrival.at);
         landing.into_iter().chain(arriving).min()
     }
 
@@ -263,8 +277,7 @@ impl Medium {
             let flight = self.transmissions.remove(at);
             self.deliver_to_all(&flight);
         }
-        let (&(at, _), _) = self.arrivals.first_key_value()?;
-        if at <= self.now { self.arrivals.pop_first().map(|(_, arrival)| arrival) } else { None }
+        if self.arrivals.front()?.at <= self.now { self.arrivals.pop_front() } else { None }
     }
 
     /// The transmission that ended first.
@@ -279,18 +292,13 @@ impl Medium {
             self.counters.oversized += 1;
             return;
         }
-        for to in (0..self.partitions.len()).filter_map(Station::new).filter(|&to| to != flight.from) {
-            let bit = to.bit();
-            if flight.receivers & bit == 0 {
-                self.counters.partitioned += 1;
-            } else if flight.jammed_at & bit != 0 {
-                self.counters.jammed += 1;
-            } else if flight.collided_at & bit != 0 {
-                self.counters.collided += 1;
-            } else if self.happens(self.conditions.loss) {
-                self.counters.lost += 1;
-            } else {
-                self.deliver(flight, to);
+        for (to, reception) in flight.receptions.iter().enumerate().filter(|(to, _)| *to != flight.from.0) {
+            match reception {
+                Reception::OutOfRange => self.counters.partitioned += 1,
+                Reception::Jammed => self.counters.jammed += 1,
+                Reception::Collided => self.counters.collided += 1,
+                Reception::Clear if self.happens(self.conditions.loss) => self.counters.lost += 1,
+                Reception::Clear => self.deliver(flight, Station(to)),
             }
         }
     }
@@ -307,16 +315,18 @@ impl Medium {
         let late = self.rng.below(self.conditions.delay.as_micros() as u64 + 1);
         let at = flight.end.after(Duration::from_micros(late));
         self.counters.arrived += 1;
-        self.serial += 1;
-        self.arrivals.insert((at, self.serial), Arrival { at, from: flight.from, to, frame });
+        let later = self.arrivals.iter().rev().take_while(|other| other.at > at).count();
+        self.arrivals.insert(self.arrivals.len() - later, Arrival { at, from: flight.from, to, frame });
     }
 
-    fn receivers_of(&self, from: Station) -> u64 {
-        let partition = self.partitions.get(from.number());
-        let stations = (0..self.partitions.len()).filter_map(Station::new);
-        stations
-            .filter(|&to| to != from && self.partitions.get(to.number()) == partition)
-            .fold(0, |set, to| set | to.bit())
+    fn reception(&self, from: Station, to: Station) -> Reception {
+        if to == from || self.partitions[to.0] != self.partitions[from.0] || self.cuts.contains(&(from, to)) {
+            Reception::OutOfRange
+        } else if self.is_jammed(to) {
+            Reception::Jammed
+        } else {
+            Reception::Clear
+        }
     }
 
     /// Draws an event of this probability.

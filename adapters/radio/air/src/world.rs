@@ -11,8 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-/// The most boards of a world. The last station is left for interference.
-const STATIONS: usize = 16;
 /// The most that a clock runs fast, in parts per million.
 const MAX_DRIFT_PPM: u64 = 200;
 /// Polls at one instant after which a task counts as never sleeping.
@@ -66,15 +64,15 @@ struct Task {
     timer: Option<Instant>,
 }
 
-/// Boards on one radio channel, numbered from 0. Each has a clock that drifts, and starts again with its
-/// power.
+/// Any number of boards on one radio channel, numbered from 0. Each has a clock that drifts, and starts again
+/// with its power.
 pub struct World {
     /// The channel.
     pub air: Rc<RefCell<Air>>,
     /// Chance, from the seed.
     pub rng: Rng,
     /// When the clock of each board has started, and its rate in parts per million.
-    clocks: [(Instant, u64); STATIONS],
+    clocks: BTreeMap<usize, (Instant, u64)>,
     /// The boards that their flash blocks, and until when.
     stalls: BTreeMap<usize, Instant>,
     tasks: Vec<Task>,
@@ -82,13 +80,13 @@ pub struct World {
 
 impl World {
     /// The station that belongs to no board.
-    pub const INTERFERENCE: usize = STATIONS - 1;
+    pub const INTERFERENCE: usize = usize::MAX;
 
     /// A world without tasks.
     #[must_use]
     pub fn new(conditions: Conditions, seed: u64) -> Self {
-        let (air, mut rng) = (Air::new(Medium::new(conditions, STATIONS, seed), STATIONS), Rng::new(seed));
-        let clocks = [(); STATIONS].map(|()| (Instant::default(), 1_000_000 + rng.below(MAX_DRIFT_PPM)));
+        let (air, rng, clocks) =
+            (Air::new(Medium::new(conditions, 0, seed)), Rng::new(seed), BTreeMap::new());
         Self { air: Rc::new(RefCell::new(air)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
     }
 
@@ -101,21 +99,30 @@ impl World {
     /// The radio of a board.
     #[must_use]
     pub fn antenna(&self, board: usize) -> Antenna {
-        Antenna { air: self.air.clone(), station: station(board) }
+        Antenna { air: self.air.clone(), station: self.station(board) }
     }
 
     /// Puts a board into a partition; all begin in partition 0.
     pub fn set_partition(&mut self, board: usize, partition: u8) {
-        self.air.borrow_mut().medium.set_partition(station(board), partition);
+        let station = self.station(board);
+        self.air.borrow_mut().medium.set_partition(station, partition);
     }
 
     /// Starts or stops jamming a board.
     pub fn set_jammed(&mut self, board: usize, is_jammed: bool) {
-        self.air.borrow_mut().medium.set_jammed(station(board), is_jammed);
+        let station = self.station(board);
+        self.air.borrow_mut().medium.set_jammed(station, is_jammed);
+    }
+
+    /// Cuts or restores the path from one board to another, in that direction only.
+    pub fn set_cut(&mut self, from: usize, to: usize, is_cut: bool) {
+        let (from, to) = (self.station(from), self.station(to));
+        self.air.borrow_mut().medium.set_cut(from, to, is_cut);
     }
 
     /// Starts a task on a board.
     pub fn spawn(&mut self, board: usize, future: impl Future<Output = ()> + 'static) {
+        self.clock(board);
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         self.tasks.push(Task { board, future: Box::pin(future), woken, timer: None });
     }
@@ -124,7 +131,7 @@ impl World {
     pub fn power_off(&mut self, board: usize) {
         self.tasks.retain(|task| task.board != board);
         self.stalls.remove(&board);
-        self.clocks[board].0 = self.now();
+        self.clock(board).0 = self.now();
     }
 
     /// Lets time pass.
@@ -164,7 +171,7 @@ impl World {
                 return true;
             }
             has_polled = true;
-            let (origin, rate) = (self.clocks[task.board].0, u128::from(self.clocks[task.board].1));
+            let (origin, rate) = (self.clocks[&task.board].0, u128::from(self.clocks[&task.board].1));
             CLOCK.set(((now.since(origin).as_micros() * rate / 1_000_000) as u64, u64::MAX));
             STALL.set(0);
             let is_pending =
@@ -180,8 +187,14 @@ impl World {
         });
         has_polled
     }
-}
 
-fn station(board: usize) -> Station {
-    Station::new(board).expect("a world has few boards")
+    fn clock(&mut self, board: usize) -> &mut (Instant, u64) {
+        self.clocks
+            .entry(board)
+            .or_insert_with(|| (Instant::default(), 1_000_000 + self.rng.below(MAX_DRIFT_PPM)))
+    }
+
+    fn station(&self, board: usize) -> Station {
+        self.air.borrow_mut().station(board)
+    }
 }
