@@ -2,26 +2,51 @@
 //!
 //! There is no timer. A message to or from a peer that is not admitted is dropped, and causes a claim
 //! instead. Raft repeats its messages, and so the claims.
+//!
+//! The same exchange keeps recorded frames out. A claim counts only if it echoes a random challenge of its
+//! receiver, so it was sent after every frame that the receiver has accepted in an earlier boot. From that claim
+//! on, the counters of the peer's frames must rise. Clients have no place here.
 
+use crate::frame::FrameHeader;
+use crate::link::{DropReason, Sender};
 use crate::{BoardLink, Error, Flash, MessageBuffer, MessageKind};
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::cluster::{Claim, Finding, Lineage};
-use quorate::{Instant, NodeId, codec};
+use quorate::{Instant, NodeId, Rng, codec};
+use serde::{Deserialize, Serialize};
 
 /// Incarnations of this board that it can list for a peer that was away.
 const RUNS: usize = 8;
 
-/// A claim on the air, and whether its sender waits for an answer.
-pub(crate) type Greeting = (Claim, bool);
+/// A counter that is further ahead belongs to a namesake, such as the peer before it was erased.
+const MAX_COUNTER_GAP: u64 = u32::MAX as u64;
+
+/// A claim on the air.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    claim: Claim,
+    /// The sender waits for an answer.
+    asks: bool,
+    challenge: u32,
+    /// The last challenge of the receiver.
+    echo: u32,
+}
 
 #[derive(Debug)]
 struct Peer {
     id: NodeId,
     /// Both boards are among the first voters, so a new one waits for the other.
     is_founder: bool,
-    /// Its latest claim, and the incarnation of the link that sent it.
-    latest: Option<(Claim, u32)>,
+    /// Its latest claim, once one has echoed the challenge.
+    latest: Option<Claim>,
+    /// The incarnation of the link that sent it, and the counter of the last frame of that link.
+    incarnation: u32,
+    counter: u64,
+    /// The challenge for the peer, which no accepted claim has echoed.
+    challenge: u32,
+    /// The challenge of the peer.
+    echo: u32,
     /// A claim is due, and whether it asks for an answer.
     due: Option<bool>,
 }
@@ -34,6 +59,8 @@ pub(crate) struct Admission<const NODES: usize> {
     /// The random bits of this boot's incarnation, until it begins. Claims before that answer nobody, so they
     /// admit nothing.
     next_incarnation: Option<u32>,
+    /// The last challenge for a new peer.
+    random: u32,
     peers: Vec<Peer, NODES>,
 }
 
@@ -48,6 +75,7 @@ impl<const NODES: usize> Admission<NODES> {
         if let Some(note) = flash.read_note(buffer)? {
             self.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
+        self.random = random;
         // Rule radio.lineage.new: An erased board cannot boot so often that its former self counts as long
         // ago.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
@@ -96,51 +124,98 @@ impl<const NODES: usize> Admission<NODES> {
 
     /// Returns true if a message for a peer may be sent. If not, a claim is due.
     pub(crate) fn may_send(&mut self, to: NodeId) -> bool {
-        let is_settled = self.latest(to).is_some_and(|(claim, _)| self.lineage.is_settled(to, claim));
+        let is_settled = self.latest(to).is_some_and(|claim| self.lineage.is_settled(to, claim));
         is_settled || self.greet(to)
     }
 
-    /// Returns true if a message from this incarnation of a peer's link may be handled. If not, a claim is
-    /// due.
-    pub(crate) fn admits(&mut self, from: NodeId, incarnation: u32) -> bool {
-        let latest = self.latest(from).filter(|(_, claimed)| *claimed == incarnation && !self.is_unsaved);
-        // A message is handled only if its sender's incarnation is recorded.
-        let is_admitted = latest.is_some_and(|(claim, _)| self.lineage.admits(from, claim));
-        is_admitted || self.greet(from)
+    /// Checks a frame. Only an admitted peer can send a message to the machine, and only once.
+    pub(crate) fn on_frame(&mut self, header: &FrameHeader) -> Result<Sender, DropReason> {
+        let &FrameHeader { from, kind, incarnation, counter, .. } = header;
+        if kind == MessageKind::Claim {
+            return Ok(Sender::Guest);
+        }
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from)
+            && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
+        {
+            // Rule radio.replay.boot: A frame from another boot of a peer is dropped.
+            if incarnation != peer.incarnation {
+                return if kind.is_of_client() {
+                    Ok(Sender::Guest)
+                } else {
+                    Err(DropReason::StaleIncarnation)
+                };
+            }
+            // Rule radio.replay.counter: The counters of a peer's frames rise.
+            if counter <= peer.counter {
+                return Err(DropReason::Replayed);
+            }
+            if counter.saturating_sub(peer.counter) <= MAX_COUNTER_GAP {
+                peer.counter = counter;
+                return Ok(Sender::Peer);
+            }
+        }
+        if kind.is_of_client() {
+            return Ok(Sender::Guest);
+        }
+        self.greet(from);
+        Err(DropReason::NotAdmitted)
     }
 
-    /// Takes in a claim.
+    /// Takes in a claim. One that may be a recording is only answered, with the challenge.
     pub(crate) fn on_greeting(
         &mut self,
-        link: &mut BoardLink,
-        from: NodeId,
-        incarnation: u32,
-        (claim, asks): Greeting,
-    ) -> Finding {
-        self.begin();
-        let Some(peer) = self.peer(from) else { return Finding::Nothing };
-        let is_news = peer.latest.replace((claim, incarnation)).is_none_or(|(earlier, _)| earlier != claim);
-        if asks || is_news {
+        header: &FrameHeader,
+        greeting: &Greeting,
+    ) -> Result<Finding, DropReason> {
+        let (claim, is_disputed) = (&greeting.claim, self.lineage.is_disputed_by(&greeting.claim));
+        let peer = self.peer(header.from).ok_or(DropReason::PeerTableFull)?;
+        let earlier = peer.latest.as_ref().filter(|_| peer.incarnation == header.incarnation);
+        let is_later = header.counter > peer.counter;
+        // Rule radio.replay.late: A claim that was held back does not turn the counter of its sender back.
+        if !is_later && earlier.is_some_and(|earlier| earlier.incarnation() == claim.incarnation()) {
+            return Err(DropReason::Replayed);
+        }
+        let is_echo = greeting.echo == peer.challenge;
+        // The peer may not have heard the new challenge yet.
+        let continues = earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
+        // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
+        if !is_echo && !continues {
+            // An answer would stop a board that knows a namesake of this one. A real loss shows when this one asks.
+            if !is_disputed {
+                peer.echo = greeting.challenge;
+                peer.due.get_or_insert(false);
+            }
+            return Err(DropReason::NotAdmitted);
+        }
+        // Rule radio.replay.challenge: A challenge is used once.
+        peer.challenge = greeting.echo.wrapping_add(1);
+        (peer.incarnation, peer.counter, peer.echo) =
+            (header.incarnation, header.counter, greeting.challenge);
+        if greeting.asks || peer.latest.as_ref() != Some(claim) {
             peer.due.get_or_insert(false);
         }
+        peer.latest = Some(*claim);
         let is_founder = peer.is_founder;
-        let finding = self.lineage.on_claim(from, &claim);
+        self.begin();
+        let finding = self.lineage.on_claim(header.from, claim);
         self.is_unsaved |= finding != Finding::Nothing;
-        // Rule radio.lineage.link: A founder that was erased before it took part is heard, though its link
-        // starts again.
-        if finding == Finding::Recorded {
-            link.forget(from);
-        }
         if is_founder {
             self.confirm();
         }
-        finding
+        Ok(finding)
+    }
+
+    /// Drops the frames of a peer until it has echoed a new challenge.
+    pub(crate) fn challenge(&mut self, id: NodeId) {
+        if let Some(peer) = self.peer(id) {
+            (peer.latest, peer.challenge) = (None, peer.challenge.wrapping_add(1));
+        }
     }
 
     /// Ends the wait of a new board, unless a founder has not answered it yet.
     pub(crate) fn confirm(&mut self) {
         let founders = self.peers.iter().filter(|peer| peer.is_founder);
-        if self.lineage.confirm(founders.map(|peer| Some(&peer.latest.as_ref()?.0))) {
+        if self.lineage.confirm(founders.map(|peer| peer.latest.as_ref())) {
             self.is_unsaved = true;
             self.peers.iter_mut().for_each(|peer| peer.due = Some(true));
         }
@@ -163,16 +238,17 @@ impl<const NODES: usize> Admission<NODES> {
         &mut self,
         now: Instant,
         link: &mut BoardLink,
-        trailer: impl serde::Serialize,
+        trailer: impl Serialize,
     ) -> bool {
         if self.is_unsaved {
             return true;
         }
         for peer in &mut self.peers {
             let Some(asks) = peer.due.take() else { continue };
-            let claim = self.lineage.claim(peer.id, peer.latest.as_ref().map(|(claim, _)| claim));
+            let claim = self.lineage.claim(peer.id, peer.latest.as_ref());
+            let greeting = Greeting { claim, asks, challenge: peer.challenge, echo: peer.echo };
             link.enqueue(now, peer.id, MessageKind::Claim, |buffer| {
-                codec::encode(&(&claim, asks, &trailer), buffer)
+                codec::encode(&(&greeting, &trailer), buffer)
             });
         }
         false
@@ -190,13 +266,29 @@ impl<const NODES: usize> Admission<NODES> {
         self.peers.iter().any(|peer| peer.id == id)
     }
 
-    fn latest(&self, id: NodeId) -> Option<&(Claim, u32)> {
+    fn latest(&self, id: NodeId) -> Option<&Claim> {
         self.peers.iter().find(|peer| peer.id == id)?.latest.as_ref()
     }
 
+    /// The place of a peer, which it gets if it has none.
     fn peer(&mut self, id: NodeId) -> Option<&mut Peer> {
         if !self.knows(id) {
-            self.peers.push(Peer { id, is_founder: false, latest: None, due: None }).ok()?;
+            // Rule radio.replay.random: No challenge of an earlier boot is used again.
+            self.random = Rng::new(self.random.into()).next() as u32;
+            let new = Peer {
+                id,
+                is_founder: false,
+                latest: None,
+                incarnation: 0,
+                counter: 0,
+                challenge: self.random,
+                echo: 0,
+                due: None,
+            };
+            if let Err(new) = self.peers.push(new) {
+                // The recorded frames of former members keep no place.
+                *self.peers.iter_mut().rfind(|peer| peer.latest.is_none() && !peer.is_founder)? = new;
+            }
         }
         self.peers.iter_mut().find(|peer| peer.id == id)
     }

@@ -13,9 +13,9 @@
 //!
 //! # Limits
 //!
-//! A node that has just started knows neither the incarnation nor the counter of any peer. It accepts the
-//! first frame of each, even a recorded one. Machines tolerate that like any late message. Any holder of the
-//! key can send as any node.
+//! A recorded frame has a valid tag. Members detect it by a challenge, and commands by their sessions. A bare
+//! [`Link`](crate::Link) that has just started accepts the first frame of each peer, even a recorded one. Any
+//! holder of the key can send as any node.
 
 use crate::frame::FrameHeader;
 use crate::link::DropReason;

@@ -36,8 +36,7 @@ pub enum MessageKind {
     Heartbeat,
     /// A heartbeat after which its leader has nothing to send. The receiver may sleep until the next one.
     Beacon,
-    /// A [`Claim`](quorate::cluster::Claim). It is delivered even if it looks old or repeated, because the
-    /// frames of a board that was erased do.
+    /// A [`Claim`](quorate::cluster::Claim), with which two members admit each other.
     Claim,
     /// A request from a remote client.
     Request,
@@ -46,23 +45,27 @@ pub enum MessageKind {
 }
 
 impl MessageKind {
-    const fn is_of_client(self) -> bool {
+    pub(crate) const fn is_of_client(self) -> bool {
         matches!(self, Self::Request | Self::Reply)
     }
 }
 
-type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
+/// The standing of a frame's sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// The sender is known, and the frame is new.
+    Peer,
+    /// Nothing is kept of the sender, so the frame may be a recording. It takes no place that a peer needs.
+    Guest,
+}
 
-/// Messages that are reassembled at a time.
-const REASSEMBLIES: usize = 2;
+type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
 
 /// A complete message that was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received<'a> {
     /// The sender.
     pub from: NodeId,
-    /// The sender's incarnation.
-    pub incarnation: u32,
     /// True if it was sent with [`Link::broadcast`].
     pub is_broadcast: bool,
     /// The kind of the message.
@@ -79,9 +82,10 @@ pub struct Received<'a> {
 /// # Guarantees
 ///
 /// A message arrives complete, unchanged, from the sender it names, for this node's incarnation and at most
-/// once; or it does not arrive. Messages can overtake each other. Besides claims, there are two exceptions.
+/// once; or it does not arrive. Messages can overtake each other. There are two exceptions.
 /// Damage can match the checksum (one damaged frame in 2^32; practically none with a key). A duplicate is
-/// accepted if the link has forgotten its sender, after a restart or after a long silence.
+/// accepted if the link has forgotten its sender, after a restart or after a long silence. A
+/// [`Member`](crate::Member) has no such exception, since it challenges its peers.
 ///
 /// # Queueing
 ///
@@ -125,7 +129,7 @@ pub struct Link<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, co
     queue: SendQueue<QUEUE>,
     fragment_progress: FragmentProgress,
     peers: PeerTable<PEERS>,
-    reassembler: Reassembler<MESSAGE, REASSEMBLIES>,
+    reassembler: Reassembler<MESSAGE>,
     counters: Counters,
 }
 
@@ -147,7 +151,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     #[inline(never)]
     pub(crate) fn unchecked(config: LinkConfig) -> Self {
         const {
-            assert!(PEERS > 0, "a link without peers");
             assert!(MESSAGE <= u16::MAX as usize, "messages of 64 kB are not for radios");
             assert!(
                 MESSAGE + HEADER_BYTES <= QUEUE,
@@ -250,44 +253,44 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// The frame is decrypted in place.
     #[inline(never)]
     pub fn receive<'a>(&'a mut self, now: Instant, frame: &'a mut [u8]) -> Option<Received<'a>> {
-        increment(&mut self.counters.frames_received);
-        let now = now.as_micros();
-        let (header, message) = match self.accept_frame(now, frame) {
-            Ok(opened) => opened,
-            Err(why) => {
-                self.counters.dropped.count(why);
-                return None;
-            }
-        };
-        let bytes = frame.get(message).unwrap_or_default();
-        let message = match header.fragment {
-            None => bytes,
-            Some(fragment) => {
-                let incomplete = &mut self.counters.incomplete;
-                match self.reassembler.accept(now, &header, fragment, bytes, incomplete) {
-                    Ok(message) => message?,
-                    Err(why) => {
-                        self.counters.dropped.count(why);
-                        return None;
-                    }
-                }
-            }
-        };
-        increment(&mut self.counters.messages_received);
-        if let Some(rank) = header.to.rank(self.config.id) {
-            self.channel.on_shared_message(now, rank);
-        }
-        let FrameHeader { from, incarnation, to, kind, .. } = header;
-        Some(Received { from, incarnation, is_broadcast: to == Receivers::ALL, kind, message })
+        const { assert!(PEERS > 0, "a link without peers cannot detect duplicates") };
+        let (header, payload) = self.open(frame)?;
+        let FrameHeader { from, incarnation, counter, to, kind, .. } = header;
+        let accepted = self.peers.accept(now.as_micros(), from, incarnation, counter);
+        accepted.map_err(|why| self.count_drop(why)).ok()?;
+        let message = self.deliver(now, &header, payload, Sender::Peer)?;
+        Some(Received { from, is_broadcast: to == Receivers::ALL, kind, message })
     }
 
-    /// Checks whether a frame is new and for this node, and records its sender. Returns the range of its
-    /// message.
-    fn accept_frame(
-        &mut self,
-        now: u64,
-        frame: &mut [u8],
-    ) -> Result<(FrameHeader, Range<usize>), DropReason> {
+    /// Returns the header and the payload of a frame that is intact and for this node. It may be a duplicate.
+    pub(crate) fn open<'f>(&mut self, frame: &'f mut [u8]) -> Option<(FrameHeader, &'f [u8])> {
+        increment(&mut self.counters.frames_received);
+        self.verify(frame).map_err(|why| self.count_drop(why)).ok()
+    }
+
+    /// Returns the message that an [opened](Self::open) frame holds or completes.
+    pub(crate) fn deliver<'a>(
+        &'a mut self,
+        now: Instant,
+        header: &FrameHeader,
+        payload: &'a [u8],
+        sender: Sender,
+    ) -> Option<&'a [u8]> {
+        let (now, Counters { incomplete, dropped, .. }) = (now.as_micros(), &mut self.counters);
+        let accepted = self.reassembler.accept(now, header, payload, sender, incomplete);
+        let message = accepted.map_err(|why| dropped.count(why)).ok()??;
+        increment(&mut self.counters.messages_received);
+        if let (Sender::Peer, Some(rank)) = (sender, header.to.rank(self.config.id)) {
+            self.channel.on_shared_message(now, rank);
+        }
+        Some(message)
+    }
+
+    pub(crate) fn count_drop(&mut self, why: DropReason) {
+        self.counters.dropped.count(why);
+    }
+
+    fn verify<'f>(&self, frame: &'f mut [u8]) -> Result<(FrameHeader, &'f [u8]), DropReason> {
         let claims_sealed = frame::claims_sealed(frame);
         let content =
             if claims_sealed { &*frame } else { frame::verify_checksum(frame).ok_or(DropReason::Damaged)? };
@@ -299,20 +302,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         let start = content.len().saturating_sub(rest.len());
         let end = content.len();
         self.check_recipient(&header)?;
-        let sender = match self.peers.check(now, header.from, header.incarnation, header.counter) {
-            Err(_) if header.kind == MessageKind::Claim && header.fragment.is_none() => {
-                peers::SenderState::Unrecorded
-            }
-            checked => checked?,
-        };
-        // Rule radio.auth.first: A forged frame changes nothing.
-        let message = if claims_sealed { self.open_sealed(&header, start, frame)? } else { start..end };
-        if let peers::SenderState::New { evicted } = sender {
-            // Rule radio.fragment.incarnation: The fragments of a node's former incarnation are discarded.
-            self.reassembler.discard_from(evicted.unwrap_or(header.from), &mut self.counters.incomplete);
-        }
-        self.peers.record(now, sender, header.from, header.incarnation, header.counter);
-        Ok((header, message))
+        let payload = if claims_sealed { self.open_sealed(&header, start, frame)? } else { start..end };
+        Ok((header, frame.get(payload).unwrap_or_default()))
     }
 
     fn check_recipient(&self, header: &FrameHeader) -> Result<(), DropReason> {
@@ -351,9 +342,9 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Err(DropReason::OtherKey)
     }
 
-    /// Forgets the incarnation and the counters of a peer, whose own may have started again.
-    pub(crate) fn forget(&mut self, peer: NodeId) {
-        self.peers.remove(peer);
+    /// The bytes that requests and replies take in the queue.
+    pub(crate) fn client_bytes(&self) -> usize {
+        self.queue.client_bytes()
     }
 
     /// The time of the next [`transmit`](Self::transmit); `None` if nothing is queued.

@@ -11,9 +11,11 @@ pub use start::{Membership, Memory};
 use crate::admission::{Admission, Greeting};
 use crate::client::Caller;
 use crate::config::{Timing, WINDOW, micros};
+use crate::frame::{FrameHeader, Receivers};
+use crate::link::DropReason;
 use crate::{
-    BoardLink, CommandError, Error, MAX_BOARDS, MessageBuffer, MessageKind, Node, NodeOutput, Received,
-    Request, Response,
+    BoardLink, CommandError, Error, MAX_BOARDS, MessageBuffer, MessageKind, Node, NodeOutput, Request,
+    Response,
 };
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
@@ -49,6 +51,8 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// The last entry that may have caused a notification.
     notified: Index,
     joining: Joining,
+    /// The leader that this board follows.
+    leader: Option<NodeId>,
     /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
     wakeful_until: Instant,
     malformed: u32,
@@ -67,43 +71,42 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     #[inline(never)]
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
         self.sleep.on_frame(now);
-        let Some(Received { from, incarnation, is_broadcast, kind, mut message }) =
-            self.link.receive(now, frame)
-        else {
-            return;
+        let Some((header, payload)) = self.link.open(frame) else { return };
+        let FrameHeader { from, kind, .. } = header;
+        if !(CHANGES || kind.is_of_client() || self.admission.knows(from)) {
+            return self.link.count_drop(DropReason::NotAdmitted);
+        }
+        let sender = match self.admission.on_frame(&header) {
+            Ok(sender) => sender,
+            Err(why) => return self.on_refused(why),
         };
-        let machine = &mut *self.node.machine;
-        let is_peer = CHANGES || self.admission.knows(from);
-        let is_decoded = match kind {
-            MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon if is_peer => {
-                let is_admitted = self.admission.admits(from, incarnation);
-                self.sleep.on_message(now, kind == MessageKind::Beacon && is_admitted);
-                let handle = |message| machine.handle(now, Input::Message { from, message });
-                !is_admitted || Machine::<A, NODES, CHANGES>::decode_message(message).map(handle).is_ok()
+        let Some(message) = self.link.deliver(now, &header, payload, sender) else { return };
+        let decoded = match kind {
+            MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon => {
+                self.sleep.on_message(now, kind == MessageKind::Beacon);
+                let handle = |message| self.node.machine.handle(now, Input::Message { from, message });
+                Machine::<A, NODES, CHANGES>::decode_message(message).map(handle)
             }
-            MessageKind::Claim if is_peer => codec::decode_exact(message)
-                .map(|greeting| self.on_greeting(now, from, incarnation, greeting))
-                .is_ok(),
-            MessageKind::Request if !is_broadcast || machine.status().role == Role::Leader => {
-                match (codec::decode(&mut message), codec::decode_exact(message)) {
-                    (Ok(number), Ok(request)) => self.on_request(now, from, number, request),
-                    (Ok(number), Err(_)) => {
-                        self.respond(now, from, number, Response::Failed(CommandError::Invalid))
-                    }
-                    (Err(_), _) => {}
-                }
-                true
+            MessageKind::Claim => {
+                codec::decode_exact(message).map(|greeting| self.on_greeting(now, &header, &greeting))
             }
-            MessageKind::Reply => codec::decode_exact(message)
-                .map(|(number, response)| self.on_response(number, response))
-                .is_ok(),
-            MessageKind::Peer
-            | MessageKind::Heartbeat
-            | MessageKind::Beacon
-            | MessageKind::Claim
-            | MessageKind::Request => true,
+            MessageKind::Request
+                if header.to != Receivers::ALL || self.node.machine.status().role == Role::Leader =>
+            {
+                let mut rest = message;
+                let number = codec::decode(&mut rest);
+                let request = codec::decode_exact(rest);
+                number.map(|number| match request {
+                    Ok(request) => self.on_request(now, from, number, request),
+                    Err(_) => self.respond(now, from, number, Response::Failed(CommandError::Invalid)),
+                })
+            }
+            MessageKind::Request => Ok(()),
+            MessageKind::Reply => {
+                codec::decode_exact(message).map(|(number, response)| self.on_response(number, response))
+            }
         };
-        self.malformed = self.malformed.saturating_add((!is_decoded).into());
+        self.malformed = self.malformed.saturating_add(decoded.is_err().into());
     }
 
     /// Does the next thing that is due. Returns whether there was one.
@@ -116,6 +119,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             return Err(refusal.error());
         }
+        self.poll_leader();
         self.poll_request(now);
         if CHANGES {
             self.poll_joining(now);
@@ -192,13 +196,32 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.malformed
     }
 
-    fn on_greeting(&mut self, now: Instant, from: NodeId, incarnation: u32, greeting: Greeting) {
+    fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting) {
+        if CHANGES {
+            self.make_room_for(header.from);
+        }
+        if let Err(why) = self.admission.on_greeting(header, greeting) {
+            return self.on_refused(why);
+        }
         self.wakeful_until = now.after(micros(2 * self.timing.heartbeat));
         self.sleep.stay_awake();
-        if CHANGES {
-            self.make_room_for(from);
+    }
+
+    fn on_refused(&mut self, why: DropReason) {
+        self.link.count_drop(why);
+        // The sender is about to answer a challenge.
+        if why == DropReason::NotAdmitted {
+            self.sleep.stay_awake();
         }
-        _ = self.admission.on_greeting(self.link, from, incarnation, greeting);
+    }
+
+    fn poll_leader(&mut self) {
+        let raft::Status { role, leader, .. } = self.node.machine.status();
+        let former = core::mem::replace(&mut self.leader, leader.filter(|_| role == Role::Follower));
+        if let (Some(silent), Role::PreCandidate) = (former, role) {
+            // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent leader.
+            self.admission.challenge(silent);
+        }
     }
 
     fn on_response(&mut self, number: u64, response: Response<A::Reply>) {

@@ -260,16 +260,6 @@ fn boards_whose_seed_is_their_id_draw_different_numbers() {
 }
 
 #[test]
-fn thirteenth_board_waits_for_a_place() {
-    let (mut cluster, _) = started::<Ledger, 3, false>();
-    let clients: Vec<_> = (20..30).map(|id| cluster.add(id, None)).collect();
-    clients.iter().for_each(|&at| cluster.boot(at));
-    let served = clients.iter().filter(|&&at| count(&mut cluster, at).is_ok()).count();
-    cluster.world.run_for(60 * SECOND);
-    assert_eq!((served, count(&mut cluster, clients[9])), (9, Ok(10)));
-}
-
-#[test]
 fn busy_tasks_take_turns_and_let_the_board_sleep() {
     let (mut cluster, leader) = started::<Ledger, 3, false>();
     for _ in 0..3 {

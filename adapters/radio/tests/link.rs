@@ -300,17 +300,6 @@ fn replies_to_a_shared_frame_have_slots_of_their_own() {
 }
 
 #[test]
-fn only_a_claim_passes_from_an_erased_board() {
-    let (mut two, mut erased) = (link(2, 1), link(1, 1));
-    assert!(receive(&mut two, &frames_of(&mut link(1, 9), 2, b"before", 127)[0]).is_some());
-    for kind in [MessageKind::Claim, MessageKind::Peer] {
-        assert!(enqueue_at(&mut erased, 0, 2, kind, b"after"));
-        let received = receive(&mut two, &transmit_all(&mut erased, 127).0[0]);
-        assert_eq!(received.is_some(), kind == MessageKind::Claim);
-    }
-}
-
-#[test]
 fn queued_message_expires() {
     let mut one =
         TestLink::new(config_with(|config| config.lifetime = Duration::from_secs(1)), 1).expect("sound");

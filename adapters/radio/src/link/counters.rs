@@ -59,10 +59,12 @@ pub struct DroppedFrames {
     pub other_key: u32,
     /// The authentication tag does not match: the frame was forged or damaged.
     pub forged: u32,
-    /// The frame was received before, or is too old for the replay window.
+    /// The frame or its command was received before, or is too old to tell.
     pub replayed: u32,
     /// The frame comes from a former incarnation of its sender.
     pub stale_incarnation: u32,
+    /// The sender has not answered the challenge of this member. A few such frames follow each boot.
+    pub not_admitted: u32,
     /// The peer table is full.
     pub peer_table_full: u32,
     /// A fragment whose predecessors are missing, or out of order.
@@ -87,6 +89,7 @@ pub(crate) enum DropReason {
     Forged,
     Replayed,
     StaleIncarnation,
+    NotAdmitted,
     PeerTableFull,
     OrphanedFragment,
     TooLong,
@@ -106,6 +109,7 @@ impl DroppedFrames {
             DropReason::Forged => &mut self.forged,
             DropReason::Replayed => &mut self.replayed,
             DropReason::StaleIncarnation => &mut self.stale_incarnation,
+            DropReason::NotAdmitted => &mut self.not_admitted,
             DropReason::PeerTableFull => &mut self.peer_table_full,
             DropReason::OrphanedFragment => &mut self.orphaned_fragments,
             DropReason::TooLong => &mut self.too_long,
@@ -128,6 +132,7 @@ impl DroppedFrames {
             self.forged,
             self.replayed,
             self.stale_incarnation,
+            self.not_admitted,
             self.peer_table_full,
             self.orphaned_fragments,
             self.too_long,

@@ -19,86 +19,50 @@ pub(crate) struct PeerTable<const PEERS: usize> {
     timeout: u64,
 }
 
-/// The change to the peer table that a frame requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SenderState {
-    /// The sender is known in this incarnation.
-    Known,
-    /// The frame is delivered, and the table stays as it is.
-    Unrecorded,
-    /// The sender is unknown, or has a new incarnation.
-    New {
-        /// The sender that has to be removed to make room.
-        evicted: Option<NodeId>,
-    },
-}
-
 impl<const PEERS: usize> PeerTable<PEERS> {
     pub const fn new(timeout: u64) -> Self {
         Self { peers: heapless::Vec::new(), timeout }
     }
 
-    /// Checks a frame without changing the table, since the frame may turn out to be forged.
-    pub fn check(
-        &self,
+    /// Records a frame if it is new.
+    pub fn accept(
+        &mut self,
         now: u64,
         from: NodeId,
         incarnation: u32,
         counter: u64,
-    ) -> Result<SenderState, DropReason> {
-        let Some(peer) = self.peers.iter().find(|heard| heard.id == from) else {
-            return self.find_evictable(now).map(|evicted| SenderState::New { evicted });
+    ) -> Result<(), DropReason> {
+        let new = Peer {
+            id: from,
+            incarnation,
+            window: ReplayWindow { highest: counter, seen: 1 },
+            last_seen: now,
         };
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) else { return self.insert(new) };
         // Rule radio.replay.incarnation: A frame of its sender's former incarnation is dropped.
         if incarnation < peer.incarnation {
             return Err(DropReason::StaleIncarnation);
         }
         if incarnation > peer.incarnation {
-            return Ok(SenderState::New { evicted: None });
+            *peer = new;
+        } else if peer.window.contains(counter) {
+            return Err(DropReason::Replayed);
         }
-        if peer.window.contains(counter) { Err(DropReason::Replayed) } else { Ok(SenderState::Known) }
+        peer.window.insert(counter);
+        peer.last_seen = now;
+        Ok(())
     }
 
-    /// Finds the sender to remove when the table is full.
-    fn find_evictable(&self, now: u64) -> Result<Option<NodeId>, DropReason> {
-        if !self.peers.is_full() {
-            return Ok(None);
-        }
+    fn insert(&mut self, new: Peer) -> Result<(), DropReason> {
+        let Err(new) = self.peers.push(new) else { return Ok(()) };
         let oldest =
-            self.peers.iter().min_by_key(|received| received.last_seen).ok_or(DropReason::PeerTableFull)?;
+            self.peers.iter_mut().min_by_key(|peer| peer.last_seen).ok_or(DropReason::PeerTableFull)?;
         // Rule radio.peers.recent: A peer that was heard recently does not make room for a new one.
-        if now.saturating_sub(oldest.last_seen) < self.timeout {
+        if new.last_seen.saturating_sub(oldest.last_seen) < self.timeout {
             return Err(DropReason::PeerTableFull);
         }
-        Ok(Some(oldest.id))
-    }
-
-    pub fn remove(&mut self, id: NodeId) {
-        self.peers.retain(|peer| peer.id != id);
-    }
-
-    /// Records a frame that [`check`](Self::check) has accepted.
-    pub fn record(&mut self, now: u64, sender: SenderState, from: NodeId, incarnation: u32, counter: u64) {
-        let window = ReplayWindow { highest: counter, seen: 1 };
-        let new = Peer { id: from, incarnation, window, last_seen: now };
-        match sender {
-            SenderState::New { evicted } => {
-                let id = evicted.unwrap_or(from);
-                if let Some(heard) = self.peers.iter_mut().find(|heard| heard.id == id) {
-                    *heard = new;
-                } else {
-                    // `check` has made sure that there is room.
-                    let _ = self.peers.push(new);
-                }
-            }
-            SenderState::Unrecorded => {}
-            SenderState::Known => {
-                if let Some(heard) = self.peers.iter_mut().find(|heard| heard.id == from) {
-                    heard.window.insert(counter);
-                    heard.last_seen = now;
-                }
-            }
-        }
+        *oldest = new;
+        Ok(())
     }
 }
 
@@ -144,18 +108,6 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(1);
 
-    fn receive(
-        nodes: &mut PeerTable<2>,
-        now: u64,
-        from: NodeId,
-        epoch: u32,
-        counter: u64,
-    ) -> Result<SenderState, DropReason> {
-        let sender = nodes.check(now, from, epoch, counter)?;
-        nodes.record(now, sender, from, epoch, counter);
-        Ok(sender)
-    }
-
     #[test]
     fn replay_window_accepts_each_of_the_last_64_frames_once() {
         fn property(counters: Vec<u8>, base: u64) -> bool {
@@ -165,7 +117,7 @@ mod tests {
             counters.into_iter().all(|counter| {
                 let counter = base + u64::from(counter);
                 let old = highest.is_some_and(|highest| counter + 64 <= highest);
-                let taken = receive(&mut nodes, 0, NODE, 1, counter).is_ok();
+                let taken = nodes.accept(0, NODE, 1, counter).is_ok();
                 highest = highest.max(Some(counter));
                 taken == (!old && seen.insert(counter))
             })
@@ -176,22 +128,22 @@ mod tests {
     #[test]
     fn stale_incarnation_is_dropped() {
         let mut nodes = PeerTable::<2>::new(0);
-        assert!(receive(&mut nodes, 0, NODE, 5, 100).is_ok());
-        assert_eq!(receive(&mut nodes, 0, NODE, 6, 0), Ok(SenderState::New { evicted: None }));
-        assert_eq!(receive(&mut nodes, 0, NODE, 5, 101), Err(DropReason::StaleIncarnation));
-        assert_eq!(receive(&mut nodes, 0, NODE, 6, 1), Ok(SenderState::Known));
+        assert!(nodes.accept(0, NODE, 5, 100).is_ok());
+        assert_eq!(nodes.accept(0, NODE, 6, 0), Ok(()));
+        assert_eq!(nodes.accept(0, NODE, 5, 101), Err(DropReason::StaleIncarnation));
+        assert_eq!(nodes.accept(0, NODE, 6, 1), Ok(()));
     }
 
     #[test]
     fn new_peer_evicts_only_a_timed_out_one() {
         let mut nodes = PeerTable::<2>::new(100);
         let [two, three] = [2, 3].map(NodeId::new);
-        assert!(receive(&mut nodes, 0, NODE, 1, 0).is_ok());
-        assert!(receive(&mut nodes, 50, two, 1, 0).is_ok());
-        assert_eq!(receive(&mut nodes, 99, three, 1, 0), Err(DropReason::PeerTableFull));
-        assert!(receive(&mut nodes, 99, NODE, 1, 1).is_ok());
-        assert_eq!(receive(&mut nodes, 149, three, 1, 0), Err(DropReason::PeerTableFull));
-        assert_eq!(receive(&mut nodes, 150, three, 1, 0), Ok(SenderState::New { evicted: Some(two) }));
-        assert_eq!(receive(&mut nodes, 151, NODE, 1, 1), Err(DropReason::Replayed));
+        assert!(nodes.accept(0, NODE, 1, 0).is_ok());
+        assert!(nodes.accept(50, two, 1, 0).is_ok());
+        assert_eq!(nodes.accept(99, three, 1, 0), Err(DropReason::PeerTableFull));
+        assert!(nodes.accept(99, NODE, 1, 1).is_ok());
+        assert_eq!(nodes.accept(149, three, 1, 0), Err(DropReason::PeerTableFull));
+        assert_eq!(nodes.accept(150, three, 1, 0), Ok(()));
+        assert_eq!(nodes.accept(151, NODE, 1, 1), Err(DropReason::Replayed));
     }
 }

@@ -118,6 +118,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             sleep: Sleep::new(config.sleep_interval.is_some()),
             notified: Index::default(),
             joining,
+            leader: None,
             wakeful_until: Instant::default(),
             malformed: 0,
             caller: Caller::new(incarnation, &self.timing, rng.next()),

@@ -22,6 +22,8 @@ struct Peer {
     link: super::TestLink,
     lineage: Lineage<1>,
     theirs: Option<Claim>,
+    /// The last challenge of the member.
+    challenge: u32,
 }
 
 pub fn run(mut tape: Tape<'_>) {
@@ -34,7 +36,7 @@ pub fn run(mut tape: Tape<'_>) {
         let mut lineage = Lineage::default();
         lineage.begin(id as u32);
         lineage.confirm([]);
-        Peer { link: link(id, 1, false), lineage, theirs: None }
+        Peer { link: link(id, 1, false), lineage, theirs: None, challenge: 0 }
     });
     let nothing = StoredState { records: std::iter::empty(), snapshots: &[] };
     let model =
@@ -69,7 +71,8 @@ pub fn run(mut tape: Tape<'_>) {
             }
             _ => {
                 let claim = peer.lineage.claim(MEMBER, peer.theirs.as_ref());
-                codec::encode(&(claim, true), &mut message).expect("a vector is never full");
+                codec::encode(&(claim, true, 0_u32, peer.challenge), &mut message)
+                    .expect("a vector is never full");
                 Some(MessageKind::Claim)
             }
         };
@@ -104,11 +107,11 @@ fn poll(
             let mut frame = transmission.frame().to_vec();
             let received =
                 peer.link.receive(due, &mut frame).filter(|received| received.kind == MessageKind::Claim);
-            if let Some(Ok((claim, _))) =
-                received.map(|received| codec::decode_exact::<(Claim, bool)>(received.message))
+            if let Some(Ok((claim, _, challenge, _))) =
+                received.map(|received| codec::decode_exact::<(Claim, bool, u32, u32)>(received.message))
             {
                 let _ = peer.lineage.on_claim(MEMBER, &claim);
-                peer.theirs = Some(claim);
+                (peer.theirs, peer.challenge) = (Some(claim), challenge);
             }
         }
         transmission.sent(Instant::from_micros(*now));
