@@ -289,12 +289,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.change_towards(now, wanted)
     }
 
-    /// The session that [`Request::OpenSession`] has opened for a client, as far as this node has applied the
-    /// log.
-    pub fn session_of(&self, client_id: u64) -> Option<SessionId> {
-        self.sessions.find_by_client(client_id)
-    }
-
     /// An estimate of the current cluster time.
     pub fn time(&self) -> Timestamp {
         self.clock.estimate(self.now)

@@ -10,8 +10,7 @@ use quorate_radio::{CommandError, Error, FRAME_BYTES, Flash, Sizes};
 /// A board that sends commands to the voters of the state `A`. Its receiver is on only while it waits for a
 /// reply.
 ///
-/// It counts its boots in its region of flash, for which two pages of 1 kB are enough. If that count is
-/// erased, it needs a new ID.
+/// It counts its boots in its region of flash, for which two pages of 1 kB are enough.
 pub struct Client<A: Bounded> {
     handle: Handle<A>,
 }

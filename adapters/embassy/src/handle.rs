@@ -21,8 +21,8 @@ impl<A: Application> Handle<A> {
     /// command may take effect all the same, but not after a later one.
     ///
     /// # Errors
-    /// No majority has answered within 28 heartbeats or 5 s, whichever is more; the command is invalid; or
-    /// the board has stopped.
+    /// No majority has answered within 28 heartbeats or 5 s, whichever is more; the leader was busy with
+    /// other boards for that long; the command is invalid; or the board has stopped.
     pub async fn command(&self, command: A::Command) -> Result<A::Reply, CommandError> {
         match self.call(Request::Command(command)).await {
             Response::Applied(_, reply) => Ok(reply),

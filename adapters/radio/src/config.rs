@@ -7,8 +7,6 @@ use core::time::Duration;
 use embedded_storage::nor_flash::NorFlash;
 use quorate::{Bounded, ClusterId, NodeId, Rng};
 
-/// Boards that a cluster serves at a time: members and clients together.
-pub const MAX_BOARDS: usize = 12;
 /// Length of the longest command, and of the longest reply.
 pub const MAX_COMMAND_BYTES: usize = 128;
 /// Length of the longest frame that a board sends or receives.
@@ -24,8 +22,8 @@ const ENTRY_BYTES: usize = 40;
 const HEADER_BYTES: usize = 64;
 const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
 
-/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client).
-pub type BoardLink = Link<{ MAX_BOARDS - 1 }, 512, MESSAGE_BYTES, FRAME_BYTES>;
+/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates themselves.
+pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 
 /// The identity and the settings of a board. All but `id` and `seed` are the same in a whole cluster.
 #[derive(Clone, Debug)]
@@ -33,7 +31,7 @@ pub type BoardLink = Link<{ MAX_BOARDS - 1 }, 512, MESSAGE_BYTES, FRAME_BYTES>;
 pub struct Config {
     /// The cluster. Frames of others are dropped.
     pub cluster: ClusterId,
-    /// The board. IDs from 1 to 64 share frames, and so save airtime. An erased board needs a new one.
+    /// The board. IDs from 1 to 64 share frames, and so save airtime. An erased member needs a new one.
     pub id: NodeId,
     /// Random bits that differ at each boot, from the chip's generator. They tell an erased board from its
     /// former self.
@@ -89,8 +87,6 @@ impl Config {
         let timing = Timing::new(&link, nodes, self.sleep_interval);
         let lifetime = micros(timing.election_timeout).max(link.lifetime);
         (link.lifetime, link.reassembly_timeout) = (lifetime, lifetime);
-        // A further board would take the session of one that still repeats its command.
-        link.peer_timeout = link.peer_timeout.max(micros(2 * timing.request_timeout));
         (link, timing)
     }
 }

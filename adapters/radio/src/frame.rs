@@ -124,6 +124,11 @@ pub(crate) fn claims_sealed(frame: &[u8]) -> bool {
     frame.first().is_some_and(|what| what & SEALED_FLAG != 0)
 }
 
+/// The kind that a frame names. It is not authenticated.
+pub(crate) fn kind_of(frame: &[u8]) -> Option<MessageKind> {
+    MessageKind::from_bits(*frame.first()?)
+}
+
 impl FrameHeader {
     pub fn put(&self, sink: &mut impl Sink) -> Result<(), BufferFull> {
         let sealed = if self.sealed { SEALED_FLAG } else { 0 };

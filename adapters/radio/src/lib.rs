@@ -28,6 +28,7 @@ extern crate std;
 mod admission;
 #[cfg(feature = "auth")]
 mod auth;
+mod caller;
 mod client;
 mod config;
 mod fence;
@@ -37,11 +38,12 @@ mod link;
 mod member;
 mod node;
 mod phy;
+mod request;
 
 #[cfg(feature = "auth")]
 pub use auth::Key;
-pub use client::{Client, CommandError, JoinRefusal, Request, Response};
-pub use config::{BoardLink, Config, FRAME_BYTES, MAX_BOARDS, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
+pub use client::Client;
+pub use config::{BoardLink, Config, FRAME_BYTES, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
 pub use fence::{Fence, FenceDecision};
 pub use flash::{Flash, FlashError, FlashOptions};
 pub use link::{
@@ -51,3 +53,4 @@ pub use link::{
 pub use member::{Machine, Member, Membership, Memory, Receiver};
 pub use node::{Error, Node, NodeOutput};
 pub use phy::Phy;
+pub use request::{CommandError, JoinRefusal, Request, Response};

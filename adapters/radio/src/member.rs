@@ -9,30 +9,29 @@ pub use sleep::Receiver;
 pub use start::{Membership, Memory};
 
 use crate::admission::{Admission, Greeting};
-use crate::client::Caller;
+use crate::caller::Caller;
 use crate::config::{Timing, WINDOW, micros};
-use crate::frame::{FrameHeader, Receivers};
+use crate::frame::FrameHeader;
 use crate::link::DropReason;
-use crate::{
-    BoardLink, CommandError, Error, MAX_BOARDS, MessageBuffer, MessageKind, Node, NodeOutput, Request,
-    Response,
-};
+use crate::request::Packet;
+use crate::{BoardLink, Error, MessageBuffer, MessageKind, Node, NodeOutput, Request, Response};
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
+use quorate::codec::Malformed;
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
-use quorate::space::Fixed;
+use quorate::space::{Fixed, parts};
 use quorate::{Bounded, DurableMachine, Index, Input, Instant, Machine as _, NodeId, Replicated, codec};
-use serve::Served;
+use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
 
-/// Commands that a member works on at a time.
-const MAX_SERVED: usize = 3;
+/// Boards whose last reply the cluster keeps.
+const SESSIONS: usize = 12;
 
-/// The machine of a [`Member`]. Each board has one session, with one command in flight.
+/// The machine of a [`Member`]. It queues no commands, since boards repeat their [calls](quorate::replicated::Call).
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
-    Replicated<A, Fixed<NODES, WINDOW, 64, { MAX_SERVED + 1 }, CHANGES>, MAX_BOARDS, 1>;
+    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::NONE }, 32>, SESSIONS, 1>;
 
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
@@ -51,13 +50,16 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// The last entry that may have caused a notification.
     notified: Index,
     joining: Joining,
+    /// On a leader, no later entry has begun a change of the members.
+    members_changed: Index,
     /// The leader that this board follows.
     leader: Option<NodeId>,
     /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
     wakeful_until: Instant,
     malformed: u32,
     caller: Caller<A>,
-    served: Vec<Served<A::Command>, MAX_SERVED>,
+    /// The calls that this leader has appended, and not applied yet.
+    served: Vec<Origin, MAX_SERVED>,
     node: Node<'m, Machine<A, NODES, CHANGES>, F>,
 }
 
@@ -90,21 +92,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             MessageKind::Claim => {
                 codec::decode_exact(message).map(|greeting| self.on_greeting(now, &header, &greeting))
             }
-            MessageKind::Request
-                if header.to != Receivers::ALL || self.node.machine.status().role == Role::Leader =>
-            {
-                let mut rest = message;
-                let number = codec::decode(&mut rest);
-                let request = codec::decode_exact(rest);
-                number.map(|number| match request {
-                    Ok(request) => self.on_request(now, from, number, request),
-                    Err(_) => self.respond(now, from, number, Response::Failed(CommandError::Invalid)),
-                })
-            }
-            MessageKind::Request => Ok(()),
-            MessageKind::Reply => {
-                codec::decode_exact(message).map(|(number, response)| self.on_response(number, response))
-            }
+            MessageKind::Request | MessageKind::Reply => match &Packet::from_slice(message) {
+                Ok(packet) => self.on_packet(now, &header, sender, packet),
+                Err(_) => Err(Malformed::Content),
+            },
         };
         self.malformed = self.malformed.saturating_add(decoded.is_err().into());
     }
@@ -138,9 +129,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 );
             }
             NodeOutput::Send { .. } => self.sleep.stay_awake(),
-            NodeOutput::Event(Event::RequestCompleted { ticket, outcome }) => {
-                event = Some(Happened::Outcome(ticket, outcome))
-            }
             NodeOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
                 event = Some(Happened::Notification)
             }
@@ -149,11 +137,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
         let is_busy = self.node.poll(now, on_output)?;
         match event {
-            Some(Happened::Outcome(ticket, outcome)) => self.on_outcome(now, ticket, outcome),
             Some(Happened::Notification) => self.notified = self.node.machine.applied(),
             Some(Happened::Refusal) => return Err(Error::InvalidEncoding),
             None => {}
         }
+        self.poll_served(now);
         Ok(is_busy || self.poll_claims(now))
     }
 
@@ -224,36 +212,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    fn on_response(&mut self, number: u64, response: Response<A::Reply>) {
-        match response {
-            Response::Joining(answer) if CHANGES && number == self.joining_number() => {
-                self.on_joining(answer)
-            }
-            _ => self.caller.on_response(number, response),
-        }
-    }
-
-    /// Repeats the request of this board.
-    #[inline(never)]
-    fn poll_request(&mut self, now: Instant) {
-        if let Some((number, request, _)) = self.caller.poll(now) {
-            // Asking the leader takes two frames, where forwarding takes three and waits for this board's
-            // log.
-            match (request, self.node.machine.status().leader) {
-                (Request::Command(_), Some(leader)) if leader != self.id => {
-                    self.link.enqueue(now, leader, MessageKind::Request, |buffer| {
-                        codec::encode(&(number, request), buffer)
-                    });
-                }
-                (Request::Command(_), None) => {}
-                _ => {
-                    let request = request.clone();
-                    self.on_request(now, self.id, number, request);
-                }
-            }
-        }
-    }
-
     /// Queues the claims that are due. Returns true if the lineage has to be stored first.
     #[inline(never)]
     fn poll_claims(&mut self, now: Instant) -> bool {
@@ -265,8 +223,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 }
 
 /// An event of the machine, without what it borrows.
-enum Happened<A: Bounded> {
-    Outcome(quorate::replicated::Ticket, quorate::replicated::Outcome<A>),
+enum Happened {
     Notification,
     Refusal,
 }

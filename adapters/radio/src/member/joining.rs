@@ -4,10 +4,15 @@
 //! board with blank flash whose ID is known has been erased, even if it meets no board that remembers it.
 
 use super::Member;
+use super::serve::Origin;
 use crate::config::micros;
+use crate::link::{DropReason, Sender};
+use crate::request::{Packet, put_call};
 use crate::{Error, JoinRefusal, MessageKind, Request, Response};
 use embedded_storage::nor_flash::NorFlash;
-use quorate::raft::{MemberRole, Role, WantedMember, WantedRole};
+use quorate::codec::Sink;
+use quorate::raft::{MemberRole, WantedMember, WantedRole};
+use quorate::replicated::{Call, CallStatus};
 use quorate::{Bounded, Instant, NodeId, codec};
 
 #[derive(Clone, Copy, Debug)]
@@ -17,6 +22,8 @@ pub(super) enum Joining {
     Asking {
         replaces: Option<NodeId>,
         next_at: Instant,
+        /// Its number differs after each boot, so that no recorded response answers it.
+        call: Call,
     },
     Refused(JoinRefusal),
 }
@@ -36,14 +43,11 @@ impl JoinRefusal {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// The number of this board's requests to join. It differs after the board was erased, and after its ID
-    /// was found to be new: a late answer to that question would be about the member that it has become.
-    pub(super) fn joining_number(&self) -> u64 {
-        self.admission.lineage.incarnation().get() ^ u64::from(self.admission.lineage.is_new())
-    }
-
     pub(super) fn poll_joining(&mut self, now: Instant) {
-        let Joining::Asking { replaces, next_at } = self.joining else { return };
+        if !self.node.machine.accepts_calls() {
+            self.members_changed = self.node.machine.last_entry().index;
+        }
+        let Joining::Asking { replaces, next_at, call } = self.joining else { return };
         if now < next_at {
             return;
         }
@@ -59,24 +63,51 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.joining = Joining::Done;
             return;
         }
-        self.joining = Joining::Asking { replaces, next_at: now.after(micros(2 * self.timing.heartbeat)) };
+        self.joining =
+            Joining::Asking { replaces, call, next_at: now.after(micros(2 * self.timing.heartbeat)) };
         let request = if self.admission.lineage.is_new() {
             Request::<A::Command>::IsNew
         } else {
             Request::Join { replaces }
         };
-        let number = self.joining_number();
-        self.link.broadcast(now, MessageKind::Request, |buffer| codec::encode(&(number, &request), buffer));
+        let mut packet = Packet::new();
+        put_call(&call, &mut packet);
+        self.link.broadcast(now, MessageKind::Request, |buffer| {
+            buffer.put(&packet)?;
+            codec::encode(&request, buffer)
+        });
         // It may have become the leader before the old voter has left.
-        self.on_join(now, self.id, number, replaces);
+        if self.node.machine.accepts_calls() {
+            self.on_join(now, &Origin { call, via: self.id, sender: Sender::Peer }, replaces);
+        }
     }
 
-    /// The leader's answer to a request of this board.
-    pub(super) fn on_joining(&mut self, answer: Result<(), JoinRefusal>) {
-        let Joining::Asking { .. } = self.joining else { return };
-        match answer {
-            Ok(()) => self.admission.confirm(),
-            Err(refusal) => self.joining = Joining::Refused(refusal),
+    /// Takes in a response. Returns whether it answers the request of this board to join.
+    pub(super) fn on_joining(&mut self, answered: &Call, rest: &[u8]) -> bool {
+        let Joining::Asking { call, next_at, .. } = &mut self.joining else { return false };
+        if answered.number != call.number {
+            return false;
+        }
+        if answered.since > call.since {
+            (call.since, *next_at) = (answered.since, Instant::default());
+        }
+        match codec::decode_exact::<Response<A::Reply>>(rest) {
+            Ok(Response::Joining(Ok(()))) => {
+                // A late answer to that question would be about the member that this board has become.
+                call.number = call.number.wrapping_sub(1);
+                self.admission.confirm();
+            }
+            Ok(Response::Joining(Err(refusal))) => self.joining = Joining::Refused(refusal),
+            Ok(_) | Err(_) => {}
+        }
+        true
+    }
+
+    /// On a leader, begins to check the ID of a board. The question has no effect, so a stale one may be renewed.
+    pub(super) fn on_is_new(&mut self, now: Instant, origin: &Origin) {
+        match self.node.machine.call_status(&origin.call) {
+            CallStatus::Stale => self.respond(now, origin, None),
+            CallStatus::New | CallStatus::Applied(..) => self.submit(now, origin, None),
         }
     }
 
@@ -91,16 +122,19 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     /// On a leader, takes the next step for a board that joins.
-    pub(super) fn on_join(&mut self, now: Instant, board: NodeId, number: u64, replaces: Option<NodeId>) {
-        if self.node.machine.status().role != Role::Leader {
-            return;
+    pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>) {
+        // Rule radio.join.recent: A request to join counts only if it was made after the last change of members.
+        if origin.call.since < self.members_changed {
+            self.link.count_drop(DropReason::Replayed);
+            return self.respond(now, origin, None);
         }
+        let (board, last) = (NodeId::new(origin.call.client), self.node.machine.last_entry());
         let members = self.node.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
         let refusal = self.check_id(board).err().or(is_full.then_some(JoinRefusal::NoRoom));
         if let Some(refusal) = refusal.filter(|_| !is_member) {
-            return self.respond(now, board, number, Response::Joining(Err(refusal)));
+            return self.respond(now, origin, Some(Response::Joining(Err(refusal))));
         }
         let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.node.machine);
         match replaces {
@@ -108,6 +142,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
             None => machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),
         };
+        if machine.last_entry() != last {
+            self.members_changed = machine.last_entry().index;
+        }
     }
 
     /// Makes room for a board that is not known yet, by forgetting those that have left.

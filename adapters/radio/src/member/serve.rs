@@ -1,96 +1,192 @@
 //! A member's side of the requests of boards, its own included.
+//!
+//! Only the leader appends commands. Another member relays the requests that are addressed to it, and their
+//! responses, and keeps nothing of them.
 
 use super::Member;
+use crate::frame::{FrameHeader, Receivers};
+use crate::link::{DropReason, Sender};
+use crate::request::{Packet, put_call, take_call};
 use crate::{CommandError, MessageKind, Request, Response};
 use embedded_storage::nor_flash::NorFlash;
-use quorate::replicated::{self, Outcome, Reason, Sequence, Ticket};
-use quorate::{Bounded, Instant, Machine, NodeId, codec};
+use quorate::codec::{self, Malformed, Sink};
+use quorate::replicated::{Call, CallStatus, Reason};
+use quorate::{Bounded, Instant, NodeId};
 
-/// A command that the machine works on.
-pub(super) struct Served<C> {
-    board: NodeId,
-    number: u64,
-    ticket: Ticket,
-    /// The command, while the session of its board is being opened.
-    waiting: Option<C>,
+/// Commands that a leader works on at a time.
+pub(super) const MAX_SERVED: usize = 4;
+/// Those of them that may be from clients.
+const MAX_GUESTS: usize = 3;
+/// With this many, the leader invites no further client: others may be invited already.
+const INVITED_GUESTS: usize = 2;
+/// Bytes of queued responses at which a member ignores clients.
+const MAX_BACKLOG_BYTES: usize = 48;
+
+/// The origin of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    pub(super) call: Call,
+    /// The board that gets the response: the caller, or its relay.
+    pub(super) via: NodeId,
+    /// The standing of the caller.
+    pub(super) sender: Sender,
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    pub(super) fn on_request(
-        &mut self,
-        now: Instant,
-        board: NodeId,
-        number: u64,
-        request: Request<A::Command>,
-    ) {
-        match request {
-            Request::Command(command) => self.submit(now, board, number, Some(command)),
-            Request::LastNotification => {
-                self.respond(now, board, number, Response::LastNotification(self.notified))
-            }
-            Request::IsNew if CHANGES => self.submit(now, board, number, None),
-            Request::Join { replaces } if CHANGES => self.on_join(now, board, number, replaces),
-            Request::IsNew | Request::Join { .. } => {}
+    /// Repeats the request of this board.
+    #[inline(never)]
+    pub(super) fn poll_request(&mut self, now: Instant) {
+        let mut packet = Packet::new();
+        if self.caller.poll(now, &mut packet) {
+            let _ = self.on_request(now, self.id, Sender::Peer, &packet);
         }
     }
 
-    /// Passes a command to the machine. One that it has no room for is dropped, and its board repeats it.
-    /// Without a command, the entry only proves that this member is up to date.
-    fn submit(&mut self, now: Instant, board: NodeId, number: u64, command: Option<A::Command>) {
-        if self.served.is_full()
-            || self.served.iter().any(|served| (served.board, served.number) == (board, number))
-        {
-            return;
-        }
-        let (request, waiting) = match (self.node.machine.session_of(board.get()), command) {
-            (Some(session), Some(command)) => {
-                // The board's number is that of the session, so no retry takes effect again.
-                let (sequence, acknowledged) =
-                    (Sequence::new(number), Sequence::new(number.saturating_sub(1)));
-                (replicated::Request::Submit { session, sequence, acknowledged, command }, None)
-            }
-            (_, command) => (replicated::Request::OpenSession { client_id: board.get() }, command),
-        };
-        match self.node.machine.request(now, request).map_err(|refusal| refusal.reason) {
-            Ok(ticket) => drop(self.served.push(Served { board, number, ticket, waiting })),
-            Err(Reason::TooLarge { .. } | Reason::Encoding(_)) => {
-                self.respond(now, board, number, Response::Failed(CommandError::Invalid));
-            }
-            Err(
-                Reason::Busy
-                | Reason::Snapshot(_)
-                | Reason::Membership(_)
-                | Reason::NotLeader(_)
-                | Reason::Unsupported
-                | Reason::Exhausted,
-            ) => {}
+    /// Takes in a request or a response from the air.
+    pub(super) fn on_packet(
+        &mut self,
+        now: Instant,
+        header: &FrameHeader,
+        sender: Sender,
+        packet: &[u8],
+    ) -> Result<(), Malformed> {
+        if header.kind == MessageKind::Reply {
+            self.on_response(now, sender, packet)
+        } else if header.to != Receivers::ALL || self.node.machine.accepts_calls() {
+            self.on_request(now, header.from, sender, packet)
+        } else {
+            Ok(())
         }
     }
 
     #[inline(never)]
-    pub(super) fn on_outcome(&mut self, now: Instant, ticket: Ticket, outcome: Outcome<A>) {
-        let Some(at) = self.served.iter().position(|served| served.ticket == ticket) else { return };
-        let Served { board, number, waiting, .. } = self.served.swap_remove(at);
-        // After any other outcome, the board repeats its request or gives up.
-        match (outcome, waiting) {
-            (Outcome::Opened(_), command @ Some(_)) => self.submit(now, board, number, command),
-            (Outcome::Opened(_), None) if CHANGES => {
-                self.respond(now, board, number, Response::Joining(self.check_id(board)))
+    fn on_request(
+        &mut self,
+        now: Instant,
+        via: NodeId,
+        sender: Sender,
+        packet: &[u8],
+    ) -> Result<(), Malformed> {
+        let mut rest = packet;
+        let call = take_call(&mut rest)?;
+        let is_direct = call.client == via.get();
+        let origin = &Origin { call, via, sender: if is_direct { sender } else { Sender::Guest } };
+        if origin.sender == Sender::Guest && self.link.client_bytes() >= MAX_BACKLOG_BYTES {
+            return Ok(());
+        }
+        match codec::decode_exact(rest) {
+            Ok(Request::LastNotification) => {
+                self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
-            (Outcome::Applied { reply, entry }, _) => {
-                self.respond(now, board, number, Response::Applied(entry.index, reply));
+            _ if !self.node.machine.accepts_calls() => {
+                // Rule radio.serve.relay: A request reaches the leader through at most one other member.
+                if let Some(leader) = self.leader.filter(|_| is_direct) {
+                    self.send(now, leader, MessageKind::Request, packet);
+                }
             }
-            _ => {}
+            Ok(Request::Command(command)) => self.submit(now, origin, Some(command)),
+            Ok(Request::IsNew) if CHANGES => self.on_is_new(now, origin),
+            Ok(Request::Join { replaces }) if CHANGES => self.on_join(now, origin, replaces),
+            Ok(Request::IsNew | Request::Join { .. }) => {}
+            Err(_) if rest.is_empty() => self.on_hello(now, origin),
+            Err(_) => self.respond(now, origin, Some(Response::Failed(CommandError::Invalid))),
+        }
+        Ok(())
+    }
+
+    fn on_hello(&mut self, now: Instant, origin: &Origin) {
+        // Rule radio.serve.invite: A leader invites only as many boards as it can serve.
+        if self.has_room(origin.sender, INVITED_GUESTS) && !self.node.machine.delays_calls() {
+            self.respond(now, origin, None);
         }
     }
 
-    pub(super) fn respond(&mut self, now: Instant, board: NodeId, number: u64, response: Response<A::Reply>) {
-        if board == self.id {
-            self.caller.on_response(number, response);
-        } else {
-            self.link.enqueue(now, board, MessageKind::Reply, |buffer| {
-                codec::encode(&(number, &response), buffer)
-            });
+    #[inline(never)]
+    fn on_response(&mut self, now: Instant, sender: Sender, packet: &[u8]) -> Result<(), Malformed> {
+        let mut rest = packet;
+        let call = take_call(&mut rest)?;
+        let is_own = call.client == self.id.get();
+        if !is_own && sender == Sender::Peer {
+            self.send(now, NodeId::new(call.client), MessageKind::Reply, packet);
+        } else if !(is_own
+            && (CHANGES && self.on_joining(&call, rest) || self.caller.on_response(now, &call, rest)?))
+        {
+            self.link.count_drop(DropReason::Replayed);
         }
+        Ok(())
+    }
+
+    /// Appends a new call to the log. Without a command, the entry only proves that this leader is up to date.
+    pub(super) fn submit(&mut self, now: Instant, origin: &Origin, command: Option<A::Command>) {
+        let Call { client, number, .. } = origin.call;
+        let is_served =
+            self.served.iter().any(|served| (served.call.client, served.call.number) == (client, number));
+        // Rule radio.serve.once: A repeated or recorded request causes no write.
+        if is_served || self.finish(now, origin) {
+            return;
+        }
+        let has_room = self.has_room(origin.sender, MAX_GUESTS);
+        let error = match has_room.then(|| self.node.machine.propose_call(now, &origin.call, command)) {
+            Some(Ok(())) => {
+                let _ = self.served.push(*origin);
+                return;
+            }
+            Some(Err(Reason::TooLarge { .. })) => Some(CommandError::Invalid),
+            Some(Err(Reason::Exhausted)) => Some(CommandError::Exhausted),
+            // The call has had no effect so far. An invitation renews its index, so it stays fresh while it waits.
+            Some(Err(_)) | None => None,
+        };
+        self.respond(now, origin, error.map(Response::Failed));
+    }
+
+    /// Responds to the calls that were applied, in their order. After a change of leader, boards repeat theirs.
+    #[inline(never)]
+    pub(super) fn poll_served(&mut self, now: Instant) {
+        while let Some(&origin) = self.served.first()
+            && (self.finish(now, &origin) || !self.node.machine.accepts_calls())
+        {
+            self.served.remove(0);
+        }
+    }
+
+    /// Responds to a call that was applied, or drops a stale one. Returns false for a new one.
+    fn finish(&mut self, now: Instant, origin: &Origin) -> bool {
+        match self.node.machine.call_status(&origin.call) {
+            CallStatus::New => return false,
+            CallStatus::Applied(index, Some(reply)) => {
+                self.respond(now, origin, Some(Response::Applied(index, reply.clone())))
+            }
+            CallStatus::Applied(_, None) if CHANGES => {
+                let answer = self.check_id(NodeId::new(origin.call.client));
+                self.respond(now, origin, Some(Response::Joining(answer)));
+            }
+            CallStatus::Applied(_, None) | CallStatus::Stale => self.link.count_drop(DropReason::Replayed),
+        }
+        true
+    }
+
+    fn has_room(&self, sender: Sender, max_guests: usize) -> bool {
+        let guests = self.served.iter().filter(|served| served.sender == Sender::Guest).count();
+        // Rule radio.serve.members: Clients leave a place for the commands of members.
+        !self.served.is_full() && (sender == Sender::Peer || guests < max_guests)
+    }
+
+    /// Sends a response, or an invitation for `None`.
+    #[inline(never)]
+    pub(super) fn respond(&mut self, now: Instant, origin: &Origin, response: Option<Response<A::Reply>>) {
+        let mut packet = Packet::new();
+        put_call(&Call { since: self.node.machine.applied(), ..origin.call }, &mut packet);
+        if response.is_some_and(|response| codec::encode(&response, &mut packet).is_err()) {
+            return;
+        }
+        if origin.via == self.id {
+            let _ = self.on_response(now, Sender::Peer, &packet);
+        } else {
+            self.send(now, origin.via, MessageKind::Reply, &packet);
+        }
+    }
+
+    fn send(&mut self, now: Instant, to: NodeId, kind: MessageKind, packet: &[u8]) {
+        self.link.enqueue(now, to, kind, |buffer| buffer.put(packet));
     }
 }

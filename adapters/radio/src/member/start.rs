@@ -4,13 +4,13 @@ use super::joining::Joining;
 use super::sleep::Sleep;
 use super::{Machine, Member};
 use crate::admission::Admission;
-use crate::client::Caller;
+use crate::caller::Caller;
 use crate::config::{Timing, WINDOW, micros, node_ids};
 use crate::{BoardLink, Config, Error, Flash, Node, Phy, Sizes};
 use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
-use quorate::replicated::Settings;
+use quorate::replicated::{Call, Settings};
 use quorate::{Bounded, Index, Instant, NodeId, Unrestored, raft};
 
 /// How a board becomes a member. It stays the same for the life of the board.
@@ -69,7 +69,6 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         raft.window_bytes = (4 * WINDOW * bytes) as u64;
         let settings = Settings {
             request_timeout: micros(timing.request_timeout),
-            forward_timeout: Some(micros(2 * timing.round_trip)),
             tick_interval: config.tick_interval,
             snapshot_entries: WINDOW * 3 / 4,
             ..Settings::with_raft(raft)
@@ -100,7 +99,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         flash: F,
         region: Range<u32>,
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
-        let joining = membership.joining::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
+        membership.check::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
         let mut flash =
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
         let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
@@ -110,6 +109,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
         }
+        let caller = Caller::new(config.id, incarnation, &self.timing, rng.next());
+        let joining = if CHANGES { membership.joining(caller.spare_call()) } else { Joining::Done };
         Ok(Member {
             id: config.id,
             admission: &mut self.admission,
@@ -121,7 +122,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             leader: None,
             wakeful_until: Instant::default(),
             malformed: 0,
-            caller: Caller::new(incarnation, &self.timing, rng.next()),
+            caller,
+            members_changed: Index::default(),
             served: Vec::new(),
             node,
         })
@@ -129,24 +131,30 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 }
 
 impl Membership<'_> {
-    /// How the board `id` begins, or why it cannot.
-    fn joining<const NODES: usize, const CHANGES: bool>(self, id: u64) -> Result<Joining, &'static str> {
-        let asking = |replaces| Ok(Joining::Asking { replaces, next_at: Instant::default() });
+    fn joining(self, call: Call) -> Joining {
+        let asking = |replaces| Joining::Asking { replaces, next_at: Instant::default(), call };
+        match self {
+            Self::Founder(_) => Joining::Done,
+            Self::Replaces(old) => asking(Some(NodeId::new(old))),
+            Self::Learner => asking(None),
+        }
+    }
+
+    /// Returns the reason why the board `id` cannot begin in this way.
+    fn check<const NODES: usize, const CHANGES: bool>(self, id: u64) -> Result<(), &'static str> {
         match self {
             _ if CHANGES && id > u32::MAX.into() => Err("with `CHANGES`, an ID has at most 32 bits"),
             Self::Founder(ids) if !ids.contains(&id) => Err("the ID of this board is not among the founders"),
             Self::Founder(ids) if ids.len() + usize::from(CHANGES) > NODES => {
                 Err("raise `NODES` to the number of founders, and one more with `CHANGES`")
             }
-            Self::Founder(_) => Ok(Joining::Done),
             Self::Replaces(_) | Self::Learner if !CHANGES => {
                 Err("a board can join only if `CHANGES` is true")
             }
             Self::Replaces(old) if old >= id => {
                 Err("a replacement needs a greater ID than any member has had")
             }
-            Self::Replaces(old) => asking(Some(NodeId::new(old))),
-            Self::Learner => asking(None),
+            Self::Founder(_) | Self::Replaces(_) | Self::Learner => Ok(()),
         }
     }
 }

@@ -1,0 +1,112 @@
+//! Requests of boards, their responses, and the bytes of both.
+
+use crate::MAX_COMMAND_BYTES;
+use core::fmt;
+use quorate::codec::{self, Malformed};
+use quorate::replicated::Call;
+use quorate::{Index, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// A request to the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request<C> {
+    /// Applies a command.
+    Command(C),
+    /// Asks whether the application has had something to tell, such as a lock that was passed on. Writes
+    /// nothing.
+    LastNotification,
+    /// Asks whether the sender's ID is greater than that of any member so far. Only a
+    /// [`Member`](crate::Member) sends it.
+    IsNew,
+    /// Makes the sender a member. Only a [`Member`](crate::Member) sends it, and only a refusal answers it.
+    Join {
+        /// The voter whose place the sender takes; `None` for a learner.
+        replaces: Option<NodeId>,
+    },
+}
+
+/// The response to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response<R> {
+    /// The command was applied by this entry of the log, with this reply.
+    Applied(Index, R),
+    /// No entry after this one has caused a notification, as far as the responding member knows.
+    LastNotification(Index),
+    /// The answer to [`Request::IsNew`] or [`Request::Join`].
+    Joining(Result<(), JoinRefusal>),
+    /// The request has no result.
+    Failed(CommandError),
+}
+
+/// The reason why a board cannot join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinRefusal {
+    /// Its ID is or was that of a member.
+    IdUsed,
+    /// A member has or had a greater ID.
+    IdTooSmall,
+    /// The cluster has no place for another member.
+    NoRoom,
+}
+
+/// The reason why a command has no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "defmt", derive(defmt::Format))]
+pub enum CommandError {
+    /// No majority has answered in time. The command may still take effect, once, and only before the next
+    /// one.
+    TimedOut,
+    /// The command has had no effect: a member cannot decode or store it.
+    Invalid,
+    /// This board has stopped. A command that it had begun may take effect.
+    Stopped,
+    /// The command has had no effect: the leader has served other boards until the timeout.
+    Busy,
+    /// The command has had no effect: the log has used all of its 2³² indexes or terms.
+    Exhausted,
+}
+
+impl fmt::Display for CommandError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::TimedOut => {
+                "no majority has answered, and the command may have taken effect: check the other boards"
+            }
+            Self::Invalid => {
+                "a member cannot decode the command: check its firmware, and the attributes of serde"
+            }
+            Self::Busy => {
+                "the leader was busy with other boards, and the command has had no effect: repeat it"
+            }
+            Self::Exhausted => "the log has reached its last index or term: set up a new cluster",
+            Self::Stopped => "this board has stopped: see the error that its task has returned",
+        })
+    }
+}
+
+impl core::error::Error for CommandError {}
+
+/// A [`Call`], and then its [`Request`] or [`Response`].
+///
+/// A call alone is a *hello*, which asks the leader for an index. As a response, it is an *invitation* to send the
+/// request with the index that it names.
+pub(crate) type Packet = heapless::Vec<u8, { 48 + MAX_COMMAND_BYTES }>;
+
+/// Begins a packet.
+#[inline(never)]
+pub(crate) fn put_call(call: &Call, packet: &mut Packet) {
+    for number in &[call.client, call.number, call.since.get()] {
+        // Three numbers always fit.
+        let _ = codec::encode(number, packet);
+    }
+}
+
+/// Decodes the call, and advances `packet` behind it.
+pub(crate) fn take_call(packet: &mut &[u8]) -> Result<Call, Malformed> {
+    let mut numbers = [0; 3];
+    for number in &mut numbers {
+        *number = codec::decode(packet)?;
+    }
+    let [client, number, since] = numbers;
+    Ok(Call { client, number, since: Index::new(since) })
+}
