@@ -537,6 +537,7 @@ pub struct Unrestored<M> {
 
 impl<M: DurableMachine> Unrestored<M> {
     /// Creates the machine without its stored state.
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
     pub fn new(settings: &M::Settings, now: Instant) -> Self {
         Self { machine: M::unrestored(settings, now), is_unrestored: true }
     }

@@ -54,6 +54,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Creates a node that still lacks its stored state. Its log is on the disk unless `log_bytes` is 0.
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
     pub(crate) fn unrestored(config: Config<S>, log_bytes: u64, now: Instant) -> Self {
         let voter = |&id: &NodeId| Member { id, role: MemberRole::Voter };
         let mut members = S::PeerList::from_items(config.voters.iter().map(voter));

@@ -148,6 +148,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     type Settings = Settings<S>;
     type Outcome = Outcome<A>;
 
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
     fn unrestored(settings: &Settings<S>, now: Instant) -> Self {
         Self {
             raft: Raft::unrestored(settings.raft.clone(), settings.log_bytes, now),
