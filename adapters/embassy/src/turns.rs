@@ -68,7 +68,7 @@ impl Line {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let next = self.turns.with_line(|line| {
-            line.places.retain(|place| place.0 != self.number);
+            line.places.remove(line.places.iter().position(|place| place.0 == self.number)?);
             line.places.first_mut()?.1.take()
         });
         next.into_iter().for_each(Waker::wake);

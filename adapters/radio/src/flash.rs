@@ -81,6 +81,8 @@ impl FlashOptions {
 pub struct Flash<F> {
     ring: Ring<F>,
     segment: Segment,
+    /// The most that a segment takes.
+    segment_bytes: u32,
     is_poisoned: bool,
 }
 
@@ -92,16 +94,19 @@ impl<F: NorFlash> Flash<F> {
     /// The region is invalid or too small, holds other data or those of another node, or is damaged; or the
     /// device failed.
     pub fn open(flash: F, options: FlashOptions) -> Result<Self, F> {
-        let mut ring = Ring::new(flash, options)?;
+        let ring = Ring::new(flash, options)?;
         if options.record_bytes.max(options.snapshot_bytes) > MAX_ITEM_BYTES {
             return Err(FlashError::TooLong { limit_bytes: MAX_ITEM_BYTES });
         }
         if options.pages < options.min_pages::<F>() {
             return Err(FlashError::TooSmall { pages: options.min_pages::<F>() });
         }
-        let mut segment = ring.recover()?;
-        segment.incarnation = segment.incarnation.saturating_add(1);
-        let mut store = Self { ring, segment, is_poisoned: false };
+        let (pages, live) = (options.pages, options.live_pages::<F>());
+        // Rule flash.reserve: A segment leaves room for its successor.
+        let segment_bytes = (pages - live).min(SEGMENT_FACTOR * live) * Ring::<F>::PAGE;
+        let mut store = Self { ring, segment: Segment::default(), segment_bytes, is_poisoned: false };
+        store.ring.recover(&mut store.segment)?;
+        store.segment.incarnation = store.segment.incarnation.saturating_add(1);
         store.write(None)?;
         Ok(store)
     }
@@ -140,7 +145,7 @@ impl<F: NorFlash> Flash<F> {
     /// The record is too long, the snapshot is not complete, or the device failed.
     pub fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
         checked_len(record.len() as u64, self.ring.options.record_bytes)?;
-        let slot = keep.map(|id| self.segment.contents.complete(id).ok_or(FlashError::MissingSnapshot));
+        let slot = keep.map(|id| self.segment.contents.complete(&id).ok_or(FlashError::MissingSnapshot));
         self.write(Some((Kind::Checkpoint(slot.transpose()?), record)))
     }
 
@@ -150,11 +155,11 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is too long, or the device failed.
     pub fn write_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), F> {
         checked_len(bytes.len() as u64, self.ring.options.snapshot_bytes)?;
-        if self.segment.contents.complete(id).is_some() {
+        if self.segment.contents.complete(&id).is_some() {
             return Ok(());
         }
         let slot = self.segment.contents.local_slot();
-        self.write(Some((Kind::Name(slot), &encode_name(id))))?;
+        self.write(Some((Kind::Name(slot), &encode_name(&id))))?;
         self.write(Some((Kind::Chunk(slot), bytes)))
     }
 
@@ -164,11 +169,11 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is too long, the chunk leaves a gap, the chunks are too small, or the device failed.
     pub fn write_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
         let size = checked_len(id.size_bytes, self.ring.options.snapshot_bytes)?;
-        if self.segment.contents.complete(id).is_some() {
+        if self.segment.contents.complete(&id).is_some() {
             return Ok(());
         }
-        let slot = self.segment.contents.incoming_slot();
-        let begun = self.segment.contents.slot(slot).filter(|stored| stored.id == id && offset > 0);
+        let (slot, name) = (self.segment.contents.incoming_slot(), encode_name(&id));
+        let begun = self.segment.contents.slot(slot).filter(|stored| stored.name == name && offset > 0);
         let (stored, used) = begun.map_or((0, 0), |begun| (begun.stored_bytes, begun.flash_bytes));
         if offset > stored.into() || offset + bytes.len() as u64 > size.into() {
             return Err(FlashError::OutOfOrder { next_offset: stored });
@@ -176,7 +181,7 @@ impl<F: NorFlash> Flash<F> {
         // A part of the chunk may be stored already.
         let new = bytes.get((stored - offset as u32) as usize..).unwrap_or_default();
         if begun.is_none() {
-            self.write(Some((Kind::Name(slot), &encode_name(id))))?;
+            self.write(Some((Kind::Name(slot), &name)))?;
         } else if used + Ring::<F>::entry_bytes(new.len() as u32) > self.ring.options.received_bytes::<F>() {
             return Err(FlashError::Full);
         }
@@ -231,7 +236,7 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is damaged, or the device failed.
     pub fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
         let end = offset.saturating_add(into.len() as u64);
-        let Some((slot, mut at)) = self.segment.contents.find(id, end) else { return Ok(false) };
+        let Some((slot, mut at)) = self.segment.contents.find(&id, end) else { return Ok(false) };
         let (offset, mut passed) = (offset as u32, 0_u32);
         while passed < end as u32 {
             // Other entries between the chunks write to the same place, and the next chunk replaces that.
@@ -267,11 +272,7 @@ impl<F: NorFlash> Flash<F> {
             self.segment.commit(&mut self.ring)?;
             // Rule flash.seal: A segment is sealed before its successor acknowledges anything.
             self.ring.write_mark(previous + Ring::<F>::SEAL)?;
-            let FlashOptions { pages, .. } = self.ring.options;
-            let live = self.ring.options.live_pages::<F>();
-            // Rule flash.reserve: A segment leaves room for its successor.
-            self.segment.limit =
-                self.segment.start + (pages - live).min(SEGMENT_FACTOR * live) * Ring::<F>::PAGE;
+            self.segment.limit = self.segment.start + self.segment_bytes;
         }
         self.is_poisoned = false;
         Ok(())
@@ -279,7 +280,7 @@ impl<F: NorFlash> Flash<F> {
 
     fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
         let (mut at, end) = (self.segment.start + Ring::<F>::FIRST_ENTRY, self.segment.end);
-        self.segment = self.segment.successor(&self.ring);
+        self.segment.advance(&self.ring);
         while at < end {
             let mut name = [0; NAME_BYTES as usize];
             let entry = self.ring.read_entry(at, 0, &mut name)?;

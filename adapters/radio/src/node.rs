@@ -13,6 +13,7 @@ use quorate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
+#[repr(u32)] // Whole words are passed on with less code.
 pub enum Error<E> {
     /// The store failed, or refused to open.
     Flash(FlashError<E>),

@@ -7,6 +7,9 @@ use quorate::{Index, Position, SnapshotId, Term};
 /// Length of the name of a snapshot.
 pub(super) const NAME_BYTES: u32 = 32;
 
+/// The encoded ID of a snapshot.
+pub(super) type Name = [u8; NAME_BYTES as usize];
+
 /// One of three places for a snapshot: the one that the log starts from, one that is received, and one of
 /// this node. The last two follow the first, in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,7 +62,7 @@ impl Kind {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoredSnapshot {
-    pub(super) id: SnapshotId,
+    pub(super) name: Name,
     /// The position of its name.
     start: u32,
     pub(super) stored_bytes: u32,
@@ -80,8 +83,9 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    pub(super) fn starting_at(log_start: u32) -> Self {
-        Self { log_start, ..Self::default() }
+    /// Forgets all entries. The next one is at `log_start`.
+    pub(super) fn clear(&mut self, log_start: u32) {
+        *self = Self { log_start, ..Self::default() };
     }
 
     /// Takes in the entry of `len` bytes at `at`. Only a name needs its `body`.
@@ -95,10 +99,10 @@ impl Contents {
                 others.for_each(|(_, stored)| *stored = None);
             }
             Kind::Name(slot) => {
-                let begun =
-                    StoredSnapshot { id: decode_name(body), start: at, stored_bytes: 0, flash_bytes: bytes };
-                if let Some(stored) = self.slots.get_mut(usize::from(slot.0)) {
-                    *stored = Some(begun);
+                if let (Some(stored), Some(&name)) =
+                    (self.slots.get_mut(usize::from(slot.0)), body.first_chunk())
+                {
+                    *stored = Some(StoredSnapshot { name, start: at, stored_bytes: 0, flash_bytes: bytes });
                 }
             }
             Kind::Chunk(slot) => {
@@ -133,35 +137,39 @@ impl Contents {
     }
 
     /// The slot and the position of a snapshot of which at least `bytes` are stored.
-    pub(super) fn find(&self, id: SnapshotId, bytes: u64) -> Option<(Slot, u32)> {
+    pub(super) fn find(&self, id: &SnapshotId, bytes: u64) -> Option<(Slot, u32)> {
+        let name = encode_name(id);
         (0..3).map(Slot).find_map(|slot| {
             let stored = self.slot(slot)?;
-            (stored.id == id && u64::from(stored.stored_bytes) >= bytes).then_some((slot, stored.start))
+            (stored.name == name && u64::from(stored.stored_bytes) >= bytes).then_some((slot, stored.start))
         })
     }
 
-    pub(super) fn complete(&self, id: SnapshotId) -> Option<Slot> {
+    pub(super) fn complete(&self, id: &SnapshotId) -> Option<Slot> {
         self.find(id, id.size_bytes).map(|(slot, _)| slot)
     }
 
     pub(super) fn snapshots(&self) -> heapless::Vec<(SnapshotId, u64), 3> {
         let mut snapshots = heapless::Vec::new();
-        // A name alone is what a power cut has left.
-        for stored in self.slots.iter().flatten().filter(|it| it.stored_bytes > 0 || it.id.size_bytes == 0) {
-            let _ = snapshots.push((stored.id, stored.stored_bytes.into()));
+        for stored in self.slots.iter().flatten() {
+            let id = decode_name(&stored.name);
+            // A name alone is what a power cut has left.
+            if stored.stored_bytes > 0 || id.size_bytes == 0 {
+                let _ = snapshots.push((id, stored.stored_bytes.into()));
+            }
         }
         snapshots
     }
 }
 
-pub(super) fn encode_name(id: SnapshotId) -> [u8; NAME_BYTES as usize] {
+pub(super) fn encode_name(id: &SnapshotId) -> Name {
     let numbers = [id.last_included.term.get(), id.last_included.index.get(), id.size_bytes, id.digest];
     let mut name = [0; NAME_BYTES as usize];
     name.as_chunks_mut().0.iter_mut().zip(numbers).for_each(|(to, number)| *to = number.to_le_bytes());
     name
 }
 
-fn decode_name(name: &[u8]) -> SnapshotId {
+fn decode_name(name: &Name) -> SnapshotId {
     let number = |at: usize| name.as_chunks().0.get(at).map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let last_included = Position { term: Term::new(number(0)), index: Index::new(number(1)) };
     SnapshotId { digest: number(3), ..SnapshotId::new(last_included, number(2)) }

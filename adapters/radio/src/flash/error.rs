@@ -6,6 +6,7 @@ use core::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
+#[repr(u32)] // Whole words are passed on with less code.
 pub enum FlashError<E> {
     /// The device failed. The data of a write may or may not be there.
     Device(E),

@@ -10,58 +10,55 @@ use super::ring::{Piece, Result, Ring};
 use super::segment::Segment;
 use embedded_storage::nor_flash::NorFlash;
 
-/// The order in which segments are tried, from the greatest: whether the header has its mark, and the serial.
-type Rank = (bool, u32);
+/// The order in which segments are tried, from the greatest: their serial, and above it [`CONFIRMED`].
+type Rank = u64;
+/// The header has its mark. One without may be torn, and is the last resort.
+const CONFIRMED: Rank = 1 << u32::BITS;
 
 impl<F: NorFlash> Ring<F> {
-    /// Returns the segment with all acknowledged entries, and with the greatest serial of any segment.
+    /// Reads the segment with all acknowledged entries, and gives it the greatest serial of any segment.
     /// Formats blank flash.
-    pub(super) fn recover(&mut self) -> Result<Segment, F> {
-        let (mut tried, mut damage) = (None, None);
-        for _ in 0..=self.options.pages {
-            let (best, last_serial) = self.best_segment(tried)?;
-            if tried.is_none() && best.is_none_or(|((is_confirmed, _), _)| !is_confirmed) {
-                let Some(page) = self.first_used_page() else { return self.format() };
-                damage = best.is_none().then_some(FlashError::NotEmpty { page });
+    #[inline(never)]
+    pub(super) fn recover(&mut self, segment: &mut Segment) -> Result<(), F> {
+        let (mut tried, mut last_serial, mut damage) = (Rank::MAX, 0, None);
+        for attempt in 0..=self.options.pages {
+            let (mut best, mut best_rank) = (None, 0);
+            for start in (0..self.options.pages).map(|page| page * Self::PAGE) {
+                if !segment.read(self, start)? {
+                    continue;
+                }
+                let rank = Rank::from(segment.serial)
+                    + CONFIRMED * Rank::from(self.is_marked(start + Self::CONFIRMATION));
+                if (best_rank..tried).contains(&rank) {
+                    (best, best_rank) = (Some(start), rank);
+                }
+                last_serial = last_serial.max(segment.serial);
             }
-            let Some((rank, start)) = best else { break };
-            tried = Some(rank);
-            match self.scan(start) {
+            if attempt == 0 && best_rank < CONFIRMED {
+                let Some(page) = self.first_used_page() else { return self.format(segment) };
+                best.ok_or(FlashError::NotEmpty { page })?;
+            }
+            let Some(start) = best else { break };
+            tried = best_rank;
+            match self.scan(segment, start) {
                 // Rule flash.sealed: A segment whose successor is lost does not take its place.
-                Ok(_) if self.is_marked(start + Self::SEAL) => {
+                Ok(()) if self.is_marked(start + Self::SEAL) => {
                     return Err(damage.unwrap_or(FlashError::Corrupt { page: self.page_of(start) }));
                 }
-                Ok(mut segment) => {
+                Ok(()) => {
                     segment.serial = last_serial;
-                    return Ok(segment);
+                    return Ok(());
                 }
-                Err(error) => damage = damage.or(Some(error)),
+                Err(error) => _ = damage.get_or_insert(error),
             }
         }
         Err(damage.unwrap_or(FlashError::Corrupt { page: 0 }))
     }
 
-    /// The rank and the start of the best segment below a rank, and the greatest serial.
-    fn best_segment(&mut self, below: Option<Rank>) -> Result<(Option<(Rank, u32)>, u32), F> {
-        let (mut best, mut last_serial) = (None, 0);
-        for page in 0..self.options.pages {
-            let start = page * Self::PAGE;
-            let Some(Segment { serial, .. }) = Segment::read(self, start)? else { continue };
-            // A header without its mark may be torn, and is the last resort.
-            let rank = (self.is_marked(start + Self::CONFIRMATION), serial);
-            if below.is_none_or(|below| rank < below) {
-                best = best.max(Some((rank, start)));
-            }
-            last_serial = last_serial.max(serial);
-        }
-        Ok((best, last_serial))
-    }
-
     /// Reads a segment up to its first entry without a mark.
-    fn scan(&mut self, start: u32) -> Result<Segment, F> {
-        let corrupt = FlashError::Corrupt { page: self.page_of(start) };
-        let Some(mut segment) = Segment::read(self, start)? else { return Err(corrupt) };
-        while segment.end < start + self.bytes() {
+    fn scan(&mut self, segment: &mut Segment, start: u32) -> Result<(), F> {
+        let has_header = segment.read(self, start)?;
+        while has_header && segment.end < start + self.bytes() {
             let mut name = [0; NAME_BYTES as usize];
             let is_marked = self.is_marked(segment.end);
             let used = match self.read_entry(segment.end, 0, &mut name) {
@@ -79,9 +76,9 @@ impl<F: NorFlash> Ring<F> {
                 Err(_) => segment.end,
             };
             segment.erased = used.next_multiple_of(Self::PAGE);
-            return Ok(segment);
+            return Ok(());
         }
-        Err(corrupt)
+        Err(FlashError::Corrupt { page: self.page_of(start) })
     }
 
     /// The first page with more than a power cut during [`format`](Self::format) leaves.
@@ -102,9 +99,9 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// Writes an empty segment. Data only ever go to its successors, so a store with data never looks blank.
-    fn format(&mut self) -> Result<Segment, F> {
-        let mut segment = Segment::new::<F>(0, 0, 0);
-        segment.commit(self)?;
-        Ok(segment)
+    fn format(&mut self, segment: &mut Segment) -> Result<(), F> {
+        segment.clear::<F>(0);
+        (segment.incarnation, segment.serial) = (0, 0);
+        segment.commit(self)
     }
 }

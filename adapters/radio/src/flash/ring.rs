@@ -26,6 +26,17 @@ pub(super) struct Piece(pub(super) [u8; PIECE_BYTES]);
 impl Piece {
     pub(super) const BLANK: Self = Self([0xFF; PIECE_BYTES]);
 
+    /// The number in the four bytes from `4 * at` on.
+    pub(super) fn word(&self, at: usize) -> u32 {
+        self.0.as_chunks().0.get(at).map_or(u32::MAX, |word| u32::from_le_bytes(*word))
+    }
+
+    pub(super) fn set_word(&mut self, at: usize, word: u32) {
+        if let Some(to) = self.0.as_chunks_mut().0.get_mut(at) {
+            *to = word.to_le_bytes();
+        }
+    }
+
     /// The first `len` bytes, or all.
     pub(super) fn first(&mut self, len: u32) -> &mut [u8] {
         self.0.split_at_mut((len as usize).min(PIECE_BYTES)).0
@@ -86,7 +97,7 @@ impl<F: NorFlash> Ring<F> {
     }
 
     pub(super) const fn content_bytes(len: u32) -> u32 {
-        (len + 8).next_multiple_of(Self::WORD)
+        (len + 8 + Self::WORD - 1) & !(Self::WORD - 1)
     }
 
     pub(super) const fn bytes(&self) -> u32 {
@@ -149,7 +160,7 @@ impl<F: NorFlash> Ring<F> {
         while head == u32::MAX && content < at + 2 * Self::WORD {
             content += Self::WORD;
             self.read(content, piece.first(Self::WORD))?;
-            head = piece.0.first_chunk().map_or(u32::MAX, |head| u32::from_le_bytes(*head));
+            head = piece.word(0);
         }
         let (len, page) = (head & 0xFF_FFFF, self.page_of(at));
         let kind = Kind::decode((head >> 24) as u8).filter(|_| len < self.bytes());

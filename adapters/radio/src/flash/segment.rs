@@ -21,7 +21,7 @@ pub(super) enum Body<'b> {
 }
 
 /// A segment. All numbers but the first two are positions.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Segment {
     pub(super) incarnation: u32,
     /// The number of the segment, in the order of writing.
@@ -37,23 +37,17 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    pub(super) fn new<F: NorFlash>(start: u32, incarnation: u32, serial: u32) -> Self {
-        let end = start + Ring::<F>::FIRST_ENTRY;
-        Self {
-            incarnation,
-            serial,
-            start,
-            end,
-            erased: start,
-            limit: start,
-            contents: Contents::starting_at(end),
-        }
+    /// Makes this an empty segment at `start`.
+    pub(super) fn clear<F: NorFlash>(&mut self, start: u32) {
+        (self.start, self.end, self.erased) = (start, start + Ring::<F>::FIRST_ENTRY, start);
+        self.contents.clear(self.end);
     }
 
-    /// An empty segment that may take all other pages.
-    pub(super) fn successor<F: NorFlash>(&self, ring: &Ring<F>) -> Self {
-        let next = Self::new::<F>(ring.wrap(self.erased), self.incarnation, self.serial.saturating_add(1));
-        Self { limit: next.start + ring.bytes().saturating_sub(self.erased - self.start), ..next }
+    /// Makes this its own successor, which is empty and may take all other pages.
+    pub(super) fn advance<F: NorFlash>(&mut self, ring: &Ring<F>) {
+        let free = ring.bytes().saturating_sub(self.erased - self.start);
+        self.clear::<F>(ring.wrap(self.erased));
+        (self.serial, self.limit) = (self.serial.saturating_add(1), self.start + free);
     }
 
     pub(super) const fn has_room<F: NorFlash>(&self, len: u32) -> bool {
@@ -107,39 +101,50 @@ impl Segment {
     /// Writes the header and its mark. The segment then replaces its predecessor.
     pub(super) fn commit<F: NorFlash>(&mut self, ring: &mut Ring<F>) -> Result<(), F> {
         self.erase_through(ring, self.start)?;
-        let mut header = Piece::BLANK;
-        let words = self.header_words(ring);
-        header.0.as_chunks_mut().0.iter_mut().zip(words).for_each(|(to, word)| *to = word.to_le_bytes());
-        let (fields, rest) = header.0.split_at_mut(HEADER_BYTES - 4);
-        rest.iter_mut().zip(CRC.checksum(fields).to_le_bytes()).for_each(|(to, byte)| *to = byte);
-        ring.write(self.start, header.first(Ring::<F>::CONFIRMATION))?;
+        ring.write(self.start, self.header(ring).first(Ring::<F>::CONFIRMATION))?;
         ring.write_mark(self.start + Ring::<F>::CONFIRMATION)
     }
 
-    /// The segment whose header is at `start`, without its entries.
-    pub(super) fn read<F: NorFlash>(ring: &mut Ring<F>, start: u32) -> Result<Option<Self>, F> {
+    /// Makes this the segment at `start`, without its entries. Returns false if there is no header.
+    pub(super) fn read<F: NorFlash>(&mut self, ring: &mut Ring<F>, start: u32) -> Result<bool, F> {
         let mut header = Piece::BLANK;
         // A torn header cannot be read on flash with error correction.
         let is_read = ring.read(start, header.first(Ring::<F>::CONFIRMATION)).is_ok();
-        let word = |at: usize| header.0.as_chunks().0.get(at).map_or(0, |word| u32::from_le_bytes(*word));
-        if !is_read || word(0) != MAGIC || word(10) != CRC.checksum(header.0.split_at(HEADER_BYTES - 4).0) {
-            return Ok(None);
+        if !is_read || header.word(0) != MAGIC || header.word(10) != checksum(&header) {
+            return Ok(false);
         }
-        let segment = Self::new::<F>(start, word(8), word(9));
+        self.clear::<F>(start);
+        (self.incarnation, self.serial) = (header.word(8), header.word(9));
+        let ours = self.header(ring);
         // Rule flash.owner: The flash of another node, cluster, format or region is refused.
-        match (0..).zip(segment.header_words(ring)).find(|(at, ours)| word(*at) != *ours) {
-            None => Ok(Some(segment)),
-            Some((1, _)) => Err(FlashError::UnknownVersion(word(1))),
-            Some((2..=5, _)) => Err(FlashError::WrongNode),
+        match (0..8).find(|&at| header.word(at) != ours.word(at)) {
+            None => Ok(true),
+            Some(1) => Err(FlashError::UnknownVersion(header.word(1))),
+            Some(2..=5) => Err(FlashError::WrongNode),
             Some(_) => Err(FlashError::RegionChanged),
         }
     }
 
-    fn header_words<F: NorFlash>(&self, ring: &Ring<F>) -> [u32; 10] {
+    fn header<F: NorFlash>(&self, ring: &Ring<F>) -> Piece {
         let FlashOptions { cluster, node, pages, .. } = ring.options;
         let halves = |number: u64| (number as u32, (number >> 32) as u32);
         let (cluster, node, page) = (halves(cluster.get()), halves(node.get()), ring.page_of(self.start));
-        [MAGIC, VERSION, cluster.0, cluster.1, node.0, node.1, pages, page, self.incarnation, self.serial]
+        let words = [
+            MAGIC,
+            VERSION,
+            cluster.0,
+            cluster.1,
+            node.0,
+            node.1,
+            pages,
+            page,
+            self.incarnation,
+            self.serial,
+        ];
+        let mut header = Piece::BLANK;
+        words.iter().enumerate().for_each(|(at, &word)| header.set_word(at, word));
+        header.set_word(10, checksum(&header));
+        header
     }
 
     /// Erases pages up to the one that holds `at`. One that looks blank is no exception: its erase may have
@@ -151,4 +156,8 @@ impl Segment {
         }
         Ok(())
     }
+}
+
+fn checksum(header: &Piece) -> u32 {
+    CRC.checksum(header.0.split_at(HEADER_BYTES - 4).0)
 }
