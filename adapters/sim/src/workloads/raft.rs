@@ -1,6 +1,7 @@
 //! Simulation of Raft alone: proposals and reads on any node, snapshots, and the invariants of the paper.
 
 pub mod members;
+pub mod small;
 
 mod applied_history;
 mod explored;
