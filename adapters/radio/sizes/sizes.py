@@ -88,13 +88,16 @@ def sort_panics(panics):
     return asserts, sorted(set(known)), others
 
 
+def emulate(image):
+    command = ["qemu-system-arm", "-machine", "lm3s6965evb", "-nographic", "-monitor", "none", "-serial", "none"]
+    command += ["-semihosting-config", "enable=on,target=native", "-kernel", HERE / "target" / EMULATED / "release" / image]
+    return subprocess.run(command, capture_output=True, text=True, timeout=RUN_SECONDS)
+
+
 def run_world():
     """Runs the world on the board, and returns what it printed: sizes in bytes, the deepest stack, sizes by capacity,
     and the digests."""
-    command = ["qemu-system-arm", "-machine", "lm3s6965evb", "-nographic", "-monitor", "none", "-serial", "none"]
-    command += ["-semihosting-config", "enable=on,target=native", "-kernel"]
-    image = HERE / "target" / EMULATED / "release" / "world"
-    done = subprocess.run([*command, image], capture_output=True, text=True, timeout=RUN_SECONDS)
+    done = emulate("world")
     numbers = dict(re.findall(r"^(size \w+|stack) (\d+)$", done.stdout, re.MULTILINE))
     digests = re.findall(r"^digest \d+ ([0-9a-f]{16}) (true|false)$", done.stdout, re.MULTILINE)
     if done.returncode != 0 or not digests or "stack" not in numbers:
@@ -117,6 +120,8 @@ def main():
         rows.append({"target": chip, "chip": name, **{f"{image}_flash": size for image, size in flash.items()}})
     asserts, known, others = sort_panics(Image(HERE / "target" / "thumbv7em-none-eabihf" / "release" / "panics").panics())
     numbers, capacities, digests = run_world()
+    if (builtins := emulate("builtins")).returncode:
+        sys.exit(f"the template copies or divides wrongly:\n{builtins.stdout}")
 
     emulated = next(row for row in rows if row["target"] == EMULATED)
     flash, registers = emulated["locks_flash"], emulated["register_flash"] - emulated["bare_flash"]
