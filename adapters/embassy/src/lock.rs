@@ -83,7 +83,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
                 wait_until(now().after(PAUSE)).await;
                 continue;
             };
-            let holder = LeaseHolder::new(now(), client, self.ttl, self.ttl.duration());
+            let holder = LeaseHolder::new(now(), client, self.ttl, self.ttl.duration()).renewing_rarely();
             shared.holder.lock(|latest| latest.replace(Some(holder)));
             shared.requested.signal(());
             if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {

@@ -75,6 +75,8 @@ pub struct LeaseHolder {
     send_at: Option<Instant>,
     /// When the state runs out of time. While the session is in use, this is the end of its lease.
     ends_at: Instant,
+    /// See [`renewing_rarely`](Self::renewing_rarely).
+    renews_rarely: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -168,7 +170,21 @@ impl LeaseHolder {
     /// holder has.
     pub const fn new(now: Instant, client: u64, ttl: Ttl, open_timeout: Duration) -> Self {
         let state = State::Opening { is_in_doubt: false };
-        Self { client, ttl, state, send_at: Some(now), ends_at: now.after(open_timeout) }
+        Self {
+            client,
+            ttl,
+            state,
+            send_at: Some(now),
+            ends_at: now.after(open_timeout),
+            renews_rarely: false,
+        }
+    }
+
+    /// Renews after three quarters of the lease while it waits, and not after one, for a log in flash. An outage
+    /// of a quarter of the lease may then cost the place in the queue, and a grant may come with only that much left.
+    #[must_use]
+    pub const fn renewing_rarely(self) -> Self {
+        Self { renews_rarely: true, ..self }
     }
 
     /// Releases the lock, or withdraws the request for it. Has no effect on a holder that is closing or has
@@ -278,13 +294,25 @@ impl LeaseHolder {
         let margin = ttl / CLOCK_DRIFT_DIVISOR;
         // The lease runs from the time when the call was sent, since the cluster's begins later.
         self.ends_at = call.sent_at.after_micros(ttl - margin);
-        // Three quarters of the lease are left then, so several attempts may fail.
-        self.send_at = Some(call.sent_at.after_micros(ttl / 4 - margin));
+        // A holder has three quarters of the lease left then, so several attempts may fail.
+        self.send_at = Some(call.sent_at.after_micros(ttl / 4 - margin + self.renewal_delay_micros()));
+    }
+
+    /// The time by which a renewal is later than that of a holder.
+    fn renewal_delay_micros(&self) -> u64 {
+        if self.renews_rarely && matches!(self.state, State::Waiting { .. }) {
+            u64::from(self.ttl) / 2
+        } else {
+            0
+        }
     }
 
     fn on_reply(&mut self, now: Instant, reply: &Reply) {
         match (self.state, reply) {
             (State::Waiting { session, .. }, &Reply::Granted { token }) => {
+                let delay = self.renewal_delay_micros();
+                self.send_at =
+                    self.send_at.map(|at| Instant::from_micros(at.as_micros().saturating_sub(delay)));
                 self.state = State::Holding { session, token };
             }
             (State::Waiting { .. }, Reply::Held | Reply::Deadlock) => {

@@ -90,6 +90,19 @@ fn lease_runs_from_the_sending_of_its_renewal() {
 }
 
 #[test]
+fn rare_renewals_end_with_the_grant() {
+    let mut client = Client::new();
+    client.holder = client.holder.renewing_rarely();
+    let opened = client.send();
+    client.handle(opened);
+    let granted = client.send();
+    assert_eq!(client.holder.deadline(), Some(Instant::from_micros(7_400_000)));
+    client.at_millis(5_000).handle(granted);
+    assert_eq!(client.run().remaining(client.now), Duration::from_millis(9_900));
+    assert_eq!(client.holder.deadline(), Some(Instant::from_micros(7_400_000)));
+}
+
+#[test]
 fn copy_of_the_status_has_no_time_left_after_a_suspend() {
     let mut client = Client::new();
     let status = client.run();
