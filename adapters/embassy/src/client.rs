@@ -47,6 +47,14 @@ impl<A: Bounded> Client<A> {
         self.handle.command(command)
     }
 
+    /// See [`Handle::finish_upgrade`].
+    ///
+    /// # Errors
+    /// As [`Handle::finish_upgrade`].
+    pub fn finish_upgrade(&self) -> impl Future<Output = Result<(), CommandError>> {
+        self.handle.finish_upgrade()
+    }
+
     /// The handle, for a [`Lock`](crate::Lock).
     pub const fn handle(&self) -> &Handle<A> {
         &self.handle

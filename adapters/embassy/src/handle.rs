@@ -27,7 +27,27 @@ impl<A: Application> Handle<A> {
         match self.call(Request::Command(command)).await {
             Response::Applied(_, reply) => Ok(reply),
             Response::Failed(error) => Err(error),
-            Response::LastNotification(_) | Response::Joining(_) => Err(CommandError::Invalid),
+            Response::LastNotification(_) | Response::Joining(_) | Response::Upgraded => {
+                Err(CommandError::Invalid)
+            }
+        }
+    }
+
+    /// Puts the [version](quorate::State::VERSION) of this firmware in force, and returns when the leader has run its
+    /// [migrations](quorate::State::migrate). From then on, no voter runs with older firmware. Repeating it is safe.
+    ///
+    /// It first waits for half the timeout of a command, so that the leader notices a member that is off. Other
+    /// commands of this board wait meanwhile.
+    ///
+    /// # Errors
+    /// [`Outdated`](CommandError::Outdated) if a member is off or runs older firmware, or as [`command`](Self::command).
+    pub async fn finish_upgrade(&self) -> Result<(), CommandError> {
+        match self.call(Request::FinishUpgrade).await {
+            Response::Upgraded => Ok(()),
+            Response::Failed(error) => Err(error),
+            Response::Applied(..) | Response::LastNotification(_) | Response::Joining(_) => {
+                Err(CommandError::Invalid)
+            }
         }
     }
 

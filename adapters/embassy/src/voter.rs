@@ -16,20 +16,23 @@ pub struct Status {
     pub raft: raft::Status,
     /// False for a learner, and for a board that has not joined yet or was replaced.
     pub is_voter: bool,
+    /// The version of the state that is in force, as far as this member has applied the log.
+    pub version: u8,
     /// The frames that it has sent, received and dropped since its boot.
     pub link: Counters,
-    /// Messages that it could not decode, such as commands of a later firmware.
+    /// Messages that it could not decode, such as those of another application.
     pub malformed_messages: u32,
 }
 
 #[cfg(feature = "defmt")]
 impl defmt::Format for Status {
     fn format(&self, f: defmt::Formatter<'_>) {
-        let Self { raft, is_voter, link, malformed_messages } = self;
+        let Self { raft, version, is_voter, link, malformed_messages } = self;
         let (leader, applied) = (raft.leader.map(quorate::NodeId::get), raft.applied.get());
         defmt::write!(
             f,
-            "leader {}, applied {}, votes {}, malformed {}, {}",
+            "version {}, leader {}, applied {}, votes {}, malformed {}, {}",
+            version,
             leader,
             applied,
             is_voter,
@@ -122,6 +125,14 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         self.handle.command(command)
     }
 
+    /// See [`Handle::finish_upgrade`].
+    ///
+    /// # Errors
+    /// As [`Handle::finish_upgrade`].
+    pub fn finish_upgrade(&self) -> impl Future<Output = Result<(), CommandError>> {
+        self.handle.finish_upgrade()
+    }
+
     /// The handle, for a [`Lock`](crate::Lock).
     pub const fn handle(&self) -> &Handle<A> {
         &self.handle
@@ -137,7 +148,13 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         let (raft, malformed_messages) = (member.machine().status(), member.malformed_messages());
         let is_voter =
             member.machine().members().contains(&raft::Member { id: raft.id, role: raft::MemberRole::Voter });
-        let status = Status { raft, is_voter, link: *member.link().counters(), malformed_messages };
+        let status = Status {
+            raft,
+            version: member.machine().version(),
+            is_voter,
+            link: *member.link().counters(),
+            malformed_messages,
+        };
         let _earlier = self.status.lock(|cell| cell.replace(Some(status)));
         #[cfg(feature = "defmt")]
         {

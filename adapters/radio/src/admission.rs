@@ -13,6 +13,7 @@ use crate::{BoardLink, Error, Flash, MessageBuffer, MessageKind};
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::cluster::{Claim, Finding, Lineage};
+use quorate::codec::Sink;
 use quorate::{Instant, NodeId, Rng, codec};
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +55,8 @@ struct Peer {
 #[derive(Debug, Default)]
 pub(crate) struct Admission<const NODES: usize> {
     pub(crate) lineage: Lineage<NODES, RUNS>,
+    /// The version of the application that is known to be in force. It is stored with the lineage.
+    pub(crate) version: u8,
     /// The lineage has changed. Nothing is sent or admitted until it is stored.
     is_unsaved: bool,
     /// The random bits of this boot's incarnation, until it begins. Claims before that answer nobody, so they
@@ -72,7 +75,8 @@ impl<const NODES: usize> Admission<NODES> {
         buffer: &mut [u8],
         random: u32,
     ) -> Result<(), Error<F::Error>> {
-        if let Some(note) = flash.read_note(buffer)? {
+        if let Some([version, note @ ..]) = flash.read_note(buffer)? {
+            self.version = *version;
             self.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
         self.random = random;
@@ -107,12 +111,20 @@ impl<const NODES: usize> Admission<NODES> {
     ) -> Result<(), Error<F::Error>> {
         if self.is_unsaved {
             let mut note = MessageBuffer::new(buffer);
+            note.put(&[self.version])?;
             codec::encode(&self.lineage, &mut note)?;
             // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
             flash.write_note(note.filled())?;
             self.is_unsaved = false;
         }
         if self.lineage.has_lost_data() { Err(Error::DataLost) } else { Ok(()) }
+    }
+
+    /// Takes note that a version is in force.
+    pub(crate) const fn raise_version(&mut self, version: u8) {
+        if version > self.version {
+            (self.version, self.is_unsaved) = (version, true);
+        }
     }
 
     fn begin(&mut self) {

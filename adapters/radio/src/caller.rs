@@ -13,7 +13,7 @@
 //! A board that has the log to itself takes the index for its next command from the last response.
 
 use crate::config::Timing;
-use crate::request::{Packet, put_call};
+use crate::request::{Packet, put_call, put_request};
 use crate::{CommandError, MessageKind, Request, Response};
 use quorate::codec::{self, Malformed};
 use quorate::replicated::Call;
@@ -79,6 +79,11 @@ impl<A: Application> Caller<A> {
         self.call.number += 1;
         (self.attempts, self.expires_at) = (0, now + self.timeout);
         (self.response, self.is_passed_over) = (None, false);
+        // Rule radio.upgrade.delay: A member that was off when the call began prevents the upgrade.
+        if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
+            (self.is_invited, self.retry_at) = (false, now + self.timeout / 2);
+            self.expires_at = self.retry_at + self.timeout;
+        }
     }
 
     /// Encodes the next attempt, if one is due. Returns whether one was.
@@ -93,7 +98,7 @@ impl<A: Application> Caller<A> {
             return false;
         }
         put_call(&self.call, packet);
-        if (self.is_invited || !self.needs_leader()) && codec::encode(request, packet).is_err() {
+        if (self.is_invited || !self.needs_leader()) && put_request::<A>(request, packet).is_err() {
             return self.fail(CommandError::Invalid);
         }
         // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay so.

@@ -4,6 +4,7 @@ mod joining;
 mod serve;
 mod sleep;
 mod start;
+mod upgrade;
 
 pub use sleep::Receiver;
 pub use start::{Membership, Memory};
@@ -18,13 +19,14 @@ use crate::{BoardLink, Error, MessageBuffer, MessageKind, Node, NodeOutput, Requ
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
-use quorate::codec::Malformed;
+use quorate::codec::{Malformed, Sink};
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
 use quorate::space::{Fixed, parts};
-use quorate::{Bounded, DurableMachine, Index, Input, Instant, Machine as _, NodeId, Replicated, codec};
+use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, Replicated, codec};
 use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
+use upgrade::Roster;
 
 /// Boards whose last reply the cluster keeps.
 const SESSIONS: usize = 12;
@@ -60,6 +62,7 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     caller: Caller<A>,
     /// The calls that this leader has appended, and not applied yet.
     served: Vec<Origin, MAX_SERVED>,
+    roster: Roster<NODES>,
     node: Node<'m, Machine<A, NODES, CHANGES>, F>,
 }
 
@@ -86,12 +89,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let decoded = match kind {
             MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon => {
                 self.sleep.on_message(now, kind == MessageKind::Beacon);
-                let handle = |message| self.node.machine.handle(now, Input::Message { from, message });
-                Machine::<A, NODES, CHANGES>::decode_message(message).map(handle)
+                self.roster.on_message(now, from, message, self.admission, self.node.machine)
             }
-            MessageKind::Claim => {
-                codec::decode_exact(message).map(|greeting| self.on_greeting(now, &header, &greeting))
-            }
+            MessageKind::Claim => codec::decode_exact(message)
+                .map(|(greeting, version)| self.on_greeting(now, &header, &greeting, version)),
             MessageKind::Request | MessageKind::Reply => match &Packet::from_slice(message) {
                 Ok(packet) => self.on_packet(now, &header, sender, packet),
                 Err(_) => Err(Malformed::Content),
@@ -106,6 +107,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// The member has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
+        self.poll_version(now)?;
         self.admission.save(&mut self.node.stores[0], self.node.buffer)?;
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             return Err(refusal.error());
@@ -119,6 +121,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let on_output = |output: NodeOutput<'_, Machine<A, NODES, CHANGES>>| match output {
             NodeOutput::Send { to, message } if self.admission.may_send(to) => {
                 let put = |buffer: &mut MessageBuffer<'_>| {
+                    buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
                 };
                 self.link.enqueue(
@@ -142,7 +145,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             None => {}
         }
         self.poll_served(now);
-        Ok(is_busy || self.poll_claims(now))
+        Ok(is_busy || self.node.machine.is_outdated() || self.poll_claims(now))
     }
 
     /// The response to the last request of this board, once.
@@ -184,12 +187,17 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.malformed
     }
 
-    fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting) {
+    fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting, version: u8) {
         if CHANGES {
             self.make_room_for(header.from);
         }
+        let is_new = self.admission.lineage.is_new();
         if let Err(why) = self.admission.on_greeting(header, greeting) {
             return self.on_refused(why);
+        }
+        // Rule radio.upgrade.founders: The version of a new cluster is the least of all its founders.
+        if A::VERSION > 1 && is_new {
+            self.admission.version = self.admission.version.min(version);
         }
         self.wakeful_until = now.after(micros(2 * self.timing.heartbeat));
         self.sleep.stay_awake();
@@ -218,7 +226,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         for outdated in self.node.machine.outdated_followers() {
             self.admission.reject(outdated);
         }
-        self.admission.send_claims(now, self.link, ())
+        self.admission.send_claims(now, self.link, self.admission.version)
     }
 }
 

@@ -25,6 +25,8 @@ pub enum Error<E> {
     InvalidEncoding,
     /// Another board remembers more of this one than its flash holds. It must not vote under its ID again.
     DataLost,
+    /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this flash.
+    Outdated,
 }
 
 impl<E> From<FlashError<E>> for Error<E> {
@@ -64,6 +66,7 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             Self::InvalidEncoding => {
                 "the state or a reply does not decode again: check its attributes of serde"
             }
+            Self::Outdated => "a later version is in force: install its firmware, and keep the flash",
             Self::DataLost => {
                 "this board has lost data: erase it, and let it replace its old ID under a new one"
             }

@@ -2,9 +2,9 @@
 
 use crate::MAX_COMMAND_BYTES;
 use core::fmt;
-use quorate::codec::{self, Malformed};
+use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::replicated::Call;
-use quorate::{Index, NodeId};
+use quorate::{Application, Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// A request to the cluster.
@@ -23,6 +23,8 @@ pub enum Request<C> {
         /// The voter whose place the sender takes; `None` for a learner.
         replaces: Option<NodeId>,
     },
+    /// Puts the version of the sender's firmware in force, if all members have it.
+    FinishUpgrade,
 }
 
 /// The response to a [`Request`].
@@ -36,6 +38,8 @@ pub enum Response<R> {
     Joining(Result<(), JoinRefusal>),
     /// The request has no result.
     Failed(CommandError),
+    /// The version of the sender of [`Request::FinishUpgrade`] is in force, or a later one.
+    Upgraded,
 }
 
 /// The reason why a board cannot join.
@@ -64,6 +68,9 @@ pub enum CommandError {
     Busy,
     /// The command has had no effect: the log has used all of its 2³² indexes or terms.
     Exhausted,
+    /// The request has had no effect. A command needs a version that is not in force, or an upgrade cannot be
+    /// finished, because a member is off or runs older firmware.
+    Outdated,
 }
 
 impl fmt::Display for CommandError {
@@ -79,6 +86,9 @@ impl fmt::Display for CommandError {
                 "the leader was busy with other boards, and the command has had no effect: repeat it"
             }
             Self::Exhausted => "the log has reached its last index or term: set up a new cluster",
+            Self::Outdated => {
+                "the version is not in force: run its firmware on all members, and finish the upgrade"
+            }
             Self::Stopped => "this board has stopped: see the error that its task has returned",
         })
     }
@@ -99,6 +109,20 @@ pub(crate) fn put_call(call: &Call, packet: &mut Packet) {
         // Three numbers always fit.
         let _ = codec::encode(number, packet);
     }
+}
+
+/// Encodes a request behind the version that it needs, which older firmware can read too.
+pub(crate) fn put_request<A: Application>(
+    request: &Request<A::Command>,
+    sink: &mut impl Sink,
+) -> Result<(), BufferFull> {
+    let version = match request {
+        Request::Command(command) => A::version_of(command),
+        Request::FinishUpgrade => A::VERSION,
+        Request::LastNotification | Request::IsNew | Request::Join { .. } => 1,
+    };
+    sink.put(&[version])?;
+    codec::encode(request, sink)
 }
 
 /// Decodes the call, and advances `packet` behind it.

@@ -203,9 +203,11 @@ fn old_copy_is_noticed_after_many_boots_alone() {
     let copy = cluster.boards[0].flash.0.borrow().clone();
     cluster.boot(0);
     cluster.world.run_for(3 * SECOND);
+    // Two followers may not have met since the boot.
+    let witness = cluster.wait_for_leader().expect("a leader").0.max(1);
     (0..3).for_each(|at| cluster.power_off(at));
     *cluster.boards[0].flash.0.borrow_mut() = copy;
-    for at in [0; 12].into_iter().chain([1]) {
+    for at in [0; 12].into_iter().chain([witness]) {
         cluster.boot(at);
         cluster.world.run_for(SECOND);
     }
@@ -415,6 +417,9 @@ fn full_lock_table_stays_within_its_bounds() {
 
 #[test]
 fn requests_and_responses_have_golden_bytes() {
+    let upgrade =
+        (Request::<u8>::FinishUpgrade, [Response::<u8>::Upgraded, Response::Failed(CommandError::Outdated)]);
+    assert_eq!(codec::decode_exact(&[4, 4, 3, 5]), Ok(upgrade));
     let join = Request::Join { replaces: Some(quorate::NodeId::new(3)) };
     let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
     assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3]), Ok(requests));

@@ -7,7 +7,7 @@ use super::Member;
 use super::serve::Origin;
 use crate::config::micros;
 use crate::link::{DropReason, Sender};
-use crate::request::{Packet, put_call};
+use crate::request::{Packet, put_call, put_request};
 use crate::{Error, JoinRefusal, MessageKind, Request, Response};
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Sink;
@@ -74,11 +74,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         put_call(&call, &mut packet);
         self.link.broadcast(now, MessageKind::Request, |buffer| {
             buffer.put(&packet)?;
-            codec::encode(&request, buffer)
+            put_request::<A>(&request, buffer)
         });
         // It may have become the leader before the old voter has left.
         if self.node.machine.accepts_calls() {
-            self.on_join(now, &Origin { call, via: self.id, sender: Sender::Peer }, replaces);
+            self.on_join(now, &Origin { call, via: self.id, sender: Sender::Peer, version: 1 }, replaces);
         }
     }
 

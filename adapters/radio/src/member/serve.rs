@@ -30,6 +30,8 @@ pub(super) struct Origin {
     pub(super) via: NodeId,
     /// The standing of the caller.
     pub(super) sender: Sender,
+    /// The version that the request needs.
+    pub(super) version: u8,
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
@@ -69,8 +71,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     ) -> Result<(), Malformed> {
         let mut rest = packet;
         let call = take_call(&mut rest)?;
+        let version = rest.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
-        let origin = &Origin { call, via, sender: if is_direct { sender } else { Sender::Guest } };
+        let origin = &Origin { call, via, version, sender: if is_direct { sender } else { Sender::Guest } };
         if origin.sender == Sender::Guest && self.link.client_bytes() >= MAX_BACKLOG_BYTES {
             return Ok(());
         }
@@ -84,6 +87,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     self.send(now, leader, MessageKind::Request, packet);
                 }
             }
+            // Rule radio.upgrade.command: A command enters the log only under a version that knows it.
+            request if version > self.node.machine.version() => {
+                self.on_early_request(now, origin, matches!(request, Ok(Request::FinishUpgrade)))
+            }
+            Ok(Request::FinishUpgrade) => self.respond(now, origin, Some(Response::Upgraded)),
             Ok(Request::Command(command)) => self.submit(now, origin, Some(command)),
             Ok(Request::IsNew) if CHANGES => self.on_is_new(now, origin),
             Ok(Request::Join { replaces }) if CHANGES => self.on_join(now, origin, replaces),
@@ -116,7 +124,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         Ok(())
     }
 
-    /// Appends a new call to the log. Without a command, the entry only proves that this leader is up to date.
+    /// Appends a new call to the log. Without a command, the entry refuses the call, or proves that this leader
+    /// is up to date.
     pub(super) fn submit(&mut self, now: Instant, origin: &Origin, command: Option<A::Command>) {
         let Call { client, number, .. } = origin.call;
         let is_served =
@@ -155,6 +164,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             CallStatus::New => return false,
             CallStatus::Applied(index, Some(reply)) => {
                 self.respond(now, origin, Some(Response::Applied(index, reply.clone())))
+            }
+            CallStatus::Applied(_, None) if origin.version > 1 => {
+                self.respond(now, origin, Some(Response::Failed(CommandError::Outdated)))
             }
             CallStatus::Applied(_, None) if CHANGES => {
                 let answer = self.check_id(NodeId::new(origin.call.client));

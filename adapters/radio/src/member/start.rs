@@ -2,6 +2,7 @@
 
 use super::joining::Joining;
 use super::sleep::Sleep;
+use super::upgrade::{FIRMWARE_FLAG, Roster};
 use super::{Machine, Member};
 use crate::admission::Admission;
 use crate::caller::Caller;
@@ -40,6 +41,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 {
     /// The sizes of the application. It does not compile if `BUFFER` is too small for them.
     pub const SIZES: Sizes = {
+        assert!(A::VERSION >= 1 && A::VERSION < FIRMWARE_FLAG, "`VERSION` is between 1 and 127");
         let sizes = Sizes::of::<A, NODES>();
         assert!(
             BUFFER >= sizes.buffer_bytes,
@@ -71,6 +73,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             request_timeout: micros(timing.request_timeout),
             tick_interval: config.tick_interval,
             snapshot_entries: WINDOW * 3 / 4,
+            logs_version: true,
+            paces_commands: true,
             ..Settings::with_raft(raft)
         };
 
@@ -105,6 +109,13 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
         self.link.begin(incarnation, rng.next())?;
         self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
+        if self.admission.lineage.is_new() {
+            self.admission.version = if let Membership::Founder(_) = membership { A::VERSION } else { 1 };
+        }
+        // Rule radio.upgrade.boot: Firmware reads no records of a later version.
+        if self.admission.version > A::VERSION {
+            return Err(Error::Outdated);
+        }
         let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
@@ -125,6 +136,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             caller,
             members_changed: Index::default(),
             served: Vec::new(),
+            roster: Roster::new(&self.timing),
             node,
         })
     }

@@ -53,6 +53,8 @@ pub fn run(mut tape: Tape<'_>) {
         let (peer, mut message) = (&mut peers[usize::from(what >> 7)], Vec::new());
         let kind = match what % 8 {
             0..=3 => {
+                // The version in force.
+                message.push(1);
                 model.put_peer_message(&mut tape, &mut message);
                 Some(if what % 8 == 0 { MessageKind::Beacon } else { MessageKind::Peer })
             }
@@ -71,7 +73,7 @@ pub fn run(mut tape: Tape<'_>) {
             }
             _ => {
                 let claim = peer.lineage.claim(MEMBER, peer.theirs.as_ref());
-                codec::encode(&(claim, true, 0_u32, peer.challenge), &mut message)
+                codec::encode(&(claim, true, 0_u32, peer.challenge, 1_u8), &mut message)
                     .expect("a vector is never full");
                 Some(MessageKind::Claim)
             }
@@ -86,7 +88,9 @@ pub fn run(mut tape: Tape<'_>) {
             Ok(()) => {}
             // A faulty peer can claim a loss, or send a snapshot that is unreadable, too large or in tiny
             // chunks.
-            Err(Error::DataLost | Error::InvalidRecords | Error::InvalidConfig(_)) => return,
+            Err(Error::DataLost | Error::Outdated | Error::InvalidRecords | Error::InvalidConfig(_)) => {
+                return;
+            }
             Err(Error::Flash(FlashError::TooLong { .. } | FlashError::Full)) => return,
             Err(error) => panic!("{error}"),
         }
@@ -107,8 +111,8 @@ fn poll(
             let mut frame = transmission.frame().to_vec();
             let received =
                 peer.link.receive(due, &mut frame).filter(|received| received.kind == MessageKind::Claim);
-            if let Some(Ok((claim, _, challenge, _))) =
-                received.map(|received| codec::decode_exact::<(Claim, bool, u32, u32)>(received.message))
+            if let Some(Ok((claim, _, challenge, _, _))) =
+                received.map(|received| codec::decode_exact::<(Claim, bool, u32, u32, u8)>(received.message))
             {
                 let _ = peer.lineage.on_claim(MEMBER, &claim);
                 (peer.theirs, peer.challenge) = (Some(claim), challenge);

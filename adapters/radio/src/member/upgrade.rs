@@ -1,0 +1,147 @@
+//! Members that run different versions of the application, and the end of an upgrade.
+//!
+//! The log decides which version is in force. Firmware that is older cannot even decode what follows, so each
+//! member also keeps that version beside its lineage, and sends it before each message. A member thus learns a
+//! version before it stores anything of it, and older firmware stops before it reads anything of it.
+//!
+//! A reply to a heartbeat has the version of its sender's firmware instead. The leader finishes an upgrade only
+//! if all members have recently named the new one.
+
+use super::serve::Origin;
+use super::{Machine, Member};
+use crate::Error;
+use crate::admission::Admission;
+use crate::config::Timing;
+use embedded_storage::nor_flash::NorFlash;
+use heapless::Vec;
+use quorate::codec::Malformed;
+use quorate::replicated::{CallStatus, Message};
+use quorate::{Application, Bounded, DurableMachine, Input, Instant, Machine as _, NodeId, raft};
+
+/// Marks the version before a message as that of the sender's firmware.
+pub(super) const FIRMWARE_FLAG: u8 = 0x80;
+
+/// The firmware of a follower, by its last reply to a heartbeat.
+struct Firmware {
+    id: u32,
+    version: u8,
+    /// In [`ticks`].
+    heard_at: u32,
+}
+
+/// A time in steps of 65 ms, which wraps after nine years.
+const fn ticks(micros: u64) -> u32 {
+    (micros >> 16) as u32
+}
+
+/// The byte before a message.
+pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command>, in_force: u8) -> u8 {
+    if let Message::Raft(raft::Message::HeartbeatReply { .. }) = message {
+        FIRMWARE_FLAG | A::VERSION
+    } else {
+        in_force
+    }
+}
+
+/// The firmware of the followers that were heard recently.
+pub(super) struct Roster<const NODES: usize> {
+    /// In [`ticks`].
+    max_age: u32,
+    followers: Vec<Firmware, NODES>,
+}
+
+impl<const NODES: usize> Roster<NODES> {
+    pub(super) const fn new(timing: &Timing) -> Self {
+        // A caller waits twice as long before it asks.
+        Self { max_age: ticks(timing.request_timeout / 4), followers: Vec::new() }
+    }
+
+    /// Takes in the version before a message, and passes the message to the machine.
+    pub(super) fn on_message<A: Bounded, const CHANGES: bool>(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        bytes: &[u8],
+        admission: &mut Admission<NODES>,
+        machine: &mut Machine<A, NODES, CHANGES>,
+    ) -> Result<(), Malformed> {
+        let (&prefix, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
+        if prefix < FIRMWARE_FLAG {
+            // Rule radio.upgrade.heard: A member learns the version in force before any data of it.
+            admission.raise_version(prefix);
+        } else if A::VERSION > 1 {
+            self.on_firmware(now, from, prefix - FIRMWARE_FLAG);
+        }
+
+        let can_go_back = A::VERSION > 1 && admission.version < A::VERSION;
+        let terms = |machine: &Machine<A, NODES, CHANGES>| {
+            can_go_back.then(|| (machine.status().term, machine.last_entry().term))
+        };
+        let (before, message) = (terms(machine), Machine::<A, NODES, CHANGES>::decode_message(bytes)?);
+        machine.handle(now, Input::Message { from, message });
+        // Only new terms leave obsolete records. Without them, the log fits the buffer of the older firmware.
+        if can_go_back && terms(machine) != before {
+            machine.checkpoint(now);
+        }
+        Ok(())
+    }
+
+    fn on_firmware(&mut self, now: Instant, from: NodeId, version: u8) {
+        let Ok(id) = u32::try_from(from.get()) else { return };
+        self.forget_silent(now);
+        self.followers.retain(|other| other.id != id);
+        let _ = self.followers.push(Firmware { id, version, heard_at: ticks(now.as_micros()) });
+    }
+
+    fn forget_silent(&mut self, now: Instant) {
+        let now = ticks(now.as_micros());
+        // Rule radio.upgrade.silent: A member that is silent may have gone back, and prevents an upgrade.
+        self.followers.retain(|firmware| now.wrapping_sub(firmware.heard_at) <= self.max_age);
+    }
+}
+
+impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
+    /// Takes in a request that needs a later version than the one in force: a command, or one to finish the upgrade.
+    pub(super) fn on_early_request(&mut self, now: Instant, origin: &Origin, finishes: bool) {
+        if A::VERSION > 1 && self.node.machine.is_upgrading() {
+            // The board repeats its request, and may then find its version in force.
+            return;
+        }
+        if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
+            return self.node.machine.upgrade(now, origin.version);
+        }
+        // The refusal uses the call up, so that no copy of it takes effect after the upgrade.
+        self.submit(now, origin, None);
+    }
+
+    fn may_finish(&mut self, now: Instant, origin: &Origin) -> bool {
+        self.roster.forget_silent(now);
+        let is_updated = |id: NodeId| {
+            self.roster
+                .followers
+                .iter()
+                .any(|it| u64::from(it.id) == id.get() && it.version >= origin.version)
+        };
+        origin.version <= A::VERSION
+            // Rule radio.upgrade.all: An upgrade needs the new firmware on all members.
+            && self.node.machine.followers().all(|follower| is_updated(follower.id))
+            // Rule radio.upgrade.once: A request that was refused does not finish the upgrade later.
+            && matches!(self.node.machine.call_status(&origin.call), CallStatus::New)
+            && self.served.iter().all(|served| served.call.client != origin.call.client)
+    }
+
+    /// Brings the stored version and that of the log to the greater of the two.
+    pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
+        // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is in force.
+        if self.admission.version > A::VERSION || self.node.machine.is_outdated() {
+            return Err(Error::Outdated);
+        }
+        if A::VERSION > 1 {
+            // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
+            self.admission.raise_version(self.node.machine.version());
+            // Rule radio.upgrade.first: A new cluster begins with the version of its founders.
+            self.node.machine.upgrade(now, self.admission.version);
+        }
+        Ok(())
+    }
+}
