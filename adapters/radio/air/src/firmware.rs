@@ -1,0 +1,146 @@
+//! Tries the state of a firmware on simulated boards, under faults and through an update.
+
+mod site;
+mod tasks;
+mod update;
+
+pub(crate) use site::Site;
+
+use quorate::{Bounded, Rng};
+use quorate_embassy::{Board, Client, Config, Membership, Region, Voter};
+use std::fmt;
+use std::ops::Range;
+use std::rc::Rc;
+use tasks::Probe;
+
+const FAULTS: usize = 6;
+
+/// A firmware to try: its voter, its region of flash, its commands and its invariant.
+///
+/// A run has as many voters as the voter has room for, and three clients. All of them send commands. It fails if
+///
+/// - the invariant does not hold, or two boards encode different states after the same entry;
+/// - a state, a command or a reply does not decode again, or exceeds its `MaxSize`;
+/// - a board stops, is not served after the faults, or does not catch up.
+///
+/// The radio and the flash are those of an nRF52840. `docs/air.md` has an example.
+pub struct Firmware {
+    version: u8,
+    voters: usize,
+    flash_bytes: u32,
+    loss: f64,
+    configure: Box<dyn Fn(&mut Config)>,
+    start: Box<Start>,
+}
+
+/// Starts the tasks of a board.
+type Start = dyn Fn(&mut Site<'_>, usize);
+
+impl Firmware {
+    /// A firmware with the type of `voter`, which itself is not used. `commands` draws a command, and `invariant`
+    /// gets each state that `on_change` would.
+    pub fn new<
+        A: Bounded,
+        const NODES: usize,
+        const CHANGES: bool,
+        const BUFFER: usize,
+        const START: u32,
+        const END: u32,
+    >(
+        _voter: &Voter<A, NODES, CHANGES, BUFFER>,
+        region: Region<START, END>,
+        commands: impl Fn(&mut Rng) -> A::Command + Copy + 'static,
+        invariant: impl Fn(&A) -> bool + Copy + 'static,
+    ) -> Self {
+        let voters = NODES - usize::from(CHANGES);
+        let start = move |site: &mut Site<'_>, at: usize| {
+            let (config, radio, flash) = site.parts(at);
+            let (board, founders) =
+                (Board { config, radio, flash, region }, Vec::from_iter(1..=voters as u64));
+            let (probe, rng) = (Probe { at, seen: Rc::clone(&site.seen) }, Rng::new(site.world.rng.next()));
+            if at < voters {
+                site.world.spawn(at, async move {
+                    let voter = Voter::<A, NODES, CHANGES, BUFFER>::new();
+                    let on_change = |state: &A| probe.on_change(voter.status(), state, invariant(state));
+                    let task = Box::pin(voter.run(board, Membership::Founder(&founders), on_change));
+                    probe.run(task, voter.handle(), commands, rng).await;
+                });
+            } else {
+                site.world.spawn(at, async move {
+                    let client = Client::<A>::new();
+                    probe.run(client.run(board, &founders), client.handle(), commands, rng).await;
+                });
+            }
+        };
+        Self {
+            version: A::VERSION,
+            voters,
+            flash_bytes: END,
+            loss: 0.2,
+            configure: Box::new(|_| {}),
+            start: Box::new(start),
+        }
+    }
+
+    /// Sets the share of frames that each receiver loses. The default is 0.2.
+    #[must_use]
+    pub fn loss(self, loss: f64) -> Self {
+        Self { loss, ..self }
+    }
+
+    /// Changes the settings of each board with this firmware.
+    #[must_use]
+    pub fn configure(self, configure: impl Fn(&mut Config) + 'static) -> Self {
+        Self { configure: Box::new(configure), ..self }
+    }
+
+    /// Runs a new cluster for each seed. Its boards are switched off, jammed and reset, and lose power while they
+    /// write.
+    ///
+    /// # Errors
+    /// The first run that fails.
+    pub fn check(&self, mut seeds: Range<u64>) -> Result<(), Violation> {
+        seeds.try_for_each(|seed| {
+            let mut site = Site::new(self, seed);
+            site.settle()?;
+            (0..FAULTS).try_for_each(|_| site.fault())?;
+            site.settle()
+        })
+    }
+
+    /// Updates a cluster from the `old` firmware to this one for each seed, under the same faults. Boards go back
+    /// and forth, and then the upgrade is finished. Two clients keep the old firmware. The loss is that of `old`.
+    ///
+    /// # Errors
+    /// The first run that fails.
+    pub fn check_update_from(&self, old: &Self, mut seeds: Range<u64>) -> Result<(), Violation> {
+        seeds.try_for_each(|seed| update::run(old, self, seed))
+    }
+}
+
+/// A run that has failed. Its seed repeats it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Violation {
+    /// The seed of the run.
+    pub seed: u64,
+    /// The check that has failed.
+    pub message: String,
+    /// The faults and updates before that, each with its time.
+    pub steps: Vec<String>,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "seed {}: {}", self.seed, self.message)?;
+        self.steps.iter().try_for_each(|step| write!(f, "\n{step}"))
+    }
+}
+
+/// As `Display`, since a test prints this form.
+impl fmt::Debug for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Violation {}

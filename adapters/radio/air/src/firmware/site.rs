@@ -1,0 +1,221 @@
+//! Boards that each run some firmware, and their faults.
+
+use super::tasks::{Boot, Probe, Seen};
+use super::{Firmware, Violation};
+use crate::{Antenna, Chip, Conditions, Nor, NorError, World};
+use quorate_embassy::radio::RadioError;
+use quorate_embassy::{Config, Error, FlashError, Phy, Radio};
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+const CLIENTS: usize = 3;
+/// The longest wait for anything that has to happen.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest frame that a distant board hears.
+const SHORT_FRAME_BYTES: usize = 72;
+
+/// The voters come first, and board `at` has the ID `at + 1`.
+pub(crate) struct Site<'f> {
+    pub(crate) world: World,
+    pub(crate) seen: Rc<RefCell<Seen>>,
+    pub(crate) voters: Range<usize>,
+    pub(crate) clients: Range<usize>,
+    firmware: Vec<&'f Firmware>,
+    flash: Vec<Chip>,
+    seed: u64,
+    steps: Vec<String>,
+}
+
+impl<'f> Site<'f> {
+    /// Boards that have just been switched on, with blank flash.
+    pub(crate) fn new(firmware: &'f Firmware, seed: u64) -> Self {
+        let mut world = World::new(Conditions { loss: firmware.loss, ..Conditions::default() }, seed);
+        let (boards, pages) = (firmware.voters + CLIENTS, firmware.flash_bytes as usize / 4096);
+        let flash =
+            (0..boards).map(|_| Chip(Rc::new(RefCell::new(Nor::new(pages, world.rng.next()))))).collect();
+        let mut seen = Seen::default();
+        seen.boards.resize(boards, Boot::default());
+        (seen.version, seen.allowed_version) = (firmware.version, firmware.version);
+        let mut site = Self {
+            world,
+            seen: Rc::new(RefCell::new(seen)),
+            voters: 0..firmware.voters,
+            clients: firmware.voters..boards,
+            firmware: vec![firmware; boards],
+            flash,
+            seed,
+            steps: Vec::new(),
+        };
+        (0..boards).for_each(|at| site.boot(at));
+        site
+    }
+
+    /// The settings and the hardware for a boot.
+    pub(super) fn parts(&mut self, at: usize) -> (Config, impl Radio + use<>, Chip) {
+        let mut config = Config::new(7, at as u64 + 1, self.world.rng.next());
+        (self.firmware[at].configure)(&mut config);
+        (
+            config,
+            Fading(self.world.antenna(at), Probe { at, seen: self.seen.clone() }),
+            self.flash[at].clone(),
+        )
+    }
+
+    /// Switches a board off and on.
+    pub(crate) fn boot(&mut self, at: usize) {
+        self.power_off(at);
+        self.flash[at].0.borrow_mut().power_on();
+        (self.firmware[at].start)(self, at);
+    }
+
+    pub(crate) fn power_off(&mut self, at: usize) {
+        self.world.power_off(at);
+        self.seen.borrow_mut().boards[at] = Boot::default();
+    }
+
+    /// Boots a board with another firmware.
+    pub(super) fn install(&mut self, at: usize, firmware: &'f Firmware) {
+        self.note(&format!("board {} starts with version {}", at + 1, firmware.version));
+        self.firmware[at] = firmware;
+        self.boot(at);
+    }
+
+    pub(crate) fn any_voter(&mut self) -> usize {
+        self.world.rng.below(self.voters.len() as u64) as usize
+    }
+
+    /// One fault, and its end.
+    pub(super) fn fault(&mut self) -> Result<(), Violation> {
+        let at = self.any_voter();
+        match self.world.rng.below(4) {
+            0 => {
+                self.note(&format!("board {} is off for a while", at + 1));
+                self.power_off(at);
+                self.pause(5_000)?;
+                self.boot(at);
+            }
+            1 => {
+                self.note(&format!("board {} is jammed for a while", at + 1));
+                self.world.set_jammed(at, true);
+                self.pause(5_000)?;
+                self.world.set_jammed(at, false);
+            }
+            2 => {
+                self.note(&format!("board {} will lose power while it writes", at + 1));
+                self.flash[at].0.borrow_mut().power_cut_after = Some(self.world.rng.below(200));
+            }
+            _ => {
+                self.note("all boards are reset");
+                (0..self.clients.end).for_each(|at| self.boot(at));
+            }
+        }
+        self.pause(2_000)
+    }
+
+    /// Waits until each board gets a response, and each voter has caught up.
+    pub(crate) fn settle(&mut self) -> Result<(), Violation> {
+        self.seen.borrow_mut().boards.iter_mut().for_each(|boot| boot.is_served = false);
+        self.expect("each board is served", |seen| seen.boards.iter().all(|boot| boot.is_served))?;
+        self.voters.clone().try_for_each(|at| self.catch_up(at).map(drop))
+    }
+
+    /// Waits until a voter follows the log: a snapshot alone leaves it further behind.
+    pub(crate) fn catch_up(&mut self, at: usize) -> Result<Duration, Violation> {
+        let before = self.seen.borrow().applied();
+        self.expect(&format!("board {} catches up", at + 1), |seen| {
+            seen.boards[at].applied >= before.max(seen.applied().saturating_sub(2))
+        })
+    }
+
+    /// Waits until so many more entries are applied.
+    pub(crate) fn advance(&mut self, entries: u64) -> Result<Duration, Violation> {
+        let end = self.seen.borrow().applied() + entries;
+        self.expect("the commands go on", |seen| seen.applied() >= end)
+    }
+
+    /// Lets a random time pass.
+    pub(crate) fn pause(&mut self, max_millis: u64) -> Result<(), Violation> {
+        let span = Duration::from_millis(self.world.rng.below(max_millis));
+        self.run(span, &|_| false).map(drop)
+    }
+
+    /// Waits for something that has to happen, and returns how long that took.
+    pub(super) fn expect(
+        &mut self,
+        what: &str,
+        condition: impl Fn(&Seen) -> bool,
+    ) -> Result<Duration, Violation> {
+        self.run(TIMEOUT, &condition)?
+            .ok_or_else(|| self.violation(format!("not within two minutes: {what}")))
+    }
+
+    /// Lets time pass until a condition holds, and restarts boards that have lost power.
+    fn run(
+        &mut self,
+        limit: Duration,
+        condition: &dyn Fn(&Seen) -> bool,
+    ) -> Result<Option<Duration>, Violation> {
+        let (start, seen) = (self.world.now(), self.seen.clone());
+        while self.world.now() < start.after(limit) {
+            let holds =
+                self.world.run_until(Duration::from_millis(20), || condition(&seen.borrow())).is_some();
+            if let Some(message) = seen.borrow_mut().violation.take() {
+                return Err(self.violation(message));
+            }
+            for at in 0..self.clients.end {
+                let error = seen.borrow().boards[at].error;
+                match error {
+                    Some(Error::Flash(FlashError::Device(NorError::PowerOff))) => self.boot(at),
+                    Some(Error::Outdated) if self.firmware[at].version < seen.borrow().version => {}
+                    Some(error) => {
+                        return Err(self.violation(format!("board {} has stopped: {error}", at + 1)));
+                    }
+                    None => {}
+                }
+            }
+            if holds {
+                return Ok(Some(self.world.now().since(start)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn note(&mut self, step: &str) {
+        self.steps
+            .push(format!("{:6.1} s  {step}", self.world.now().since(Default::default()).as_secs_f64()));
+    }
+
+    pub(crate) fn violation(&self, message: String) -> Violation {
+        Violation { seed: self.seed, message, steps: self.steps.clone() }
+    }
+}
+
+/// A radio that loses all long frames while its board [is distant](Boot::is_distant).
+struct Fading(Antenna, Probe);
+
+impl Radio for Fading {
+    const MTU: usize = Antenna::MTU;
+
+    fn phy(&self) -> Phy {
+        self.0.phy()
+    }
+
+    async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        self.0.send(frame).await
+    }
+
+    async fn receive(&mut self, frame: &mut [u8]) -> Result<usize, RadioError> {
+        loop {
+            let len = self.0.receive(frame).await?;
+            if len <= SHORT_FRAME_BYTES || !self.1.seen.borrow().boards[self.1.at].is_distant {
+                return Ok(len);
+            }
+        }
+    }
+
+    async fn sleep(&mut self, until: embassy_time::Instant) {
+        self.0.sleep(until).await;
+    }
+}

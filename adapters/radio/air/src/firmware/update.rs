@@ -1,0 +1,115 @@
+//! The script of an update: back and forth, finishing too early, finishing, and going back too late.
+
+use super::{Firmware, Site, Violation};
+use quorate_embassy::{CommandError, Error};
+
+/// Calls of `finish_upgrade`, of which one has to get the expected answer. Others may meet an election.
+const ATTEMPTS: usize = 10;
+/// A board that misses so many entries needs a snapshot.
+const MANY_ENTRIES: u64 = 20;
+
+pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Violation> {
+    let mut site = Site::new(old, seed);
+    if new.version <= old.version {
+        return Err(site.violation("the new firmware needs a greater `VERSION`".into()));
+    }
+    site.install(site.clients.start, new);
+    // A cluster also begins with the old version if only one founder has that.
+    if site.world.rng.below(3) == 0 {
+        site.voters.clone().skip(1).for_each(|at| site.install(at, new));
+    }
+    site.settle()?;
+    for at in site.voters.clone() {
+        site.install(at, new);
+        site.fault()?;
+    }
+    go_back(&mut site, old, new)?;
+    finish(&mut site, old, new)?;
+
+    let at = site.any_voter();
+    site.world.set_jammed(at, true);
+    expect_stop(&mut site, at, old)?;
+    site.world.set_jammed(at, false);
+    site.install(at, new);
+    site.fault()?;
+    site.settle()
+}
+
+/// A voter that is off or old prevents the upgrade. Then all go back, and forth again.
+fn go_back<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Result<(), Violation> {
+    site.settle()?;
+    let absent = site.any_voter();
+    // Fewer than three voters have no majority without one.
+    if site.voters.len() > 2 {
+        site.note(&format!("board {} is off", absent + 1));
+        site.power_off(absent);
+        expect_answer(site, Err(CommandError::Outdated))?;
+        site.advance(MANY_ENTRIES)?;
+    }
+    site.install(absent, old);
+    expect_answer(site, Err(CommandError::Outdated))?;
+    for firmware in [old, new] {
+        for at in site.voters.clone() {
+            site.power_off(at);
+            site.pause(4_000)?;
+            site.install(at, firmware);
+        }
+        site.settle()?;
+    }
+    Ok(())
+}
+
+/// Finishes the upgrade. Boards go back at the moment at which only the leader knows that.
+fn finish<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Result<(), Violation> {
+    site.seen.borrow_mut().allowed_version = new.version;
+    for _ in 0..ATTEMPTS {
+        let caller = site.world.rng.below(site.clients.start as u64 + 1) as usize;
+        call(site, caller)?;
+        if site.seen.borrow().version == new.version {
+            break;
+        }
+    }
+    site.expect("the upgrade is finished", |seen| seen.version == new.version)?;
+    if site.voters.len() > 2 && site.world.rng.below(2) == 0 {
+        let at = site.any_voter();
+        site.power_off(at);
+        let entries = site.world.rng.below(2 * MANY_ENTRIES);
+        site.advance(entries)?;
+        expect_stop(site, at, old)?;
+        site.install(at, new);
+    } else {
+        site.voters.clone().for_each(|at| site.install(at, old));
+        let voters = site.voters.len();
+        site.expect("the old firmware loses its majority", |seen| {
+            2 * seen.boards.iter().filter(|boot| boot.error.is_some()).count() >= voters
+        })?;
+        site.voters.clone().for_each(|at| site.install(at, new));
+    }
+    expect_answer(site, Ok(()))?;
+    site.settle()
+}
+
+/// Lets a board call `finish_upgrade`, and waits until that returns or takes effect.
+fn call(site: &mut Site<'_>, at: usize) -> Result<Option<Result<(), CommandError>>, Violation> {
+    site.note(&format!("board {} calls `finish_upgrade`", at + 1));
+    let before = site.seen.borrow().version;
+    site.seen.borrow_mut().boards[at].is_finishing = true;
+    site.expect("the call returns", |seen| !seen.boards[at].is_finishing || seen.version > before)?;
+    Ok(site.seen.borrow_mut().boards[at].finished.take())
+}
+
+fn expect_answer(site: &mut Site<'_>, expected: Result<(), CommandError>) -> Result<(), Violation> {
+    for _ in 0..ATTEMPTS {
+        match call(site, site.clients.start)? {
+            Some(answer) if answer == expected => return Ok(()),
+            Some(Err(CommandError::TimedOut | CommandError::Busy)) | None => {}
+            Some(answer) => return Err(site.violation(format!("`finish_upgrade` returns {answer:?}"))),
+        }
+    }
+    Err(site.violation(format!("`finish_upgrade` never returns {expected:?}")))
+}
+
+fn expect_stop<'f>(site: &mut Site<'f>, at: usize, old: &'f Firmware) -> Result<(), Violation> {
+    site.install(at, old);
+    site.expect("the old firmware stops", |seen| seen.boards[at].error == Some(Error::Outdated)).map(drop)
+}
