@@ -13,6 +13,7 @@ pub mod figures;
 mod firmware;
 mod flash;
 mod medium;
+pub mod updates;
 mod world;
 
 pub use antenna::{Air, Antenna};

@@ -2,8 +2,8 @@
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use indicatif::ProgressIterator;
-use quorate_air::faults;
 use quorate_air::figures::{self, Figures};
+use quorate_air::{faults, updates};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::ExitCode;
@@ -22,8 +22,8 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Boards share a lock or count, while they are jammed, reset, erased and replaced. Exits with 1 if an
-    /// invariant breaks.
+    /// Boards share a lock or count, while they are jammed, reset, erased and replaced. Others are updated, or
+    /// catch up on a busy channel. Exits with 1 if an invariant breaks.
     Run {
         #[command(flatten)]
         boards: Boards,
@@ -102,9 +102,14 @@ fn main() -> ExitCode {
 
 fn run(boards: &Boards, first: u64, seeds: u32) -> Report {
     let run = if boards.voters == Voters::Three { faults::run::<4> } else { faults::run::<8> };
+    let update = if boards.voters == Voters::Three { updates::run::<3> } else { updates::run::<7> };
     let (mut report, mut failed) = (Report::default(), 0);
     for seed in (0..seeds).progress().map(|count| first.wrapping_add(count.into())) {
-        let history = run(f64::from(boards.loss) / 100.0, seed);
+        let loss = f64::from(boards.loss) / 100.0;
+        let mut history = run(loss, seed);
+        history.violation = history.violation.or_else(|| {
+            update(loss, seed).err().map(|it| format!("{}\n{}", it.message, it.steps.join("\n")))
+        });
         let (results, leaders) = (history.results.len(), history.leaders.len());
         if seeds == 1 {
             report.lines.extend(

@@ -1,0 +1,109 @@
+//! Updates of simulated boards, boards that catch up, and the mistakes that `Firmware` finds in a state.
+
+use postcard::experimental::max_size::MaxSize;
+use quorate_air::{Cluster, Conditions, Firmware, updates};
+use quorate_embassy::{EntryMeta, Membership, Region, State, Voter};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+#[test]
+fn boards_are_updated_and_go_back_under_faults() {
+    for seed in [0, 1, 6, 12, 14] {
+        assert_eq!(updates::run::<3>(0.2, seed), Ok(()));
+    }
+}
+
+#[test]
+fn board_catches_up_beside_busy_clients() {
+    for (bytes, seed) in [(1_500, 1), (4_000, 2), (4_000, 3)] {
+        let (took, entries) = updates::catch_up::<3>(bytes, 0.2, seed).expect("it catches up");
+        assert!(took < Duration::from_secs(30) && entries > took.as_secs(), "{entries} entries in {took:?}");
+    }
+}
+
+/// `None` does not decode again.
+#[derive(Clone, Debug, MaxSize, Serialize, Deserialize)]
+struct Fragile {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<u8>,
+}
+
+const BROKEN: Fragile = Fragile { value: None };
+
+#[derive(Clone, Debug, MaxSize, Serialize, Deserialize)]
+enum Mistake {
+    None,
+    Command(Fragile),
+    Reply,
+    State,
+    Invariant,
+    SkippedField,
+    EarlyChange,
+}
+
+/// A state that makes the mistake which a command names.
+#[derive(Debug, Default, MaxSize, Serialize, Deserialize)]
+struct Careless<const VERSION: u8> {
+    sum: i32,
+    fragile: Option<Fragile>,
+    #[serde(skip)]
+    commands: i32,
+}
+
+impl<const VERSION: u8> State for Careless<VERSION> {
+    const VERSION: u8 = VERSION;
+    type Command = Mistake;
+    type Reply = Fragile;
+
+    fn apply(&mut self, entry: EntryMeta, mistake: &Mistake) -> Fragile {
+        self.commands += 1;
+        match mistake {
+            Mistake::None | Mistake::Command(_) => {}
+            Mistake::Reply => return BROKEN,
+            Mistake::State => self.fragile = Some(BROKEN),
+            Mistake::Invariant => self.sum = -1,
+            Mistake::SkippedField => self.sum = self.commands,
+            Mistake::EarlyChange => self.sum += i32::from(VERSION),
+        }
+        Fragile { value: Some(entry.version) }
+    }
+}
+
+fn careless<const VERSION: u8>(mistake: &'static Mistake) -> Firmware {
+    let voter = Voter::<Careless<VERSION>, 4, true>::new();
+    Firmware::new(&voter, Region::<0, 0x8000>, |_| mistake.clone(), |state| state.sum >= 0)
+}
+
+#[test]
+fn check_names_the_mistake_of_a_state() {
+    for (mistake, text) in [
+        (&Mistake::Command(BROKEN), "the command Command(Fragile { value: None }) does not decode"),
+        (&Mistake::Reply, "a reply does not decode"),
+        (&Mistake::State, "does not decode"),
+        (&Mistake::Invariant, "breaks the invariant"),
+        (&Mistake::SkippedField, "differs"),
+    ] {
+        let violation = careless::<1>(mistake).check(0..3).expect_err("it is noticed");
+        assert!(violation.message.contains(text), "{mistake:?}: {violation}");
+    }
+}
+
+#[test]
+fn check_notices_a_release_that_changes_too_early() {
+    let update = |mistake| careless::<2>(mistake).check_update_from(&careless::<1>(mistake), 0..1);
+    assert_eq!(update(&Mistake::None), Ok(()));
+    assert!(update(&Mistake::EarlyChange).is_err_and(|violation| violation.message.contains("differs")));
+}
+
+#[test]
+fn new_cluster_and_its_replacement_have_the_version_of_their_firmware() {
+    let mut cluster = Cluster::<Careless<2>, 4, true>::new(Conditions::default(), 1, |_| {});
+    cluster.boot_all();
+    let (reply, _) = cluster.call(0, async |handle| handle.command(Mistake::None).await).expect("it ends");
+    assert_eq!(reply.map(|reply| reply.value), Ok(Some(2)));
+    cluster.power_off(2);
+    let new = cluster.add(4, Some(Membership::Replaces(3)));
+    cluster.boot(new);
+    cluster.world.run_for(Duration::from_secs(4));
+    assert_eq!(cluster.status(new).map(|status| (status.is_voter, status.version)), Some((true, 2)));
+}
