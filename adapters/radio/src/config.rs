@@ -49,6 +49,10 @@ pub struct Config {
     /// The key of the cluster, if frames are authenticated and encrypted.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
+    /// A further key whose frames are accepted while `key` is being replaced: first the new one, then the old one.
+    /// The board never sends with it.
+    #[cfg(feature = "auth")]
+    pub second_key: Option<crate::Key>,
 }
 
 impl Config {
@@ -64,6 +68,8 @@ impl Config {
             duty_cycle: DutyCycle::UNLIMITED,
             #[cfg(feature = "auth")]
             key: None,
+            #[cfg(feature = "auth")]
+            second_key: None,
         }
     }
 
@@ -83,6 +89,7 @@ impl Config {
         if self.key.is_some() {
             // Rule radio.auth.erased: A board whose flash was erased or restored does not repeat a nonce.
             (link.key, link.first_counter) = (self.key.clone(), self.rng(0).next() >> 16);
+            link.second_key.clone_from(&self.second_key);
         }
         let timing = Timing::new(&link, nodes, self.sleep_interval);
         let lifetime = micros(timing.election_timeout).max(link.lifetime);

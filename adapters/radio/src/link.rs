@@ -333,8 +333,16 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         start: usize,
         frame: &mut [u8],
     ) -> Result<Range<usize>, DropReason> {
-        let key = self.config.key.as_ref().ok_or(DropReason::OtherKey)?;
-        key.open_frame(header, start, frame)
+        let mut why = DropReason::OtherKey;
+        for key in [&self.config.key, &self.config.second_key] {
+            match key.as_ref().map(|key| key.open_frame(header, start, frame)) {
+                Some(Ok(message)) => return Ok(message),
+                Some(Err(DropReason::OtherKey)) | None => {}
+                // Both keys may have the same hint. A wrong tag has left the frame as it was.
+                Some(Err(other)) => why = other,
+            }
+        }
+        Err(why)
     }
 
     #[cfg(not(feature = "auth"))]

@@ -124,6 +124,23 @@ fn key_with_the_same_hint_is_still_rejected() {
 }
 
 #[test]
+fn second_key_opens_frames_whatever_the_hint_of_the_first() {
+    let (good, mut same_hints) = (frame(b"hello"), 0);
+    for number in 0..1_024_u16 {
+        let mut key = [9; 32];
+        key[..2].copy_from_slice(&number.to_le_bytes());
+        let mut config = config(2, 1).sealed(Key::new(key));
+        config.second_key = Some(Key::new(KEY));
+        let (mut one, mut two) =
+            (sealed_link(1, 1, KEY), TestLink::new(config, 2).expect("the settings are valid"));
+        assert_eq!(receive(&mut two, &good), Some((1, MessageKind::Peer, b"hello".to_vec())));
+        assert_eq!(receive(&mut one, &frames_of(&mut two, 1, b"under the first key", 127)[0]), None);
+        same_hints += one.counters().dropped.forged;
+    }
+    assert!(same_hints > 0);
+}
+
+#[test]
 fn plain_and_sealed_links_reject_each_other() {
     let plain = frames_of(&mut link(1, 1), 2, b"hello", 127).remove(0);
     let (mut with_key, mut without) = (sealed_link(2, 1, KEY), link(2, 1));

@@ -43,6 +43,9 @@ pub struct LinkConfig {
     /// The key of the cluster, if frames are authenticated.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
+    /// A further key whose frames are accepted: see [`Config::second_key`](crate::Config::second_key).
+    #[cfg(feature = "auth")]
+    pub second_key: Option<crate::Key>,
 }
 
 impl LinkConfig {
@@ -67,6 +70,8 @@ impl LinkConfig {
             peer_timeout: Duration::from_secs(60),
             #[cfg(feature = "auth")]
             key: None,
+            #[cfg(feature = "auth")]
+            second_key: None,
         }
     }
 
