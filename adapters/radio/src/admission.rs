@@ -46,6 +46,8 @@ struct Peer {
     counter: u64,
     /// The challenge for the peer, which no accepted claim has echoed.
     challenge: u32,
+    /// Its frames are dropped until it has echoed that.
+    is_challenged: bool,
     /// The challenge of the peer.
     echo: u32,
     /// A claim is due, and whether it asks for an answer.
@@ -146,7 +148,7 @@ impl<const NODES: usize> Admission<NODES> {
         if kind == MessageKind::Claim {
             return Ok(Sender::Guest);
         }
-        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from)
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
             // Rule radio.replay.boot: A frame from another boot of a peer is dropped.
@@ -206,7 +208,7 @@ impl<const NODES: usize> Admission<NODES> {
         if greeting.asks || peer.latest.as_ref() != Some(claim) {
             peer.due.get_or_insert(false);
         }
-        peer.latest = Some(*claim);
+        (peer.latest, peer.is_challenged) = (Some(*claim), false);
         let is_founder = peer.is_founder;
         self.begin();
         let finding = self.lineage.on_claim(header.from, claim);
@@ -220,7 +222,7 @@ impl<const NODES: usize> Admission<NODES> {
     /// Drops the frames of a peer until it has echoed a new challenge.
     pub(crate) fn challenge(&mut self, id: NodeId) {
         if let Some(peer) = self.peer(id) {
-            (peer.latest, peer.challenge) = (None, peer.challenge.wrapping_add(1));
+            (peer.is_challenged, peer.challenge) = (true, peer.challenge.wrapping_add(2));
         }
     }
 
@@ -294,6 +296,7 @@ impl<const NODES: usize> Admission<NODES> {
                 incarnation: 0,
                 counter: 0,
                 challenge: self.random,
+                is_challenged: false,
                 echo: 0,
                 due: None,
             };

@@ -28,6 +28,8 @@ use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
 
+/// Heartbeats at which a follower repeats its open claims, after it has got a claim or has joined.
+const MEETINGS: u8 = 16;
 /// Boards whose last reply the cluster keeps.
 const SESSIONS: usize = 12;
 
@@ -58,6 +60,8 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     leader: Option<NodeId>,
     /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
     wakeful_until: Instant,
+    /// Those of the [`MEETINGS`] that are left.
+    meetings: u8,
     malformed: u32,
     caller: Caller<A>,
     /// The calls that this leader has appended, and not applied yet.
@@ -98,6 +102,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 Err(_) => Err(Malformed::Content),
             },
         };
+        if matches!(kind, MessageKind::Heartbeat | MessageKind::Beacon) {
+            self.meet_members();
+        }
         self.malformed = self.malformed.saturating_add(decoded.is_err().into());
     }
 
@@ -199,6 +206,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if A::VERSION > 1 && is_new {
             self.admission.version = self.admission.version.min(version);
         }
+        self.meetings = MEETINGS;
         self.wakeful_until = now.after(micros(2 * self.timing.heartbeat));
         self.sleep.stay_awake();
     }
@@ -208,6 +216,17 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         // The sender is about to answer a challenge.
         if why == DropReason::NotAdmitted {
             self.sleep.stay_awake();
+        }
+    }
+
+    /// Followers send each other nothing, so their claims would otherwise delay the next election.
+    fn meet_members(&mut self) {
+        let Some(meetings) = self.meetings.checked_sub(1) else { return };
+        self.meetings = meetings;
+        for member in self.node.machine.members() {
+            if member.id != self.id && member.role.is_member() {
+                self.admission.may_send(member.id);
+            }
         }
     }
 

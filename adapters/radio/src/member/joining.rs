@@ -3,8 +3,8 @@
 //! It first asks whether its ID is new, and stores the answer. Only then does it ask to become a member. So a
 //! board with blank flash whose ID is known has been erased, even if it meets no board that remembers it.
 
-use super::Member;
 use super::serve::Origin;
+use super::{MEETINGS, Member};
 use crate::config::micros;
 use crate::link::{DropReason, Sender};
 use crate::request::{Packet, put_call, put_request};
@@ -60,7 +60,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             None => role_of(self.id).is_member(),
         };
         if has_joined {
-            self.joining = Joining::Done;
+            (self.joining, self.meetings) = (Joining::Done, MEETINGS);
             return;
         }
         self.joining =

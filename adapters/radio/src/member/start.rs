@@ -132,6 +132,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             joining,
             leader: None,
             wakeful_until: Instant::default(),
+            meetings: 0,
             malformed: 0,
             caller,
             members_changed: Index::default(),
