@@ -20,6 +20,8 @@ impl<A: Application> Handle<A> {
     /// The commands of a board take turns in order, and wait until it runs. If the future is dropped, the
     /// command may take effect all the same, but not after a later one.
     ///
+    /// A command waits for its turn at the leader, and then for its reply. Each wait has the timeout below.
+    ///
     /// # Errors
     /// No majority has answered within 28 heartbeats or 5 s, whichever is more; the leader was busy with
     /// other boards for that long; the command is invalid; or the board has stopped.

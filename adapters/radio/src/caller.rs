@@ -102,7 +102,7 @@ impl<A: Application> Caller<A> {
             return self.fail(CommandError::Invalid);
         }
         // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay so.
-        let wait = self.round_trip * u64::from(2 + self.attempts / 4);
+        let wait = self.round_trip * u64::from(1 + u32::from(self.is_invited) + self.attempts / 4);
         self.retry_at = now + wait + self.rng.below(wait / 4);
         (self.attempts, self.overheard) = (self.attempts + 1, 0);
         true
@@ -125,6 +125,8 @@ impl<A: Application> Caller<A> {
             // Rule radio.client.hello: A late answer to a hello does not renew the index of a sent command.
             self.call.number += 1;
             (self.is_invited, self.attempts, self.retry_at) = (true, 0, 0);
+            // A late invitation would leave the command in doubt.
+            self.expires_at = now.as_micros() + self.timeout;
         } else if call.since < self.call.since {
             return Ok(false);
         }

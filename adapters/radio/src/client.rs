@@ -3,16 +3,12 @@
 use crate::caller::Caller;
 use crate::link::{DropReason, Sender};
 use crate::request::{Packet, take_call};
-use crate::{
-    BoardLink, Config, ConfigError, MessageBuffer, MessageKind, Phy, Receiver, Request, Response, frame,
-};
+use crate::{BoardLink, Config, ConfigError, MessageBuffer, MessageKind, Phy, Receiver, Request, Response};
 use quorate::codec::Sink;
 use quorate::{Application, Instant, NodeId};
 
 /// Unanswered attempts after which every other one asks a single member to relay it.
 const LEADER_ATTEMPTS: usize = 8;
-/// On a busy channel, a client backs off up to four times as long as a member.
-const EXTRA_BACKOFF_EXPONENT: u8 = 2;
 
 /// A board that sends commands, and has no copy of the state. Run it like a [`Member`](crate::Member).
 pub struct Client<'c, A: Application> {
@@ -35,9 +31,9 @@ impl<'c, A: Application> Client<'c, A> {
         if config.id.get() >= u32::MAX.into() {
             return Err(ConfigError("the ID of a board is below 2^32 - 1"));
         }
-        let ((mut link, timing), mut rng) =
+        let ((link, timing), mut rng) =
             (config.link(incarnation, phy, members.len()), config.rng(incarnation));
-        link.backoff.max_exponent += EXTRA_BACKOFF_EXPONENT;
+
         Ok(Self {
             caller: Caller::new(config.id, incarnation, &timing, rng.next()),
             link: BoardLink::new(link, rng.next())?,
@@ -54,7 +50,7 @@ impl<'c, A: Application> Client<'c, A> {
 
     /// Takes in a frame.
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
-        let Some(kind) = frame::kind_of(frame) else { return };
+        let Some(kind) = self.link.overhear(now, frame) else { return };
         self.caller.on_overheard(kind);
         if kind == MessageKind::Reply
             && let Some((header, payload)) = self.link.open(frame)

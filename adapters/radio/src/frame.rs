@@ -62,6 +62,11 @@ impl Receivers {
         (bits & bit != 0).then(|| (bits & (bit - 1)).count_ones())
     }
 
+    /// The number of receivers that have a slot for their reply.
+    pub const fn slots(self) -> u32 {
+        if let Self::Several(bits) = self { bits.count_ones() } else { 0 }
+    }
+
     /// Both sets as one, if all their IDs have a bit.
     pub fn union(self, other: Self) -> Option<Self> {
         Some(Self::Several(self.bits()? | other.bits()?))
@@ -122,11 +127,6 @@ const LAST_FRAGMENT_FLAG: u8 = 0x80;
 /// Returns true if the first byte marks the frame as authenticated. Noise can do so too.
 pub(crate) fn claims_sealed(frame: &[u8]) -> bool {
     frame.first().is_some_and(|what| what & SEALED_FLAG != 0)
-}
-
-/// The kind that a frame names. It is not authenticated.
-pub(crate) fn kind_of(frame: &[u8]) -> Option<MessageKind> {
-    MessageKind::from_bits(*frame.first()?)
 }
 
 impl FrameHeader {

@@ -262,6 +262,14 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Some(Received { from, is_broadcast: to == Receivers::ALL, kind, message })
     }
 
+    /// Keeps off the channel while others reply to a frame, and returns its kind. Like sensing a carrier, this
+    /// trusts any sender.
+    pub(crate) fn overhear(&mut self, now: Instant, mut frame: &[u8]) -> Option<MessageKind> {
+        let header = FrameHeader::take(&mut frame).ok()?;
+        self.channel.on_overheard(now.as_micros(), header.to.slots());
+        Some(header.kind)
+    }
+
     /// Returns the header and the payload of a frame that is intact and for this node. It may be a duplicate.
     pub(crate) fn open<'f>(&mut self, frame: &'f mut [u8]) -> Option<(FrameHeader, &'f [u8])> {
         increment(&mut self.counters.frames_received);

@@ -21,6 +21,8 @@ pub(crate) struct ChannelAccess {
     /// The last time at which a reply can still use the slot of this node.
     own_slot_until: u64,
     reply_micros: u32,
+    /// At least 1, so that time passes even with a radio that takes none.
+    turnaround_micros: u32,
     budget: Budget,
 }
 
@@ -38,6 +40,7 @@ impl ChannelAccess {
             reserved_until: 0,
             own_slot_until: 0,
             reply_micros: config.reply_slot_micros(),
+            turnaround_micros: config.phy.turnaround_micros.max(1),
             budget,
         }
     }
@@ -53,7 +56,7 @@ impl ChannelAccess {
         }
         // Rule radio.air.random: A node waits for a random time before it sends, so that two nodes rarely
         // collide.
-        self.next_attempt = self.next_attempt.max(now.saturating_add(self.random_backoff()));
+        self.next_attempt = self.next_attempt.max(self.after_backoff(self.end_of_replies(now, 0)));
     }
 
     /// A heartbeat was queued. It does not wait at random, because sleeping followers wake up for it.
@@ -65,8 +68,17 @@ impl ChannelAccess {
     pub fn on_shared_message(&mut self, now: u64, rank: u32) {
         // Rule radio.air.slots: Each receiver of a frame replies in a slot of its own. The first one is left
         // empty for their writes to flash.
-        self.next_attempt = now.saturating_add(u64::from(self.reply_micros) * u64::from(rank + 1));
-        self.own_slot_until = self.next_attempt.saturating_add(u64::from(self.reply_micros / 4));
+        self.next_attempt = after(now, self.reply_micros.saturating_mul(rank + 1));
+        self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
+    }
+
+    /// A frame for other nodes has ended, of which `replies` have a slot.
+    pub fn on_overheard(&mut self, now: u64, replies: u32) {
+        let end = self.end_of_replies(now, replies);
+        // Rule radio.air.reserved: A client leaves the slots of members free.
+        if self.next_attempt < end {
+            self.next_attempt = self.after_backoff(end);
+        }
     }
 
     /// Returns true if a frame with up to this airtime may be sent now. If not, `next_attempt` has the time
@@ -81,29 +93,38 @@ impl ChannelAccess {
     }
 
     /// A frame was sent, which has ended at `end`. `replies` nodes have a slot after it.
-    pub fn on_sent(&mut self, end: u64, airtime: u32, turnaround: u32, replies: u32) {
+    pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32) {
         self.budget.spend(end, airtime);
         self.exponent = self.min_exponent;
-        let slots = if replies == 0 { 0 } else { u64::from(self.reply_micros) * u64::from(replies + 1) };
-        // Rule radio.air.gap: The next frame waits for the end of this one, and for its replies. That is at
-        // least a microsecond, so that time passes even with a radio that takes none.
-        self.reserved_until = end.saturating_add(slots + u64::from(turnaround.max(1)));
-        self.next_attempt = self.reserved_until.saturating_add(self.random_backoff());
+        // Rule radio.air.gap: The next frame waits for the end of this one, and for its replies.
+        self.reserved_until = self.end_of_replies(end, replies);
+        self.next_attempt = self.after_backoff(self.reserved_until);
     }
 
     /// Another node is sending, or the radio failed.
     pub fn on_busy(&mut self, now: u64) {
         // Rule radio.air.backoff: Waits grow while the channel is busy.
         self.exponent = self.exponent.saturating_add(1).min(self.max_exponent);
-        let slot = u64::from(self.slot_micros.max(1));
-        self.next_attempt = now.saturating_add(slot + self.random_backoff());
+        self.next_attempt = self.after_backoff(after(now, self.slot_micros.max(1)));
     }
 
-    /// Below 2^48, since exponents are limited.
-    #[inline(never)] // It is called from three places, and multiplies words that small chips have to put together.
-    fn random_backoff(&mut self) -> u64 {
-        self.rng.below(u64::from(self.slot_micros) << self.exponent.min(MAX_EXPONENT))
+    /// The time at which the replies to a frame have ended, and all radios listen again.
+    fn end_of_replies(&self, end: u64, replies: u32) -> u64 {
+        let slots = if replies == 0 { 0 } else { replies + 1 };
+        after(end, self.reply_micros.saturating_mul(slots).saturating_add(self.turnaround_micros))
     }
+
+    #[inline(never)]
+    fn after_backoff(&mut self, time: u64) -> u64 {
+        let bound = self.slot_micros.saturating_mul(1 << self.exponent.min(MAX_EXPONENT));
+        after(time, self.rng.below(bound.into()) as u32)
+    }
+}
+
+/// One saturating addition of long words for the whole link.
+#[inline(never)]
+pub(crate) const fn after(time: u64, micros: u32) -> u64 {
+    time.saturating_add(micros as u64)
 }
 
 /// The budget of the duty cycle: a token bucket that holds 1/8 of the airtime that a period allows and
@@ -190,7 +211,7 @@ mod tests {
                 now = (now + u64::from(pause) * 1_000).max(air.next_attempt());
                 let airtime = rng.below(5_000) as u32 + 1;
                 if air.may_send(now, 5_000) {
-                    air.on_sent(now + u64::from(airtime), airtime, 0, 0);
+                    air.on_sent(now + u64::from(airtime), airtime, 0);
                     sent.push((now, u64::from(airtime)));
                 }
             }
@@ -209,7 +230,7 @@ mod tests {
         let mut air = channel(DutyCycle { permille: 10, period: Duration::from_secs(3600) });
         let (mut now, mut airtime) = (0, 0);
         while air.may_send(now, 10_000) {
-            air.on_sent(now + 10_000, 10_000, 0, 0);
+            air.on_sent(now + 10_000, 10_000, 0);
             airtime += 10_000;
             now = air.next_attempt();
         }
@@ -234,7 +255,7 @@ mod tests {
             assert!(air.next_attempt() <= slot * 129 && air.next_attempt() >= slot);
         }
         assert!(longest > slot * 64, "{longest}");
-        air.on_sent(1_000, 1_000, 500, 0);
+        air.on_sent(500, 500, 0);
         assert!((1_500..1_500 + slot * 8).contains(&air.next_attempt()));
     }
 

@@ -5,7 +5,7 @@ use super::config::to_micros;
 use super::counters::increment;
 use super::send_queue::{QueuedMessage, SendQueue};
 use crate::MessageKind;
-use crate::frame::{self, Fragment, FrameHeader, Receivers};
+use crate::frame::{self, Fragment, FrameHeader};
 use quorate::Instant;
 use quorate::codec::{BufferFull, Sink};
 
@@ -205,9 +205,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     #[inline(never)]
     fn on_sent(&mut self, started_at: u64, now: u64, part: &OutgoingFrame, bytes: usize) {
         let airtime = self.config.phy.airtime_micros(bytes);
-        let replies = if let Receivers::Several(bits) = part.header.to { bits.count_ones() } else { 0 };
         let end = now.max(started_at.saturating_add(airtime.into()));
-        self.channel.on_sent(end, airtime, self.config.phy.turnaround_micros, replies);
+        self.channel.on_sent(end, airtime, part.header.to.slots());
         increment(&mut self.counters.frames_sent);
         self.counters.bytes_sent = self.counters.bytes_sent.saturating_add(bytes as u64);
         self.counters.airtime_micros = self.counters.airtime_micros.saturating_add(airtime.into());
