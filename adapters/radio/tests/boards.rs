@@ -5,7 +5,7 @@ use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
 use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
-use quorate_air::{Cluster, Conditions, Ledger, faults, figures};
+use quorate_air::{Cluster, Conditions, Ledger, crowd, faults, figures};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
 use quorate_radio::{Config, JoinRefusal, Key, Request, Response};
@@ -35,6 +35,19 @@ fn invariants_hold_under_faults() {
     for seed in [0, 3, 6, 9, 12, 15] {
         assert_eq!(faults::run::<4>(0.2, seed).violation, None, "seed {seed}");
     }
+}
+
+#[test]
+fn invariants_hold_in_a_crowd_under_attack() {
+    for (loss, seed) in [(0.0, 0), (0.2, 1)] {
+        assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn fifty_busy_clients_do_not_delay_an_election() {
+    let took = crowd::fail_over(50, 0.0, 0).expect("a leader");
+    assert!(took < 2 * SECOND, "{took:?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@
 
 mod antenna;
 mod cluster;
+pub mod crowd;
 pub mod faults;
 pub mod figures;
 mod firmware;
