@@ -92,8 +92,8 @@ impl Config {
             link.second_key.clone_from(&self.second_key);
         }
         let timing = Timing::new(&link, nodes, self.sleep_interval);
-        let lifetime = micros(timing.election_timeout).max(link.lifetime);
-        (link.lifetime, link.reassembly_timeout) = (lifetime, lifetime);
+        let lifetime = u32::try_from(timing.election_timeout).unwrap_or(u32::MAX).max(link.lifetime_micros);
+        (link.lifetime_micros, link.reassembly_micros) = (lifetime, lifetime);
         (link, timing)
     }
 }

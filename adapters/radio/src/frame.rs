@@ -10,7 +10,7 @@
 
 use crate::MessageKind;
 use crc::{CRC_32_ISO_HDLC, Crc, Table};
-use quorate::codec::{self, BufferFull, Sink, VERSION};
+use quorate::codec::{self, BufferFull, Malformed, Sink, VERSION};
 use quorate::{ClusterId, NodeId};
 
 /// Length of the checksum.
@@ -59,10 +59,11 @@ impl Receivers {
     /// The number of listed receivers before this one, if there are several.
     pub fn rank(self, node: NodeId) -> Option<u32> {
         let (Self::Several(bits), bit) = (self, Self::One(node).bits()?) else { return None };
-        (bits & bit != 0).then(|| (bits & (bit - 1)).count_ones())
+        (bits & bit != 0).then(|| Self::Several(bits & (bit - 1)).slots())
     }
 
     /// The number of receivers that have a slot for their reply.
+    #[inline(never)]
     pub const fn slots(self) -> u32 {
         if let Self::Several(bits) = self { bits.count_ones() } else { 0 }
     }
@@ -72,6 +73,7 @@ impl Receivers {
         Some(Self::Several(self.bits()? | other.bits()?))
     }
 
+    #[inline(never)]
     fn bits(self) -> Option<u64> {
         match self {
             Self::One(node) => (1..=64).contains(&node.get()).then(|| 1 << (node.get() - 1)),
@@ -130,14 +132,15 @@ pub(crate) fn claims_sealed(frame: &[u8]) -> bool {
 }
 
 impl FrameHeader {
-    pub fn put(&self, sink: &mut impl Sink) -> Result<(), BufferFull> {
+    #[inline(never)]
+    pub fn put(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let sealed = if self.sealed { SEALED_FLAG } else { 0 };
         let piece = if self.fragment.is_some() { FRAGMENT_FLAG } else { 0 };
         let (several, to) = self.to.encode();
         sink.put(&[sealed | piece | self.kind.bits() | several | (VERSION & VERSION_MASK)])?;
         let numbers = [self.cluster.get(), self.from.get(), to, u64::from(self.incarnation), self.counter];
-        for number in numbers {
-            codec::encode(&number, sink)?;
+        for number in &numbers {
+            codec::encode(number, sink)?;
         }
         if let Some(Fragment { frames_since_first, index, is_last }) = self.fragment {
             codec::encode(&frames_since_first, sink)?;
@@ -147,9 +150,11 @@ impl FrameHeader {
     }
 
     /// The encoded length in bytes.
-    pub fn len(&self) -> Option<usize> {
+    pub fn len(&self) -> usize {
         let mut counter = codec::ByteCounter(0);
-        self.put(&mut counter).is_ok().then_some(counter.0)
+        // A counter is never full.
+        let _ = self.put(&mut counter);
+        counter.0
     }
 
     /// Decodes the header and advances `frame` behind it.
@@ -160,11 +165,11 @@ impl FrameHeader {
             return Err(FrameError::Version);
         }
         let kind = MessageKind::from_bits(what).ok_or(FrameError::Damaged)?;
-        let mut number = || codec::decode::<u64>(frame).map_err(|_| FrameError::Damaged);
-        let (cluster, from) = (ClusterId::new(number()?), NodeId::new(number()?));
-        let to = Receivers::decode(what, number()?);
-        let incarnation = u32::try_from(number()?).map_err(|_| FrameError::Damaged)?;
-        let counter = number()?;
+        let mut numbers = [0; 5];
+        take_numbers(&mut numbers, frame).map_err(|_| FrameError::Damaged)?;
+        let [cluster, from, to, incarnation, counter] = numbers;
+        let (cluster, from, to) = (ClusterId::new(cluster), NodeId::new(from), Receivers::decode(what, to));
+        let incarnation = u32::try_from(incarnation).map_err(|_| FrameError::Damaged)?;
         let fragment = if what & FRAGMENT_FLAG == 0 { None } else { Some(take_fragment(frame, counter)?) };
         Ok(Self { sealed: what & SEALED_FLAG != 0, kind, cluster, from, to, incarnation, counter, fragment })
     }
@@ -182,6 +187,14 @@ fn take_fragment(frame: &mut &[u8], counter: u64) -> Result<Fragment, FrameError
         index: slot & Fragment::MAX_INDEX,
         is_last: slot & LAST_FRAGMENT_FLAG != 0,
     })
+}
+
+#[inline(never)]
+pub(crate) fn take_numbers(numbers: &mut [u64], bytes: &mut &[u8]) -> Result<(), Malformed> {
+    for number in numbers {
+        *number = codec::decode(bytes)?;
+    }
+    Ok(())
 }
 
 fn take_byte(frame: &mut &[u8]) -> Result<u8, FrameError> {

@@ -19,6 +19,7 @@ pub use send_queue::MessageBuffer;
 pub use transmit::Transmission;
 
 use channel_access::ChannelAccess;
+pub(crate) use channel_access::after;
 pub(crate) use config::to_micros;
 pub(crate) use counters::DropReason;
 use counters::increment;
@@ -162,8 +163,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             next_counter: config.first_counter,
             queue: SendQueue::new(),
             fragment_progress: FragmentProgress::default(),
-            peers: PeerTable::new(to_micros(config.peer_timeout)),
-            reassembler: Reassembler::new(to_micros(config.reassembly_timeout)),
+            peers: PeerTable::new(config.peer_timeout_micros),
+            reassembler: Reassembler::new(config.reassembly_micros),
             counters: Counters::default(),
             config,
         }
@@ -171,6 +172,13 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
     pub(crate) fn begin(&mut self, incarnation: u32, seed: u64) -> Result<(), ConfigError> {
         (self.config.incarnation, self.channel.rng) = (incarnation, Rng::new(seed));
+        if self.config.duty_cycle.permille == 0
+            || !self.channel.fits_budget(self.config.phy.airtime_micros(FRAME))
+        {
+            return Err(ConfigError(
+                "the duty cycle lets no frame through: shorten frames, or lengthen its period",
+            ));
+        }
         self.config.validate::<FRAME>()
     }
 
@@ -218,7 +226,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             return false;
         }
         for _ in 0..=SendQueue::<QUEUE>::MAX_MESSAGES {
-            match self.queue.push((to, kind, now), MESSAGE, put) {
+            match self.queue.push((to, kind, after(now, self.config.lifetime_micros)), MESSAGE, put) {
                 Ok(added) => {
                     self.queue.merge(&added);
                     return true;
@@ -241,8 +249,15 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     fn evict_oldest(&mut self, to: Receivers) -> bool {
         // Rule radio.queue.drop: Only an unsent message to a peer may be dropped for a newer one.
         let is_evictable = |waiting: &QueuedMessage| !waiting.kind.is_of_client() && !waiting.is_started;
-        let same = self.queue.iter().find(|waiting| is_evictable(waiting) && waiting.to == to);
-        let Some(oldest) = same.or_else(|| self.queue.iter().find(is_evictable)) else { return false };
+        let mut oldest = None;
+        for waiting in self.queue.iter().filter(is_evictable) {
+            if waiting.to == to {
+                oldest = Some(waiting.offset);
+                break;
+            }
+            oldest.get_or_insert(waiting.offset);
+        }
+        let Some(oldest) = oldest.and_then(|offset| self.queue.get(offset)) else { return false };
         self.queue.remove(&oldest);
         increment(&mut self.counters.evicted);
         true

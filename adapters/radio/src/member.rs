@@ -11,7 +11,7 @@ pub use start::{Membership, Memory};
 
 use crate::admission::{Admission, Greeting};
 use crate::caller::Caller;
-use crate::config::{Timing, WINDOW, micros};
+use crate::config::{Timing, WINDOW};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;
 use crate::request::Packet;
@@ -169,9 +169,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
         let joining =
             if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
-        let deadlines =
-            [until, self.node.machine.deadline(), self.link.deadline(), self.caller.deadline(), joining];
-        Receiver { is_on: is_on || !is_idle, until: deadlines.into_iter().flatten().min() }
+        let until = earlier(until, self.node.machine.deadline());
+        let until = earlier(earlier(until, self.link.deadline()), self.caller.deadline());
+        Receiver { is_on: is_on || !is_idle, until: earlier(until, joining) }
     }
 
     /// The link, whose frames the caller sends.
@@ -207,7 +207,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.admission.version = self.admission.version.min(version);
         }
         self.meetings = MEETINGS;
-        self.wakeful_until = now.after(micros(2 * self.timing.heartbeat));
+        self.wakeful_until = Instant::from_micros(now.as_micros() + 2 * self.timing.heartbeat);
         self.sleep.stay_awake();
     }
 
@@ -253,6 +253,14 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 enum Happened {
     Notification,
     Refusal,
+}
+
+#[inline(never)]
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
+    }
 }
 
 /// A heartbeat is a beacon if its follower has the leader's `last` entry, and learns that it is committed.

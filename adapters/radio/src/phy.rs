@@ -70,6 +70,7 @@ impl Phy {
     }
 
     /// Saturates above an hour.
+    #[inline(never)]
     pub(crate) const fn airtime_micros(&self, bytes: usize) -> u32 {
         // No frame is longer, and a product of two 16-bit numbers is cheap on small cores.
         let bytes = if bytes > u16::MAX as usize { u16::MAX } else { bytes as u16 };

@@ -1,6 +1,7 @@
 //! Requests of boards, their responses, and the bytes of both.
 
 use crate::MAX_COMMAND_BYTES;
+use crate::frame::take_numbers;
 use core::fmt;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::replicated::Call;
@@ -128,9 +129,7 @@ pub(crate) fn put_request<A: Application>(
 /// Decodes the call, and advances `packet` behind it.
 pub(crate) fn take_call(packet: &mut &[u8]) -> Result<Call, Malformed> {
     let mut numbers = [0; 3];
-    for number in &mut numbers {
-        *number = codec::decode(packet)?;
-    }
+    take_numbers(&mut numbers, packet)?;
     let [client, number, since] = numbers;
     Ok(Call { client, number, since: Index::new(since) })
 }

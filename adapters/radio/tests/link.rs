@@ -301,8 +301,7 @@ fn replies_to_a_shared_frame_have_slots_of_their_own() {
 
 #[test]
 fn queued_message_expires() {
-    let mut one =
-        TestLink::new(config_with(|config| config.lifetime = Duration::from_secs(1)), 1).expect("sound");
+    let mut one = TestLink::new(config_with(|config| config.lifetime_micros = 1_000_000), 1).expect("sound");
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Request, b"old"));
     assert!(enqueue_at(&mut one, 500_000, 2, MessageKind::Request, b"new"));
     let mut radio = RecordingRadio::new(127);
@@ -314,7 +313,7 @@ fn queued_message_expires() {
 
 #[test]
 fn expired_message_stops_between_its_fragments() {
-    let (config, mut two) = (config_with(|config| config.lifetime = Duration::from_secs(1)), link(2, 1));
+    let (config, mut two) = (config_with(|config| config.lifetime_micros = 1_000_000), link(2, 1));
     let mut one = TestLink::new(config, 1).expect("sound");
     let mut radio = RecordingRadio::new(127);
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Peer, &[1; 300]));

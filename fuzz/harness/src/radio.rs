@@ -8,7 +8,6 @@ use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
 use quorate_radio::{Key, Link, LinkConfig, MessageKind, Phy};
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 /// Limit for the steps of an input.
@@ -41,7 +40,7 @@ pub fn run(bytes: &[u8]) {
 fn config(cluster: ClusterId, id: u64, epoch: u32, sealed: bool) -> LinkConfig {
     let mut config = LinkConfig::new(cluster, NodeId::new(id), epoch, Phy::IEEE_802_15_4);
     // Long timeouts, so that the link forgets no peer and drops no waiting message.
-    (config.lifetime, config.peer_timeout) = (Duration::from_secs(36_000), Duration::from_secs(36_000));
+    (config.lifetime_micros, config.peer_timeout_micros) = (u32::MAX, u64::MAX);
     if sealed { config.sealed(Key::new([7; 32])) } else { config }
 }
 

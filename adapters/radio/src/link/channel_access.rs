@@ -1,6 +1,6 @@
 //! Medium access: random backoff, slots for replies, and the duty cycle.
 
-use super::config::{Backoff, DutyCycle, LinkConfig, to_micros, to_micros_u32};
+use super::config::{Backoff, DutyCycle, LinkConfig, to_micros};
 use quorate::Rng;
 
 /// The largest exponent of a backoff.
@@ -28,11 +28,11 @@ pub(crate) struct ChannelAccess {
 
 impl ChannelAccess {
     pub fn new(config: &LinkConfig, seed: u64) -> Self {
-        let Backoff { slot, min_exponent, max_exponent } = config.backoff;
+        let Backoff { slot_micros, min_exponent, max_exponent } = config.backoff;
         let budget = Budget::new(config.duty_cycle);
         Self {
             rng: Rng::new(seed),
-            slot_micros: to_micros_u32(slot),
+            slot_micros,
             min_exponent,
             max_exponent,
             exponent: min_exponent,
@@ -79,6 +79,11 @@ impl ChannelAccess {
         if self.next_attempt < end {
             self.next_attempt = self.after_backoff(end);
         }
+    }
+
+    /// Returns true if the duty cycle lets a first frame with this airtime through.
+    pub fn fits_budget(&self, airtime: u32) -> bool {
+        self.budget.earliest_send(airtime) == 0
     }
 
     /// Returns true if a frame with up to this airtime may be sent now. If not, `next_attempt` has the time
@@ -148,25 +153,18 @@ impl Budget {
     }
 
     fn earliest_send(&self, airtime: u32) -> u64 {
-        self.full_at
-            .saturating_add(refill_micros(airtime, self.refill_cost))
-            .saturating_sub(self.capacity_micros)
+        self.refilled(self.full_at, airtime).saturating_sub(self.capacity_micros)
     }
 
     fn spend(&mut self, now: u64, airtime: u32) {
-        self.full_at = self.full_at.max(now).saturating_add(refill_micros(airtime, self.refill_cost));
+        self.full_at = self.refilled(self.full_at.max(now), airtime);
     }
-}
 
-/// Time to refill this airtime, rounded up.
-const fn refill_micros(airtime: u32, cost: u32) -> u64 {
-    let returns = airtime as u64 * cost as u64;
-    (returns >> 8) + (returns & 0xFF != 0) as u64
-}
-
-/// Returns true if the bucket can ever hold a frame with this airtime.
-pub(crate) fn fits_budget(duty: DutyCycle, airtime: u32) -> bool {
-    refill_micros(airtime, refill_cost(duty)) <= capacity_micros(duty)
+    /// The end of a refill of this airtime, rounded up.
+    #[inline(never)]
+    fn refilled(&self, from: u64, airtime: u32) -> u64 {
+        from.saturating_add((u64::from(airtime) * u64::from(self.refill_cost) + 0xFF) >> 8)
+    }
 }
 
 fn refill_cost(duty: DutyCycle) -> u32 {

@@ -1,7 +1,7 @@
 //! The configuration of a link.
 
 use super::MessageKind;
-use super::channel_access::{MAX_EXPONENT, fits_budget};
+use super::channel_access::MAX_EXPONENT;
 use crate::Phy;
 use crate::frame::{Fragment, FrameHeader, Receivers};
 use core::fmt;
@@ -35,11 +35,11 @@ pub struct LinkConfig {
     /// The random wait before a frame.
     pub backoff: Backoff,
     /// Messages that were queued for longer are dropped. Machines resend what still matters.
-    pub lifetime: Duration,
+    pub lifetime_micros: u32,
     /// Time within which all fragments of a message must arrive.
-    pub reassembly_timeout: Duration,
+    pub reassembly_micros: u32,
     /// A peer that was silent for this long can be replaced in the peer table.
-    pub peer_timeout: Duration,
+    pub peer_timeout_micros: u64,
     /// The key of the cluster, if frames are authenticated.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
@@ -60,14 +60,14 @@ impl LinkConfig {
             duty_cycle: DutyCycle::UNLIMITED,
             // Ten bytes are a preamble and an address, enough to detect a frame.
             backoff: Backoff {
-                slot: Duration::from_micros(phy.byte_micros as u64 * 10),
+                slot_micros: phy.byte_micros.saturating_mul(10),
                 min_exponent: 3,
                 max_exponent: 7,
             },
             first_counter: 0,
-            lifetime: Duration::from_secs(1),
-            reassembly_timeout: Duration::from_secs(1),
-            peer_timeout: Duration::from_secs(60),
+            lifetime_micros: 1_000_000,
+            reassembly_micros: 1_000_000,
+            peer_timeout_micros: 60_000_000,
             #[cfg(feature = "auth")]
             key: None,
             #[cfg(feature = "auth")]
@@ -101,6 +101,26 @@ impl LinkConfig {
         crate::frame::CHECKSUM_BYTES
     }
 
+    /// The header of a whole message from this node.
+    pub(crate) const fn header(&self, kind: MessageKind, to: Receivers, counter: u64) -> FrameHeader {
+        let Self { cluster, id: from, incarnation, .. } = *self;
+        FrameHeader {
+            sealed: self.is_sealed(),
+            kind,
+            cluster,
+            from,
+            to,
+            incarnation,
+            counter,
+            fragment: None,
+        }
+    }
+
+    /// Bytes of a frame besides its payload.
+    pub(crate) fn overhead_bytes(&self, header: &FrameHeader) -> usize {
+        header.len() + self.trailer_bytes()
+    }
+
     /// The time for one reply, and for two radios to turn around.
     pub(crate) const fn reply_slot_micros(&self) -> u32 {
         let airtime = self.phy.airtime_micros(REPLY_BYTES + self.trailer_bytes());
@@ -112,25 +132,11 @@ impl LinkConfig {
         if min_exponent > max_exponent || max_exponent > MAX_EXPONENT {
             return Err(ConfigError("the exponents of the back-off are not in order, or above 16"));
         }
-        if self.duty_cycle.permille == 0 || !fits_budget(self.duty_cycle, self.phy.airtime_micros(FRAME)) {
-            return Err(ConfigError(
-                "the duty cycle lets no frame through: shorten frames, or lengthen its period",
-            ));
-        }
         // The header after a year with a frame per second, to a receiver whose ID is as long as this node's.
         let fragment = Some(Fragment { frames_since_first: 200, index: 0, is_last: false });
-        let header = FrameHeader {
-            sealed: self.is_sealed(),
-            kind: MessageKind::Peer,
-            cluster: self.cluster,
-            from: self.id,
-            to: Receivers::One(self.id),
-            incarnation: self.incarnation,
-            counter: 1 << 25,
-            fragment,
-        };
-        let room = header.len().and_then(|len| FRAME.checked_sub(len)?.checked_sub(self.trailer_bytes()));
-        if room.is_none_or(|room| room < MIN_PAYLOAD_BYTES) {
+        let header =
+            FrameHeader { fragment, ..self.header(MessageKind::Peer, Receivers::One(self.id), 1 << 25) };
+        if self.overhead_bytes(&header) + MIN_PAYLOAD_BYTES > FRAME {
             return Err(ConfigError(
                 "frames too short: lengthen them, or give the cluster and its nodes smaller numbers",
             ));
@@ -163,7 +169,7 @@ impl DutyCycle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     /// The duration of a slot: about the time to detect that another node has started to send.
-    pub slot: Duration,
+    pub slot_micros: u32,
     /// The initial exponent.
     pub min_exponent: u8,
     /// The largest exponent.
@@ -186,10 +192,4 @@ impl core::error::Error for ConfigError {}
 #[inline(never)]
 pub(crate) const fn to_micros(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1_000_000).saturating_add(duration.subsec_micros() as u64)
-}
-
-/// Like [`to_micros`], but saturates above an hour.
-pub(crate) const fn to_micros_u32(duration: Duration) -> u32 {
-    let micros = to_micros(duration);
-    if micros > u32::MAX as u64 { u32::MAX } else { micros as u32 }
 }

@@ -1,6 +1,6 @@
 //! The counters of a link.
 
-/// Frames and messages sent, received and dropped since the link was created.
+/// Frames and messages sent, received and dropped since the link was created. The counters wrap around.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
@@ -139,10 +139,10 @@ impl DroppedFrames {
             self.reassembly_full,
         ]
         .into_iter()
-        .fold(0, u32::saturating_add)
+        .fold(0, u32::wrapping_add)
     }
 }
 
 pub(crate) fn increment(counter: &mut u32) {
-    *counter = counter.saturating_add(1);
+    *counter = counter.wrapping_add(1);
 }

@@ -1,7 +1,7 @@
 //! Reassembly of fragmented messages.
 
 use super::counters::{DropReason, increment};
-use super::{MessageKind, Sender};
+use super::{MessageKind, Sender, after};
 use crate::frame::{Fragment, FrameHeader};
 use quorate::NodeId;
 
@@ -35,11 +35,11 @@ struct Slot<const MESSAGE: usize> {
 pub(crate) struct Reassembler<const MESSAGE: usize> {
     slots: [Slot<MESSAGE>; SLOTS],
     /// Time within which a message must be complete, in microseconds.
-    timeout: u64,
+    timeout: u32,
 }
 
 impl<const MESSAGE: usize> Reassembler<MESSAGE> {
-    pub const fn new(timeout: u64) -> Self {
+    pub const fn new(timeout: u32) -> Self {
         Self { slots: [const { Slot { reassembly: None, bytes: heapless::Vec::new() } }; SLOTS], timeout }
     }
 
@@ -61,7 +61,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
             return Err(DropReason::Damaged);
         }
         let (first_counter, expires_at) =
-            (counter.wrapping_sub(frames_since_first), now.saturating_add(self.timeout));
+            (counter.wrapping_sub(frames_since_first), after(now, self.timeout));
         let slot = self.slot(now, header, sender, incomplete).ok_or(DropReason::ReassemblyFull)?;
         if let Some(partial) = &slot.reassembly {
             // Rule radio.fragment.late: A late fragment does not disturb the message after it.

@@ -2,7 +2,6 @@
 
 use super::MessageKind;
 use crate::frame::Receivers;
-use core::cell::Cell;
 use quorate::codec::{BufferFull, Sink};
 
 /// The buffer that a message is encoded into.
@@ -40,13 +39,18 @@ pub(crate) struct QueuedMessage {
     /// True if a fragment of it was sent.
     pub is_started: bool,
     pub to: Receivers,
-    /// The time when it was queued, in microseconds.
-    pub queued_at: u64,
+    /// The end of its lifetime, in microseconds.
+    pub expires_at: u64,
 }
 
 impl QueuedMessage {
     pub const fn len(&self) -> usize {
         self.len as usize
+    }
+
+    /// The offset of the next message.
+    const fn end(&self) -> usize {
+        self.offset + HEADER_BYTES + self.len()
     }
 }
 
@@ -85,7 +89,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Appends a message of up to `max_bytes` bytes that `put` encodes.
     pub fn push(
         &mut self,
-        (to, kind, queued_at): (Receivers, MessageKind, u64),
+        (to, kind, expires_at): (Receivers, MessageKind, u64),
         max_bytes: usize,
         put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
     ) -> Result<QueuedMessage, EnqueueError> {
@@ -98,18 +102,24 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         put(&mut room)
             .map_err(|BufferFull| if enough { EnqueueError::TooLong } else { EnqueueError::QueueFull })?;
         let len = u16::try_from(room.used).map_err(|_| EnqueueError::TooLong)?;
-        let waiting = QueuedMessage { offset, len, kind, is_started: false, to, queued_at };
+        let waiting = QueuedMessage { offset, len, kind, is_started: false, to, expires_at };
         waiting.write(head);
-        self.used = offset.saturating_add(HEADER_BYTES).saturating_add(waiting.len());
+        self.used = waiting.end();
         Ok(waiting)
+    }
+
+    /// The message at an offset. The oldest is at 0.
+    #[inline(never)]
+    pub fn get(&self, offset: usize) -> Option<QueuedMessage> {
+        QueuedMessage::read(offset, self.bytes.get(offset..self.used)?.first_chunk()?)
     }
 
     /// The messages, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = QueuedMessage> {
         let mut at = 0;
         core::iter::from_fn(move || {
-            let waiting = QueuedMessage::read(at, self.bytes.get(at..self.used)?)?;
-            at = at.checked_add(HEADER_BYTES)?.checked_add(waiting.len())?;
+            let waiting = self.get(at)?;
+            at = waiting.end();
             Some(waiting)
         })
     }
@@ -117,13 +127,12 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Bytes of requests and replies of clients.
     pub fn client_bytes(&self) -> usize {
         let theirs = self.iter().filter(|waiting| waiting.kind.is_of_client());
-        theirs.fold(0, |sum: usize, waiting| sum.saturating_add(HEADER_BYTES).saturating_add(waiting.len()))
+        theirs.map(|waiting| HEADER_BYTES + waiting.len()).sum()
     }
 
     /// The bytes of a message.
     pub fn message(&self, of: &QueuedMessage) -> &[u8] {
-        let start = of.offset.saturating_add(HEADER_BYTES);
-        self.bytes.get(start..start.saturating_add(of.len())).unwrap_or_default()
+        self.bytes.get(of.offset + HEADER_BYTES..of.end()).unwrap_or_default()
     }
 
     /// Leaves the newest message to an earlier one with the same bytes, if that one can reach its receiver as
@@ -138,17 +147,19 @@ impl<const BYTES: usize> SendQueue<BYTES> {
                 Receivers::Several(_) => earlier.to == new.to,
             };
             if is_same && is_receiver {
-                carrier = Some(earlier);
+                carrier = Some((earlier.offset, earlier.to));
                 break;
             } else if is_receiver {
                 // Rule radio.queue.order: A message does not overtake an earlier one for its receiver.
                 carrier = None;
             } else if is_same {
-                carrier = earlier.to.union(new.to).map(|to| QueuedMessage { to, ..earlier });
+                carrier = earlier.to.union(new.to).map(|to| (earlier.offset, to));
             }
         }
-        if let Some(carrier) = carrier {
-            self.update(&carrier);
+        if let Some((offset, to)) = carrier
+            && let Some(earlier) = self.get(offset)
+        {
+            self.update(&QueuedMessage { to, ..earlier });
             self.remove(new);
         }
     }
@@ -161,16 +172,10 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     }
 
     pub fn remove(&mut self, of: &QueuedMessage) {
-        let end = of.offset.saturating_add(HEADER_BYTES).saturating_add(of.len());
-        if of.offset <= end && end <= self.used && self.used <= BYTES {
-            // The routine behind `copy_within` takes 1.5 kB.
-            let bytes = Cell::from_mut(self.bytes.as_mut_slice()).as_slice_of_cells();
-            bytes
-                .iter()
-                .skip(of.offset)
-                .zip(bytes.iter().take(self.used).skip(end))
-                .for_each(|(to, from)| to.set(from.get()));
-            self.used = self.used.saturating_sub(end.saturating_sub(of.offset));
+        let len = HEADER_BYTES + of.len();
+        if let Some(rest) = self.bytes.get_mut(of.offset..self.used).filter(|rest| rest.len() >= len) {
+            rest.copy_within(len.., 0);
+            self.used -= len;
         }
     }
 }
@@ -180,25 +185,22 @@ impl QueuedMessage {
         let begun = if self.is_started { STARTED_FLAG } else { 0 };
         let [low, high] = self.len.to_le_bytes();
         let (several, to) = self.to.encode();
-        let start = [low, high, self.kind.bits() | several | begun];
-        let numbers = [to.to_le_bytes(), self.queued_at.to_le_bytes()];
-        let bytes = start.iter().chain(numbers.as_flattened());
-        for (slot, &byte) in head.iter_mut().zip(bytes) {
-            *slot = byte;
-        }
+        head[..3].copy_from_slice(&[low, high, self.kind.bits() | several | begun]);
+        head[3..11].copy_from_slice(&to.to_le_bytes());
+        head[11..].copy_from_slice(&self.expires_at.to_le_bytes());
     }
 
-    fn read(offset: usize, bytes: &[u8]) -> Option<Self> {
+    fn read(offset: usize, bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let (&[low, high, what], rest) = bytes.split_first_chunk()?;
         let (&to, rest) = rest.split_first_chunk()?;
-        let (&since, _) = rest.split_first_chunk()?;
+        let (&end, _) = rest.split_first_chunk()?;
         Some(Self {
             offset,
             len: u16::from_le_bytes([low, high]),
             kind: MessageKind::from_bits(what)?,
             is_started: what & STARTED_FLAG != 0,
             to: Receivers::decode(what, u64::from_le_bytes(to)),
-            queued_at: u64::from_le_bytes(since),
+            expires_at: u64::from_le_bytes(end),
         })
     }
 }

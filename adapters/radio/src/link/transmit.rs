@@ -1,11 +1,11 @@
 //! Sending: the choice of the next message, and fragmentation.
 
 use super::Link;
-use super::config::to_micros;
+use super::channel_access::after;
 use super::counters::increment;
-use super::send_queue::{QueuedMessage, SendQueue};
+use super::send_queue::QueuedMessage;
 use crate::MessageKind;
-use crate::frame::{self, Fragment, FrameHeader};
+use crate::frame::{self, Fragment};
 use quorate::Instant;
 use quorate::codec::{BufferFull, Sink};
 
@@ -25,22 +25,15 @@ pub(super) struct FragmentProgress {
 /// Small messages that may be sent between two fragments.
 const MAX_MESSAGES_BETWEEN_FRAGMENTS: u8 = 4;
 
-/// The content of the next frame: a whole message or a fragment.
-#[derive(Clone, Copy)]
-struct OutgoingFrame {
-    message: QueuedMessage,
-    /// The offset of the payload in the message.
-    start: usize,
-    end: usize,
-    header: FrameHeader,
-}
-
 /// A frame that is due. Send it, and say how that went. If it is dropped instead, its message stays queued.
 #[must_use]
 pub struct Transmission<'l, const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
 {
     link: &'l mut Link<PEERS, QUEUE, MESSAGE, FRAME>,
-    outgoing: OutgoingFrame,
+    /// It is started if the frame is a fragment, and not the last.
+    message: QueuedMessage,
+    /// The progress once the frame is sent.
+    progress: FragmentProgress,
     frame: heapless::Vec<u8, FRAME>,
     started_at: u64,
 }
@@ -56,7 +49,23 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
     /// The radio has taken the frame. It may still be on the air.
     pub fn sent(self, now: Instant) {
-        self.link.on_sent(self.started_at, now.as_micros(), &self.outgoing, self.frame.len());
+        let Link { config, channel, queue, counters, fragment_progress, .. } = self.link;
+        let airtime = config.phy.airtime_micros(self.frame.len());
+        channel.on_sent(
+            now.as_micros().max(after(self.started_at, airtime)),
+            airtime,
+            self.message.to.slots(),
+        );
+        increment(&mut counters.frames_sent);
+        counters.bytes_sent += self.frame.len() as u64;
+        counters.airtime_micros += u64::from(airtime);
+        *fragment_progress = self.progress;
+        if self.message.is_started {
+            queue.update(&self.message);
+        } else {
+            queue.remove(&self.message);
+            increment(&mut counters.messages_sent);
+        }
     }
 
     /// The channel was busy, or the radio has failed. The link tries again after a backoff.
@@ -81,29 +90,29 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             return None;
         }
         self.drop_expired(now);
-        let outgoing = self.next_frame(mtu)?;
+        let mut message = self.next_message(mtu)?;
         if !self.channel.may_send(now, self.config.phy.airtime_micros(mtu)) {
             increment(&mut self.counters.duty_cycle_exceeded);
             return None;
         }
-        // Rule radio.auth.counter: A frame counter is used once.
-        self.next_counter = self.next_counter.saturating_add(1);
-        let mut frame = heapless::Vec::new();
-        if self.encode_frame(&outgoing, &mut frame).is_err() {
-            // `next_frame` has checked that it fits. A message that never fits must not block the queue.
-            self.reject(&outgoing.message);
+        let (mut progress, mut frame) = (self.fragment_progress, heapless::Vec::new());
+        if self.encode_frame(&mut message, &mut progress, mtu, &mut frame).is_err() {
+            // A message that cannot be sent in frames of this length must not block the queue.
+            self.queue.remove(&message);
+            increment(&mut self.counters.rejected);
+            increment(&mut self.counters.too_long);
             return None;
         }
-        Some(Transmission { link: self, outgoing, frame, started_at: now })
+        // Rule radio.auth.counter: A frame counter is used once.
+        self.next_counter = self.next_counter.wrapping_add(1);
+        Some(Transmission { link: self, message, progress, frame, started_at: now })
     }
 
     pub(super) fn drop_expired(&mut self, now: u64) {
-        let lifetime = to_micros(self.config.lifetime);
-        for _ in 0..SendQueue::<QUEUE>::MAX_MESSAGES {
-            // Messages are queued oldest first, so an expired one is never behind one that is not.
-            let Some(oldest) = self.queue.iter().next() else { return };
+        // Messages are queued oldest first, so an expired one is never behind one that is not.
+        while let Some(oldest) = self.queue.get(0) {
             // Rule radio.message.timeout: A message that waits too long is dropped.
-            if now.saturating_sub(oldest.queued_at) <= lifetime {
+            if now <= oldest.expires_at {
                 return;
             }
             self.queue.remove(&oldest);
@@ -111,132 +120,70 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
     }
 
-    /// Chooses the content of the next frame. A message that cannot be sent in frames of this length is
-    /// dropped.
-    fn next_frame(&mut self, mtu: usize) -> Option<OutgoingFrame> {
-        for _ in 0..=SendQueue::<QUEUE>::MAX_MESSAGES {
-            let fits_one_frame = |waiting: &QueuedMessage| {
-                !waiting.is_started
-                    && self.payload_capacity(waiting, None, mtu).is_some_and(|room| waiting.len() <= room)
-            };
-            let urgency = |waiting: &QueuedMessage| match waiting.kind {
-                MessageKind::Beacon => 0,
-                MessageKind::Heartbeat => 1,
+    /// Chooses the message for the next frame.
+    fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
+        let (mut best, mut best_rank) = (0, u8::MAX);
+        // Rule radio.fragment.delay: Small messages delay a large one only a few times.
+        let large_rank =
+            if self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS { 6 } else { 0 };
+        for waiting in self.queue.iter() {
+            let rank = match waiting.kind {
+                // Rule radio.fragment.finish: A message that is partly sent is finished before another large one begins.
+                _ if !self.fits_one_frame(&waiting, mtu) => large_rank + u8::from(!waiting.is_started),
+                MessageKind::Beacon => 2,
+                MessageKind::Heartbeat => 3,
                 // It would wait for the slots behind the next entries.
-                MessageKind::Reply => 2,
-                MessageKind::Peer | MessageKind::Claim | MessageKind::Request => 3_u8,
+                MessageKind::Reply => 4,
+                MessageKind::Peer | MessageKind::Claim | MessageKind::Request => 5,
             };
-            let small = self.queue.iter().filter(fits_one_frame).min_by_key(urgency);
-            // Rule radio.fragment.finish: A message that is partly sent is finished before another large one
-            // begins.
-            let large = self.queue.iter().find(|waiting| waiting.is_started);
-            let large = large.or_else(|| self.queue.iter().find(|waiting| !fits_one_frame(waiting)));
-            let Some(large) = large else { return small.map(|of| self.whole_message_frame(of)) };
-            // Rule radio.fragment.delay: Small messages delay a large one only a few times.
-            if let Some(small) =
-                small.filter(|_| self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS)
-            {
-                return Some(self.whole_message_frame(small));
+            if rank < best_rank {
+                (best, best_rank) = (waiting.offset, rank);
             }
-            if let Some(fragment) = self.fragment_frame(large, mtu) {
-                return Some(fragment);
-            }
-            self.reject(&large);
         }
-        None
+        self.queue.get(best)
     }
 
-    fn whole_message_frame(&self, message: QueuedMessage) -> OutgoingFrame {
-        OutgoingFrame { message, start: 0, end: message.len(), header: self.header(&message, None) }
+    fn fits_one_frame(&self, message: &QueuedMessage, mtu: usize) -> bool {
+        let header = self.config.header(message.kind, message.to, self.next_counter);
+        !message.is_started && message.len() + self.config.overhead_bytes(&header) <= mtu
     }
 
-    fn fragment_frame(&self, message: QueuedMessage, mtu: usize) -> Option<OutgoingFrame> {
-        let progress = if message.is_started { self.fragment_progress } else { FragmentProgress::default() };
-        let first = if message.is_started { progress.first_counter } else { self.next_counter };
-        let frames_since_first = self.next_counter.saturating_sub(first);
-        let mut fragment = Fragment { frames_since_first, index: progress.fragments_sent, is_last: false };
-        let room = self.payload_capacity(&message, Some(fragment), mtu).filter(|&room| room > 0)?;
-        let end = progress.bytes_sent.saturating_add(room).min(message.len());
-        fragment.is_last = end == message.len();
-        if !fragment.is_last && fragment.index == Fragment::MAX_INDEX {
-            return None;
-        }
-        Some(OutgoingFrame {
-            message,
-            start: progress.bytes_sent,
-            end,
-            header: self.header(&message, Some(fragment)),
-        })
-    }
-
-    fn header(&self, of: &QueuedMessage, fragment: Option<Fragment>) -> FrameHeader {
-        FrameHeader {
-            sealed: self.config.is_sealed(),
-            kind: of.kind,
-            cluster: self.config.cluster,
-            from: self.config.id,
-            to: of.to,
-            incarnation: self.config.incarnation,
-            counter: self.next_counter,
-            fragment,
-        }
-    }
-
-    /// Bytes of the message that fit a frame.
-    fn payload_capacity(&self, of: &QueuedMessage, piece: Option<Fragment>, mtu: usize) -> Option<usize> {
-        mtu.checked_sub(self.header(of, piece).len()?)?.checked_sub(self.config.trailer_bytes())
-    }
-
+    /// Encodes the next frame of a message, and advances the message and the progress behind it.
     fn encode_frame(
         &self,
-        part: &OutgoingFrame,
+        message: &mut QueuedMessage,
+        progress: &mut FragmentProgress,
+        mtu: usize,
         frame: &mut heapless::Vec<u8, FRAME>,
     ) -> Result<(), BufferFull> {
-        part.header.put(frame)?;
-        let bytes = self.queue.message(&part.message).get(part.start..part.end).unwrap_or_default();
+        let mut header = self.config.header(message.kind, message.to, self.next_counter);
+        let mut payload = self.queue.message(message);
+        if self.fits_one_frame(message, mtu) {
+            progress.messages_between = progress.messages_between.saturating_add(1);
+        } else {
+            if !message.is_started {
+                *progress = FragmentProgress { first_counter: header.counter, ..FragmentProgress::default() };
+            }
+            let (frames_since_first, index) =
+                (header.counter.wrapping_sub(progress.first_counter), progress.fragments_sent);
+            header.fragment = Some(Fragment { frames_since_first, index, is_last: true });
+            let room = mtu.saturating_sub(self.config.overhead_bytes(&header));
+            payload = payload.get(progress.bytes_sent..).unwrap_or_default();
+            message.is_started = payload.len() > room;
+            if room == 0 || message.is_started && index == Fragment::MAX_INDEX {
+                return Err(BufferFull);
+            }
+            header.fragment = Some(Fragment { frames_since_first, index, is_last: !message.is_started });
+            payload = payload.get(..room).unwrap_or(payload);
+            (progress.fragments_sent, progress.messages_between) = (index + 1, 0);
+            progress.bytes_sent += payload.len();
+        }
+        header.put(frame)?;
         #[cfg(feature = "auth")]
         if let Some(key) = &self.config.key {
-            return key.append_sealed(&part.header, bytes, frame);
+            return key.append_sealed(&header, payload, frame);
         }
-        frame.put(bytes)?;
+        frame.put(payload)?;
         frame::append_checksum(frame)
-    }
-
-    #[inline(never)]
-    fn on_sent(&mut self, started_at: u64, now: u64, part: &OutgoingFrame, bytes: usize) {
-        let airtime = self.config.phy.airtime_micros(bytes);
-        let end = now.max(started_at.saturating_add(airtime.into()));
-        self.channel.on_sent(end, airtime, part.header.to.slots());
-        increment(&mut self.counters.frames_sent);
-        self.counters.bytes_sent = self.counters.bytes_sent.saturating_add(bytes as u64);
-        self.counters.airtime_micros = self.counters.airtime_micros.saturating_add(airtime.into());
-        let FrameHeader { counter, fragment, .. } = part.header;
-        match fragment {
-            Some(Fragment { frames_since_first, index, is_last: false }) => {
-                let (first_counter, fragments) =
-                    (counter.saturating_sub(frames_since_first), index.saturating_add(1));
-                self.fragment_progress = FragmentProgress {
-                    first_counter,
-                    fragments_sent: fragments,
-                    bytes_sent: part.end,
-                    messages_between: 0,
-                };
-                self.queue.update(&QueuedMessage { is_started: true, ..part.message });
-                return;
-            }
-            Some(_) => self.fragment_progress.messages_between = 0,
-            None => {
-                self.fragment_progress.messages_between =
-                    self.fragment_progress.messages_between.saturating_add(1)
-            }
-        }
-        self.queue.remove(&part.message);
-        increment(&mut self.counters.messages_sent);
-    }
-
-    fn reject(&mut self, waiting: &QueuedMessage) {
-        self.queue.remove(waiting);
-        increment(&mut self.counters.rejected);
-        increment(&mut self.counters.too_long);
     }
 }

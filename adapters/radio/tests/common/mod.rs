@@ -2,7 +2,6 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
-use core::time::Duration;
 use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
 use quorate_radio::{Link, LinkConfig, MessageKind, Phy};
@@ -46,7 +45,7 @@ pub fn instant(micros: u64) -> Instant {
 
 pub fn config(id: u64, epoch: u32) -> LinkConfig {
     let mut config = LinkConfig::new(CLUSTER, node(id), epoch, Phy::IEEE_802_15_4);
-    config.lifetime = Duration::from_secs(3600);
+    config.lifetime_micros = u32::MAX;
     config
 }
 
