@@ -60,7 +60,7 @@ struct Shared {
 
 impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usize> Lock<'h, A, NAME> {
     /// A lock with a lease of `ttl`. If its holder fails, the next board waits that long. Each voter writes
-    /// to its flash about five times in a lease, so choose a minute rather than a second.
+    /// to its flash about three times in a lease, so choose a minute rather than a second.
     ///
     /// # Panics
     /// The name has more than `NAME` bytes, or `ttl` is not between a millisecond and a day. A `static` does

@@ -86,7 +86,7 @@ fn founder_that_meets_the_others_only_while_one_sleeps_takes_part() {
 #[test]
 fn flash_lasts_ten_years_with_a_timer_or_a_lock() {
     assert!(figures::years(64 * 1024, figures::wear_with_timer(240)) > 10.0);
-    assert!(figures::years(256 * 1024, figures::wear_with_lock(240, 60, true)) > 10.0);
+    assert!(figures::years(256 * 1024, figures::wear_with_lock(90, 60, true)) > 10.0);
 }
 
 #[test]

@@ -180,8 +180,8 @@ impl LeaseHolder {
         }
     }
 
-    /// Renews after three quarters of the lease while it waits, and not after one, for a log in flash. An outage
-    /// of a quarter of the lease may then cost the place in the queue, and a grant may come with only that much left.
+    /// For a log in flash: renews after a third of the lease and not after a quarter, and after three quarters while
+    /// it waits. A shorter outage may then cost the place in the queue, and a grant may come with only a quarter left.
     #[must_use]
     pub const fn renewing_rarely(self) -> Self {
         Self { renews_rarely: true, ..self }
@@ -294,26 +294,29 @@ impl LeaseHolder {
         let margin = ttl / CLOCK_DRIFT_DIVISOR;
         // The lease runs from the time when the call was sent, since the cluster's begins later.
         self.ends_at = call.sent_at.after_micros(ttl - margin);
-        // A holder has three quarters of the lease left then, so several attempts may fail.
-        self.send_at = Some(call.sent_at.after_micros(ttl / 4 - margin + self.renewal_delay_micros()));
+        self.send_at = Some(call.sent_at.after_micros(self.renewal_micros() - margin));
     }
 
-    /// The time by which a renewal is later than that of a holder.
-    fn renewal_delay_micros(&self) -> u64 {
-        if self.renews_rarely && matches!(self.state, State::Waiting { .. }) {
-            u64::from(self.ttl) / 2
+    /// The time between renewals. A holder has most of its lease left then, so several attempts may fail.
+    fn renewal_micros(&self) -> u64 {
+        let ttl = u64::from(self.ttl);
+        if !self.renews_rarely {
+            ttl / 4
+        } else if let State::Waiting { .. } = self.state {
+            ttl - ttl / 4
         } else {
-            0
+            ttl / 3
         }
     }
 
     fn on_reply(&mut self, now: Instant, reply: &Reply) {
         match (self.state, reply) {
             (State::Waiting { session, .. }, &Reply::Granted { token }) => {
-                let delay = self.renewal_delay_micros();
+                let while_waiting = self.renewal_micros();
+                self.state = State::Holding { session, token };
+                let delay = while_waiting - self.renewal_micros();
                 self.send_at =
                     self.send_at.map(|at| Instant::from_micros(at.as_micros().saturating_sub(delay)));
-                self.state = State::Holding { session, token };
             }
             (State::Waiting { .. }, Reply::Held | Reply::Deadlock) => {
                 self.become_closing(now, Reason::Denied)

@@ -90,7 +90,7 @@ fn lease_runs_from_the_sending_of_its_renewal() {
 }
 
 #[test]
-fn rare_renewals_end_with_the_grant() {
+fn grant_brings_a_rare_renewal_forward() {
     let mut client = Client::new();
     client.holder = client.holder.renewing_rarely();
     let opened = client.send();
@@ -99,7 +99,7 @@ fn rare_renewals_end_with_the_grant() {
     assert_eq!(client.holder.deadline(), Some(Instant::from_micros(7_400_000)));
     client.at_millis(5_000).handle(granted);
     assert_eq!(client.run().remaining(client.now), Duration::from_millis(9_900));
-    assert_eq!(client.holder.deadline(), Some(Instant::from_micros(7_400_000)));
+    assert_eq!(client.holder.deadline(), Some(Instant::from_micros(8_233_333)));
 }
 
 #[test]
