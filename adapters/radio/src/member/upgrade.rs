@@ -73,14 +73,13 @@ impl<const NODES: usize> Roster<NODES> {
             self.on_firmware(now, from, prefix - FIRMWARE_FLAG);
         }
 
+        let terms = |machine: &Machine<A, NODES, CHANGES>| (machine.status().term, machine.last_entry().term);
         let can_go_back = A::VERSION > 1 && admission.version < A::VERSION;
-        let terms = |machine: &Machine<A, NODES, CHANGES>| {
-            can_go_back.then(|| (machine.status().term, machine.last_entry().term))
-        };
-        let (before, message) = (terms(machine), Machine::<A, NODES, CHANGES>::decode_message(bytes)?);
+        let before = if can_go_back { Some(terms(machine)) } else { None };
+        let message = Machine::<A, NODES, CHANGES>::decode_message(bytes)?;
         machine.handle(now, Input::Message { from, message });
         // Only new terms leave obsolete records. Without them, the log fits the buffer of the older firmware.
-        if can_go_back && terms(machine) != before {
+        if can_go_back && Some(terms(machine)) != before {
             machine.checkpoint(now);
         }
         Ok(())
