@@ -58,7 +58,7 @@ impl<'f> Site<'f> {
         (self.firmware[at].configure)(&mut config);
         (
             config,
-            Fading(self.world.antenna(at), Probe { at, seen: self.seen.clone() }),
+            ProbedRadio(self.world.antenna(at), Probe { at, seen: self.seen.clone() }),
             self.flash[at].clone(),
         )
     }
@@ -192,10 +192,10 @@ impl<'f> Site<'f> {
     }
 }
 
-/// A radio that loses all long frames while its board [is distant](Boot::is_distant).
-struct Fading(Antenna, Probe);
+/// A radio that records frames, and loses all long ones while its board [is distant](Boot::is_distant).
+struct ProbedRadio(Antenna, Probe);
 
-impl Radio for Fading {
+impl Radio for ProbedRadio {
     const MTU: usize = Antenna::MTU;
 
     fn phy(&self) -> Phy {
@@ -203,6 +203,9 @@ impl Radio for Fading {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        if self.1.seen.borrow().boards[self.1.at].is_finishing {
+            self.1.seen.borrow_mut().recorded.push(frame.to_vec());
+        }
         self.0.send(frame).await
     }
 

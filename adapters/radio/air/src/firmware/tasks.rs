@@ -20,6 +20,8 @@ pub(crate) struct Seen {
     /// The greatest one that may be.
     pub(super) allowed_version: u8,
     pub(super) violation: Option<String>,
+    /// The frames of boards that have called `finish_upgrade`.
+    pub(super) recorded: Vec<Vec<u8>>,
     /// The version and the state after each entry.
     states: BTreeMap<u64, (u8, Vec<u8>)>,
 }

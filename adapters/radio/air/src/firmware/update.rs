@@ -1,7 +1,9 @@
 //! The script of an update: back and forth, finishing too early, finishing, and going back too late.
 
 use super::{Firmware, Site, Violation};
-use quorate_embassy::{CommandError, Error};
+use crate::World;
+use embassy_time::Timer;
+use quorate_embassy::{CommandError, Error, Radio};
 
 /// Calls of `finish_upgrade`, of which one has to get the expected answer. Others may meet an election.
 const ATTEMPTS: usize = 10;
@@ -24,6 +26,7 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
         site.fault()?;
     }
     go_back(&mut site, old, new)?;
+    replay(&mut site)?;
     finish(&mut site, old, new)?;
 
     let at = site.any_voter();
@@ -56,6 +59,21 @@ fn go_back<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Res
         }
         site.settle()?;
     }
+    Ok(())
+}
+
+/// The requests that were refused do not finish the upgrade now.
+fn replay(site: &mut Site<'_>) -> Result<(), Violation> {
+    site.note("the refused requests are replayed");
+    let (mut radio, frames) = (site.world.antenna(World::INTERFERENCE), site.seen.borrow().recorded.clone());
+    site.world.spawn(World::INTERFERENCE, async move {
+        for frame in frames.iter().cycle() {
+            let _ = radio.send(frame).await;
+            Timer::after_millis(50).await;
+        }
+    });
+    site.pause(5_000)?;
+    site.world.power_off(World::INTERFERENCE);
     Ok(())
 }
 
