@@ -64,7 +64,7 @@ impl FlashOptions {
         let local = Ring::<F>::entry_bytes(NAME_BYTES) + Ring::<F>::entry_bytes(self.snapshot_bytes);
         let entries = log + Ring::<F>::entry_bytes(MAX_NOTE_BYTES) + local + 2 * self.received_bytes::<F>();
         // At each end of a page, an entry may move by a word.
-        (Ring::<F>::FIRST_ENTRY + entries).div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
+        (Ring::<F>::FIRST_ENTRY + entries + Ring::<F>::LOOKAHEAD).div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
     }
 
     const fn received_bytes<F: NorFlash>(&self) -> u32 {

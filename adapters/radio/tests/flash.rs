@@ -256,6 +256,18 @@ fn lost_mark_or_lost_page_behind_a_full_one_is_detected() {
 }
 
 #[test]
+fn old_entries_behind_the_last_page_are_no_damage() {
+    let (mut device, mut rng) = (Small::new(32, 1), Rng::new(1));
+    for boot in 0..1_000 {
+        let mut store =
+            Flash::open(&mut device, OPTIONS).unwrap_or_else(|error| panic!("boot {boot}: {error}"));
+        for _ in 0..rng.below(40) {
+            store.checkpoint(&[1; 8][rng.below(9) as usize..], None).expect("there is room");
+        }
+    }
+}
+
+#[test]
 fn segment_has_golden_bytes() {
     let device = with_records(&[b"hello"]);
     let words: Vec<_> =

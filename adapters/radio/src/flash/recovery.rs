@@ -75,7 +75,7 @@ impl<F: NorFlash> Ring<F> {
                 Ok(entry) => entry.next,
                 Err(_) => segment.end,
             };
-            segment.erased = used.next_multiple_of(Self::PAGE);
+            segment.erased = ((used + Self::LOOKAHEAD) / Self::PAGE + 1) * Self::PAGE;
             return Ok(());
         }
         Err(FlashError::Corrupt { page: self.page_of(start) })

@@ -79,6 +79,8 @@ impl<F: NorFlash> Ring<F> {
     pub(super) const CONFIRMATION: u32 = (HEADER_BYTES as u32).next_multiple_of(Self::WORD);
     pub(super) const SEAL: u32 = Self::CONFIRMATION + Self::WORD;
     pub(super) const FIRST_ENTRY: u32 = Self::SEAL + Self::WORD;
+    /// The farthest offset from the mark of an entry at which its length is looked for.
+    pub(super) const LOOKAHEAD: u32 = 2 * Self::WORD;
 
     pub(super) fn new(flash: F, options: FlashOptions) -> Result<Self, F> {
         let bytes = u64::from(options.pages) * u64::from(Self::PAGE);
@@ -157,7 +159,7 @@ impl<F: NorFlash> Ring<F> {
     /// as far as it fits.
     pub(super) fn read_entry(&mut self, at: u32, skip: u32, into: &mut [u8]) -> Result<Entry, F> {
         let (mut piece, mut content, mut head) = (Piece::BLANK, at, u32::MAX);
-        while head == u32::MAX && content < at + 2 * Self::WORD {
+        while head == u32::MAX && content < at + Self::LOOKAHEAD {
             content += Self::WORD;
             self.read(content, piece.first(Self::WORD))?;
             head = piece.word(0);

@@ -51,7 +51,7 @@ impl Segment {
     }
 
     pub(super) const fn has_room<F: NorFlash>(&self, len: u32) -> bool {
-        self.end + Ring::<F>::entry_bytes(len) < self.limit
+        self.end + Ring::<F>::entry_bytes(len) + Ring::<F>::LOOKAHEAD < self.limit
     }
 
     /// Writes an entry with a body of `len` bytes.
@@ -66,12 +66,12 @@ impl Segment {
             return Err(FlashError::Full);
         }
         let (total, mut content) = (Ring::<F>::content_bytes(len), self.end + Ring::<F>::WORD);
-        // Rule flash.page.end: No entry ends with a page. So the loss of the next page is noticed, and the
-        // mark behind the last entry lies in an erased one.
+        // Rule flash.page.end: No entry ends with a page. So the loss of the next page is noticed.
         if (content + total).is_multiple_of(Ring::<F>::PAGE) {
             content += Ring::<F>::WORD;
         }
-        self.erase_through(ring, content + total)?;
+        // Rule flash.lookahead: A boot finds no old entry behind the last one, where it looks for a lost mark.
+        self.erase_through(ring, content + total + Ring::<F>::LOOKAHEAD)?;
         let (Body::New(bytes) | Body::Stored { name: bytes, .. }) = body;
         let (head, mut sum) = ((u32::from(kind.encode()) << 24 | len).to_le_bytes(), CRC.digest());
         sum.update(&head);
