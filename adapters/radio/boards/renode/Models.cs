@@ -196,6 +196,8 @@ namespace Antmicro.Renode.Peripherals.Quorate
 
         public Pins(IMachine machine, PortEvent port) : base(machine) { this.port = port; }
         public int LongestBreakMillis { get; set; }
+        // The button is only tapped, whatever the LED does.
+        public bool IsTapped { get; set; }
 
         public override void Reset() { base.Reset(); Light(false); Release(); }
         public override uint ReadDoubleWord(long at) => at == In ? (isPressed ? 0 : Button) : base.ReadDoubleWord(at);
@@ -211,7 +213,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
         void Light(bool on)
         {
             if(on != isLit) Trace(on ? "lit" : "dark");
-            if(on && !isLit) After(100_000, Release);
+            if(on && !isLit && !IsTapped) After(100_000, Release);
             isLit = on;
         }
 
@@ -219,7 +221,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
         {
             isPressed = false;
             Sense();
-            After(200_000 + Random(1000 * LongestBreakMillis), () => { isPressed = true; Sense(); });
+            After(200_000 + Random(1000 * LongestBreakMillis), () => { isPressed = true; Sense(); if(IsTapped) After(20_000, Release); });
         }
 
         void Sense()

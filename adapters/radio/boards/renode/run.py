@@ -19,6 +19,8 @@ import tempfile
 HERE = pathlib.Path(__file__).resolve().parent
 TEMPLATE = HERE.parent / "nrf52840"
 LEASE_SECONDS = 5
+TRIAL_SECONDS = 0
+RUNS = ["valves", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
 # Against growth. docs/embedding.md has the figures.
 FLASH_LIMIT, RAM_LIMIT = 96 * 1024, 19 * 1024
@@ -30,7 +32,7 @@ class Script:
     """Commands for Renode, and the virtual time that they have taken."""
 
     def __init__(self, image, boards):
-        self.image, self.now = image, 0.0
+        self.images, self.now = {}, 0.0
         self.symbols = symbols(image)
         self.lines = [f"include @{HERE}/Models.cs", "logLevel 3", "emulation SetSeed 1"]
         self.lines += ['emulation CreateIEEE802_15_4Medium "air"', 'emulation SetGlobalQuantum "0.0002"']
@@ -38,15 +40,20 @@ class Script:
             self.lines += [f'mach create "{board}"', f"machine LoadPlatformDescription @{HERE}/chip.repl"]
             self.on(board, "connector Connect sysbus.radio air", "radio LossPercent 20", "probe Paint")
             self.on(board, f"pins LongestBreakMillis {30 * boards**3}")
-            self.on(board, f"probe ControlBlock {self.symbols['_SEGGER_RTT']}", f'macro reset "sysbus LoadELF @{image}"')
             # The pins for reset and NFC in UICR, which embassy-nrf would set.
             self.on(board, *(f"sysbus WriteDoubleWord {at} 18" for at in (0x10001200, 0x10001204)), "sysbus WriteDoubleWord 0x1000120C 1")
             self.identify(board, board, boards)
-            self.on(board, "machine Reset")
+            self.install(board, image)
         self.lines += ["emulation SetGlobalSerialExecution true", "emulation SetGlobalAdvanceImmediately true"]
 
     def on(self, board, *commands):
         self.lines += [f'mach set "{board}"', *commands]
+
+    def install(self, board, image):
+        """Restarts a board with an image, as its bootloader would. The records stay."""
+        self.images[image.name] = symbols(image)
+        self.on(board, f"probe ControlBlock {self.images[image.name]['_SEGGER_RTT']}", f'probe Trace "image {image.name}"')
+        self.on(board, f'macro reset "sysbus LoadELF @{image}"', "machine Reset")
 
     def identify(self, board, id, founders, replaces=0xFFFFFFFF):
         self.on(board, *(f"sysbus WriteDoubleWord {CUSTOMER + 4 * at} {word}" for at, word in enumerate((id, founders, replaces))))
@@ -70,13 +77,16 @@ class Script:
             return list(self.decode(trace.read_text()))
 
     def decode(self, trace):
-        formats = {at: json.loads(name)["data"] for name, at in self.symbols.items() if name.startswith('{"package"')}
-        pending = collections.defaultdict(bytes)
+        formats, pending = {}, {}
         for micros, board, what in (line.split(" ", 2) for line in trace.splitlines()):
             texts = [what]
-            if what.startswith("log "):
+            if what.startswith("image "):
+                names = self.images[what[6:]].items()
+                formats[board] = {at: json.loads(name)["data"] for name, at in names if name.startswith('{"package"')}
+                pending[board] = b""
+            elif what.startswith("log "):
                 *frames, pending[board] = (pending[board] + bytes.fromhex(what[4:])).split(b"\0")
-                texts = [message(unstuff(frame), formats) for frame in frames if frame]
+                texts = [message(unstuff(frame), formats[board]) for frame in frames if frame]
             yield from (Event(int(micros) / 1e6, int(board), text) for text in texts)
 
 
@@ -178,24 +188,65 @@ def valves(image, renode, claim):
     return events
 
 
+def update(old, new, boards, renode, claim):
+    script, everyone = Script(old, boards), range(1, boards + 1)
+    for board in everyone:
+        script.on(board, "pins IsTapped true", f"pins LongestBreakMillis {200 * boards}")
+
+    def install(image, some, seconds):
+        for board in some:
+            script.wait(0.4)
+            script.install(board, image)
+        return script.wait(seconds)
+
+    script.wait(1 + boards / 3)
+    # Board 1 tries to finish the upgrade after each of its starts.
+    spans = {"all but one are updated": install(new, reversed(everyone[:-1]), TRIAL_SECONDS + 4)}
+    spans["all have gone back"] = install(old, everyone[:-1], 3)
+    spans["all are updated"] = install(new, reversed(everyone), TRIAL_SECONDS + 6)
+    late = install(old, [boards], 0.6)
+    spans["the last board has the new image again"] = install(new, [boards], 3)
+
+    events = script.run(renode)
+    for name, (start, end) in spans.items():
+        served = [event.board for event in events if start < event.seconds <= end and event.what.startswith("open: Ok")]
+        claim(set(served) == set(everyone), f"{boards} boards: {len(served)} commands of {len(set(served))} boards after {name}")
+    answers = [event.what.split()[1] for event in events if event.what.startswith("upgrade")]
+    claim(answers == ["Err(Outdated)", "Ok(())"], f"the upgrade is refused, and then finished: {answers}")
+    counts = [event for event in events if event.what.endswith(" openings") and event.what != "0 openings"]
+    claim(counts and counts[0].seconds > spans["all are updated"][0], "the new field changes only after that")
+    claim({event.board for event in counts if event.seconds > late[1]} == set(everyone), "all boards have it in the end")
+    problems = [(event.board, event.what, event.seconds > late[0]) for event in events if event.what.startswith(("stopped", "error"))]
+    claim(problems == [(boards, "stopped: Outdated", True)], "a board that goes back too late stops, and no other does")
+    return events
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("renode", help="the conda environment with renode-cli")
-    parser.add_argument("--only", choices=["valves", "3", "7"], help="one run: the valves, or the pump on so many boards")
+    parser.add_argument("--only", choices=RUNS, help="one run; a number alone is the pump on so many boards")
     parser.add_argument("-v", "--verbose", action="store_true", help="prints each event")
     options = parser.parse_args()
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", TEMPLATE / "target")).resolve()
-    env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS))
-    subprocess.run(["cargo", "build", "--release", "--locked", "--quiet"], cwd=TEMPLATE, env=env, check=True)
+    env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS), TRIAL_SECONDS=str(TRIAL_SECONDS))
     images, renode, results = target / "thumbv7em-none-eabihf" / "release", os.path.abspath(options.renode), []
+
+    def build(program, voters=3):
+        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin", program]
+        subprocess.run(command, cwd=TEMPLATE, env=dict(env, VOTERS=str(voters)), check=True)
+        return images / program
 
     def claim(holds, text):
         results.append(bool(holds))
         print(f"{'ok' if holds else 'FAILED':8}{text}", flush=True)
 
-    for name in [options.only] if options.only else ["valves", "3", "7"]:
+    for name in [options.only] if options.only else RUNS:
         print(f"running {name} ...", file=sys.stderr, flush=True)
-        events = valves(images / "valves", renode, claim) if name == "valves" else pump(images / "pump", int(name), renode, claim)
+        if name.startswith("update"):
+            boards = int(name[-1])
+            events = update(build("valves", boards), build("valves2", boards), boards, renode, claim)
+        else:
+            events = valves(build("valves"), renode, claim) if name == "valves" else pump(build("pump"), int(name), renode, claim)
         for event in events if options.verbose else []:
             print(f"{event.seconds:8.3f} s  board {event.board}: {event.what}")
     print(f"{sum(results)} passed, {len(results) - sum(results)} failed")

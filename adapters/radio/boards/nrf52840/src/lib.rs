@@ -19,6 +19,9 @@ const CLUSTER: u64 = 7;
 pub const RECORDS: u32 = 0xC_0000;
 static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
 
+/// The most voters of `valves`: three, unless the build sets `VOTERS`.
+pub const VOTERS: usize = number_or(option_env!("VOTERS"), 3) as usize;
+
 bind_interrupts!(struct Irqs { RADIO => radio::InterruptHandler<RADIO>; });
 
 /// The radio and the flash region of this chip. The task of a voter or a client owns them.
@@ -50,6 +53,14 @@ pub fn init() -> Parts {
         membership: word(2).map_or(Membership::Founder(founders), |old| Membership::Replaces(old.into())),
         button: Input::new(chip.P0_11, Pull::Up),
         led: Output::new(chip.P0_13, Level::High, OutputDrive::Standard),
+    }
+}
+
+/// The number in a variable of the build, or else a default.
+pub const fn number_or(variable: Option<&str>, default: u64) -> u64 {
+    match variable {
+        Some(text) if let Ok(number) = u64::from_str_radix(text, 10) => number,
+        _ => default,
     }
 }
 

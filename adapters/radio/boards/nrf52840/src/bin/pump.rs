@@ -10,10 +10,7 @@ static LOCKS: Voter<Locks, 8, true> = Voter::new();
 static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(LEASE_SECONDS));
 
 /// A failed holder keeps the lock for this long. Emulated boards take less than a minute.
-const LEASE_SECONDS: u64 = match option_env!("PUMP_LEASE_SECONDS") {
-    Some(text) if let Ok(seconds) = u64::from_str_radix(text, 10) => seconds,
-    _ => 60,
-};
+const LEASE_SECONDS: u64 = boards::number_or(option_env!("PUMP_LEASE_SECONDS"), 60);
 
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {

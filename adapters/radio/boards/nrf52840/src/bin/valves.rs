@@ -19,7 +19,7 @@ impl State for Valves {
     }
 }
 
-static VALVES: Voter<Valves, 3, false, 1024> = Voter::new();
+static VALVES: Voter<Valves, { boards::VOTERS }, false, 1024> = Voter::new();
 
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {
