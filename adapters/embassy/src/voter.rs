@@ -42,6 +42,20 @@ impl defmt::Format for Status {
     }
 }
 
+/// An `Option` that begins as zeros, so that a `static` takes no flash.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+enum Published {
+    Nothing,
+    Status(Status),
+}
+
+impl Published {
+    const fn status(self) -> Option<Status> {
+        if let Self::Status(status) = self { Some(status) } else { None }
+    }
+}
+
 /// A board with a copy of the state `A`, in a cluster of up to `NODES` members.
 ///
 /// With `CHANGES`, boards can join as [learners or replacements](Membership). That takes more code, and one
@@ -60,7 +74,7 @@ impl defmt::Format for Status {
 /// ```
 pub struct Voter<A: Bounded, const NODES: usize, const CHANGES: bool = false, const BUFFER: usize = 2048> {
     handle: Handle<A>,
-    status: CriticalSectionMutex<Cell<Option<Status>>>,
+    status: CriticalSectionMutex<Cell<Published>>,
 }
 
 impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
@@ -73,7 +87,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     #[expect(clippy::new_without_default, reason = "it is made for a `static`")]
     pub const fn new() -> Self {
         const { _ = Self::SIZES };
-        Self { handle: Handle::new(), status: CriticalSectionMutex::new(Cell::new(None)) }
+        Self { handle: Handle::new(), status: CriticalSectionMutex::new(Cell::new(Published::Nothing)) }
     }
 
     /// Runs the voter until it has to stop, and returns why. Call it in one task.
@@ -140,7 +154,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 
     /// The latest status; `None` until the voter has started.
     pub fn status(&self) -> Option<Status> {
-        self.status.lock(Cell::get)
+        self.status.lock(Cell::get).status()
     }
 
     #[inline(never)]
@@ -155,7 +169,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             link: *member.link().counters(),
             malformed_messages,
         };
-        let _earlier = self.status.lock(|cell| cell.replace(Some(status)));
+        let _earlier = self.status.lock(|cell| cell.replace(Published::Status(status))).status();
         #[cfg(feature = "defmt")]
         {
             let (earlier_leader, was_voter) =

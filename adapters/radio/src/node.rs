@@ -123,7 +123,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
         for (log, store) in logs.iter_mut().zip(&mut stores) {
             *log = Some(store.read_log(rest.split_off_mut(..part_bytes).ok_or(BufferFull)?)?);
         }
-        let records = logs.into_iter().flatten().flatten();
+        let records = core::iter::from_fn(move || logs.iter_mut().find_map(|log| log.as_mut()?.next()));
         let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
         let machine = memory.restore(seed, StoredState { records, snapshots })?;
         Ok(Self { machine, stores, buffer })

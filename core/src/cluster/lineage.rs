@@ -118,6 +118,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// The current incarnation of this node.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub fn incarnation(&self) -> Incarnation {
         self.own.last().copied().unwrap_or_default()
     }

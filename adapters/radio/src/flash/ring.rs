@@ -107,6 +107,7 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// The offset in the region of a position.
+    #[inline(never)]
     pub(super) fn wrap(&self, at: u32) -> u32 {
         at.checked_rem(self.bytes()).unwrap_or_default()
     }
