@@ -36,6 +36,7 @@
 use super::Change;
 use crate::Instant;
 use core::time::Duration;
+use postcard::experimental::max_size::MaxSize;
 use serde::{Deserialize, Serialize};
 
 /// The state of a lock.
@@ -45,6 +46,10 @@ pub struct Lock {
     pub token: u64,
     /// `None` if the lock is free.
     pub lease: Option<Lease>,
+}
+
+impl MaxSize for Lock {
+    const POSTCARD_MAX_SIZE: usize = <(u64, Option<(u64, u64, u32)>)>::POSTCARD_MAX_SIZE;
 }
 
 /// The right to hold a lock for some time.

@@ -197,7 +197,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
         // Every answer about an unchanged register carries this value.
-        if crate::codec::round_trip(&C::Value::default()).is_err() {
+        if S::ENCODING_CHECKS && crate::codec::round_trip(&C::Value::default()).is_err() {
             return Err(RestoreError::InvalidSettings(
                 "the default value does not decode: try `codec::round_trip`",
             ));
@@ -358,7 +358,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let is_used = |(other, operation): (usize, &Operation<C, S>)| {
             other != at && operation.register == number && matches!(operation.phase, Phase::Proposing(_))
         };
-        let is_queued = self.operations.iter().enumerate().any(is_used);
+        let is_queued = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_used);
         let register = self.registers.get_mut(usize::from(number));
         let (Some(operation), Some(register)) = (self.operations.get_mut(at), register) else { return };
         if is_queued {
@@ -415,7 +415,9 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let is_next = |operation: &Operation<C, S>| {
             operation.register == register && matches!(operation.phase, Phase::Queued)
         };
-        if let Some(next) = self.operations.iter().position(is_next) {
+        if S::REQUESTS > 1
+            && let Some(next) = self.operations.iter().position(is_next)
+        {
             self.propose(next);
         }
     }

@@ -59,6 +59,7 @@ impl Ballot {
     /// The lowest ballot of `proposer` in the next round. Saturates after 2^48 rounds, which no real sequence
     /// reaches; acceptors then refuse.
     #[must_use]
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn next(self, proposer: u16) -> Self {
         Self((self.0 | u16::MAX as u64).saturating_add(1) | proposer as u64)
     }

@@ -89,7 +89,7 @@ impl<C: Change, S: Space> Operation<C, S> {
         let change = self.change.as_ref().filter(|_| self.attempt.is_none());
         if let Some(value) = change.and_then(|change| change.apply(&contents.value)) {
             // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.
-            let value = codec::round_trip(&value)?;
+            let value = if S::ENCODING_CHECKS { codec::round_trip(&value)? } else { value };
             contents.update(ballot, value.clone());
             self.attempt = Some((ballot, value));
         }
