@@ -3,6 +3,7 @@
 //! A [`Voter`] holds a copy of a [`State`], and a [`Client`] only sends commands. Each is a `static` whose
 //! `run` takes a
 //! [`Board`]: a [`Radio`], a region of flash and an ID. Any task then sends commands, or takes a [`Lock`].
+//! Chips that cannot afford a log keep a [`Register`] instead, which can have a [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;
@@ -50,6 +51,7 @@ mod handle;
 mod lock;
 mod mailbox;
 pub mod radio;
+mod register;
 mod turns;
 mod voter;
 
@@ -59,6 +61,9 @@ pub use client::Client;
 pub use handle::Handle;
 pub use lock::{Guard, Lock, Locks};
 pub use radio::Radio;
+pub use register::{
+    Register, RegisterGuard, RegisterLock, RegisterStatus, RegisterValue, WithLock, WithoutLock,
+};
 pub use voter::{Status, Voter};
 
 #[cfg(feature = "auth")]

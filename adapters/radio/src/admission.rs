@@ -138,8 +138,12 @@ impl<const NODES: usize> Admission<NODES> {
 
     /// Returns true if a message for a peer may be sent. If not, a claim is due.
     pub(crate) fn may_send(&mut self, to: NodeId) -> bool {
-        let is_settled = self.latest(to).is_some_and(|claim| self.lineage.is_settled(to, claim));
-        is_settled || self.greet(to)
+        self.is_settled(to) || self.greet(to)
+    }
+
+    /// Returns true if this board and a peer admit each other.
+    pub(crate) fn is_settled(&self, peer: NodeId) -> bool {
+        self.latest(peer).is_some_and(|claim| self.lineage.is_settled(peer, claim))
     }
 
     /// Checks a frame. Only an admitted peer can send a message to the machine, and only once.

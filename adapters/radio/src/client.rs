@@ -31,8 +31,8 @@ impl<'c, A: Application> Client<'c, A> {
         if config.id.get() >= u32::MAX.into() {
             return Err(ConfigError("the ID of a board is below 2^32 - 1"));
         }
-        let ((link, timing), mut rng) =
-            (config.link(incarnation, phy, members.len()), config.rng(incarnation));
+        let (mut link, mut rng) = (config.link(incarnation, phy), config.rng(incarnation));
+        let timing = config.timing(&mut link, members.len());
 
         Ok(Self {
             caller: Caller::new(config.id, incarnation, &timing, rng.next()),

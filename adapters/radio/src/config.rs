@@ -20,7 +20,7 @@ pub(crate) const WINDOW: usize = 16;
 const ENTRY_BYTES: usize = 40;
 /// The same for a message or a record without its entries.
 const HEADER_BYTES: usize = 64;
-const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
+pub(crate) const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
 
 /// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates themselves.
 pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
@@ -81,8 +81,9 @@ impl Config {
         Rng::new(Rng::new(board ^ incarnation as u64).next())
     }
 
-    /// The link and the timing for a cluster of up to `nodes` members.
-    pub(crate) fn link(&self, incarnation: u32, phy: Phy, nodes: usize) -> (LinkConfig, Timing) {
+    /// The settings of a [`Link`] for this board, with its keys and its duty cycle.
+    #[must_use]
+    pub fn link(&self, incarnation: u32, phy: Phy) -> LinkConfig {
         let mut link = LinkConfig::new(self.cluster, self.id, incarnation, phy);
         link.duty_cycle = self.duty_cycle;
         #[cfg(feature = "auth")]
@@ -91,10 +92,15 @@ impl Config {
             (link.key, link.first_counter) = (self.key.clone(), self.rng(0).next() >> 16);
             link.second_key.clone_from(&self.second_key);
         }
-        let timing = Timing::new(&link, nodes, self.sleep_interval);
+        link
+    }
+
+    /// The timing for a cluster of up to `nodes` members. The timeouts of the link follow from it.
+    pub(crate) fn timing(&self, link: &mut LinkConfig, nodes: usize) -> Timing {
+        let timing = Timing::new(link, nodes, self.sleep_interval);
         let lifetime = u32::try_from(timing.election_timeout).unwrap_or(u32::MAX).max(link.lifetime_micros);
         (link.lifetime_micros, link.reassembly_micros) = (lifetime, lifetime);
-        (link, timing)
+        timing
     }
 }
 

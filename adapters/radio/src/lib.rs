@@ -6,6 +6,7 @@
 //!
 //! - [`Member`] is a voter or a learner of a replicated application, and [`Client`] a board that only sends
 //!   commands.
+//! - [`RegisterMember`] keeps one value on Paxos, for chips that cannot afford a log.
 //! - [`Link`] turns messages into frames. It checks and splits them, drops duplicates, and decides when to
 //!   send. [`Phy`] computes their airtime. `docs/wire.md` describes the bytes.
 //! - [`Flash`] is a log that survives power cuts, and [`Node`] keeps the records of any machine in it.
@@ -38,6 +39,7 @@ mod link;
 mod member;
 mod node;
 mod phy;
+mod register;
 mod request;
 
 #[cfg(feature = "auth")]
@@ -53,4 +55,5 @@ pub use link::{
 pub use member::{Machine, Member, Membership, Memory, Receiver};
 pub use node::{Error, Node, NodeOutput};
 pub use phy::Phy;
+pub use register::{RegisterMember, RegisterMemory};
 pub use request::{CommandError, JoinRefusal, Request, Response};

@@ -34,6 +34,8 @@ pub struct LinkConfig {
     pub duty_cycle: DutyCycle,
     /// The random wait before a frame.
     pub backoff: Backoff,
+    /// The length of a usual reply with its header, for which each receiver of a shared frame gets a slot.
+    pub(crate) reply_bytes: usize,
     /// Messages that were queued for longer are dropped. Machines resend what still matters.
     pub lifetime_micros: u32,
     /// Time within which all fragments of a message must arrive.
@@ -64,6 +66,7 @@ impl LinkConfig {
                 min_exponent: 3,
                 max_exponent: 7,
             },
+            reply_bytes: REPLY_BYTES,
             first_counter: 0,
             lifetime_micros: 1_000_000,
             reassembly_micros: 1_000_000,
@@ -123,7 +126,7 @@ impl LinkConfig {
 
     /// The time for one reply, and for two radios to turn around.
     pub(crate) const fn reply_slot_micros(&self) -> u32 {
-        let airtime = self.phy.airtime_micros(REPLY_BYTES + self.trailer_bytes());
+        let airtime = self.phy.airtime_micros(self.reply_bytes + self.trailer_bytes());
         airtime.saturating_add(self.phy.turnaround_micros.saturating_mul(2))
     }
 

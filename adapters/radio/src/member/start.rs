@@ -54,7 +54,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     #[must_use]
     #[inline(never)] // So that it is built in its place.
     pub fn new(config: &Config, phy: Phy, membership: Membership<'_>, now: Instant) -> Self {
-        let (link, timing) = config.link(0, phy, NODES);
+        let mut link = config.link(0, phy);
+        let timing = config.timing(&mut link, NODES);
         let mut raft = match membership {
             Membership::Founder(ids) => raft::Config::new(config.id, &node_ids::<NODES>(ids)),
             Membership::Replaces(_) | Membership::Learner => raft::Config::joining(config.id),

@@ -1,0 +1,233 @@
+//! The lock of a register. [`quorate::paxos::lock`] has its rules.
+
+use super::{Edit, Register, RegisterValue, WithLock};
+use crate::turns::{Turn, Turns};
+use crate::{now, on_clock};
+use core::cell::Cell;
+use core::future::poll_fn;
+use core::task::Poll;
+use core::time::Duration;
+use embassy_futures::select::select;
+use embassy_sync::blocking_mutex::CriticalSectionMutex;
+use embassy_sync::waitqueue::AtomicWaker;
+use embassy_time::Timer;
+use quorate::Instant;
+use quorate::lock_service::{Token, Ttl};
+use quorate::paxos::lock::{Lease, LockChange, Observer};
+use quorate::paxos::register::Outcome;
+
+/// The shortest pause before a request is repeated.
+const PAUSE_MILLIS: u32 = 50;
+
+/// The one lock of a [`Register`], which does not restrict changes of its value. It is used like a
+/// [`Lock`](crate::Lock), but serves the boards in no order.
+///
+/// ```
+/// use core::time::Duration;
+/// use embassy_futures::select::select;
+/// use quorate_embassy::{Register, RegisterLock, WithLock};
+///
+/// static LITRES: Register<u32, 3, WithLock> = Register::new();
+/// static PUMP: RegisterLock<u32, 3> = RegisterLock::new(&LITRES, Duration::from_secs(60));
+///
+/// // `LITRES.run(..)` and `PUMP.run()` run beside this.
+/// async fn water(pump: impl AsyncFnOnce(u64)) {
+///     let guard = PUMP.acquire().await;
+///     select(pump(guard.token().get()), guard.lost()).await;
+/// }
+/// ```
+pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
+    register: &'r Register<T, NODES, WithLock>,
+    ttl_millis: u32,
+    /// A turn lasts from `acquire` until its guard is dropped.
+    turns: Turns,
+    shared: Shared,
+}
+
+/// What the task that runs a lock shares with the one that has its turn.
+struct Shared {
+    state: CriticalSectionMutex<Cell<State>>,
+    runner: AtomicWaker,
+    owner: AtomicWaker,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Idle,
+    Wanted,
+    Granted { token: u64, ends: Instant },
+}
+
+impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
+    /// A lock with a lease of `ttl`. If its holder fails, a board takes over once it has watched the lock for that
+    /// long. The boards write to their flash three times in a lease, and a waiter only reads.
+    ///
+    /// # Panics
+    /// `ttl` is not between a millisecond and a day. A `static` does not compile then.
+    pub const fn new(register: &'r Register<T, NODES, WithLock>, ttl: Duration) -> Self {
+        assert!(Ttl::new(ttl).is_some(), "a lease lasts between a millisecond and a day");
+        let state = CriticalSectionMutex::new(Cell::new(State::Idle));
+        let shared = Shared { state, runner: AtomicWaker::new(), owner: AtomicWaker::new() };
+        Self { register, ttl_millis: ttl.as_millis() as u32, turns: Turns::new(), shared }
+    }
+
+    /// Waits for the lock, however long that takes. Dropping the future gives up.
+    ///
+    /// A board looks at the lock about 100 times in a lease. After it has held the lock, it lets the others look
+    /// first, for a 64th of a lease or 100 ms.
+    pub async fn acquire(&self) -> RegisterGuard<'_> {
+        let shared = &self.shared;
+        let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };
+        loop {
+            shared.set_if(State::Wanted, |_| true);
+            let state = shared.until(&shared.owner, |state| state != State::Wanted).await;
+            if let State::Granted { token, .. } = state
+                && guard.is_held()
+            {
+                guard.token = Token::new(token);
+                return guard;
+            }
+        }
+    }
+
+    /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
+    pub async fn run(&self) -> ! {
+        let (mut observer, pause) = (Observer::default(), PAUSE_MILLIS.max(self.ttl_millis / 128));
+        loop {
+            self.shared.until(&self.shared.runner, |state| state == State::Wanted).await;
+            // Unlike an attempt to acquire, a read writes nothing, and does not delay the holder.
+            let millis = match self.register.mailbox.call(None).await {
+                Some(Outcome::Current((_, lock))) if observer.expired(now(), &lock) == lock.lease => {
+                    self.serve(lock.lease).await;
+                    2 * pause
+                }
+                _ => pause + self.random() as u32 % (pause / 2),
+            };
+            Timer::after_millis(millis.into()).await;
+        }
+    }
+
+    /// Tries to take the lock, keeps it while a guard holds it, and frees it.
+    async fn serve(&self, expired: Option<Lease>) {
+        let lease = Lease { holder: self.random(), nonce: 0, ttl_millis: self.ttl_millis };
+        // A lease counts from before its request, since others may see it from then on.
+        let ends = lease.ends(now());
+        match self.register.mailbox.call(Some(Edit::Lock(LockChange::Acquire { lease, expired }))).await {
+            Some(Outcome::Applied((_, lock))) => {
+                self.shared
+                    .set_if(State::Granted { token: lock.token, ends }, |state| state == State::Wanted);
+                self.renew(lock.token, lease).await;
+            }
+            Some(Outcome::Unknown) => {}
+            Some(Outcome::Current(_) | Outcome::TimedOut | Outcome::Refused(_)) | None => return,
+        }
+        // If this fails, the lease expires.
+        self.register.mailbox.call(Some(Edit::Lock(LockChange::Withdraw { holder: lease.holder }))).await;
+    }
+
+    /// Renews a lease whenever a third of its rest has passed, until its guard is lost or dropped.
+    async fn renew(&self, token: u64, mut lease: Lease) {
+        let shared = &self.shared;
+        while let Some(ends) = shared.held_until() {
+            let millis = ends.as_micros().saturating_sub(now().as_micros()) / 3_000;
+            let dropped = shared.until(&shared.runner, |state| state.held_until().is_none());
+            if select(dropped, Timer::after_millis(millis.max(PAUSE_MILLIS.into()))).await.is_first() {
+                return;
+            }
+            // Each renewal changes the lease, so that waiters begin to count again.
+            lease.nonce += 1;
+            let renewed = State::Granted { token, ends: lease.ends(now()) };
+            let next = match self
+                .register
+                .mailbox
+                .call(Some(Edit::Lock(LockChange::Renew { token, lease })))
+                .await
+            {
+                Some(Outcome::Applied(_)) => renewed,
+                Some(Outcome::Current(_)) => State::Idle,
+                Some(Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_)) | None => continue,
+            };
+            // No renewal revives a lease whose end a guard may have seen.
+            shared.set_if(next, |state| state.held_until().is_some());
+        }
+    }
+
+    fn random(&self) -> u64 {
+        // A board that does not run acquires nothing.
+        self.register.mailbox.unique().unwrap_or_default()
+    }
+}
+
+impl State {
+    /// The end of the lease, if that is still to come.
+    fn held_until(self) -> Option<Instant> {
+        if let Self::Granted { ends, .. } = self
+            && now() < ends
+        {
+            Some(ends)
+        } else {
+            None
+        }
+    }
+}
+
+impl Shared {
+    /// The clock is read in the critical section, so no renewal comes between the state and the time.
+    fn held_until(&self) -> Option<Instant> {
+        self.state.lock(|state| state.get().held_until())
+    }
+
+    fn set_if(&self, next: State, is_allowed: fn(State) -> bool) {
+        self.state.lock(|cell| cell.update(|state| if is_allowed(state) { next } else { state }));
+        self.runner.wake();
+        self.owner.wake();
+    }
+
+    /// Waits for a state.
+    async fn until(&self, waker: &AtomicWaker, is_awaited: fn(State) -> bool) -> State {
+        poll_fn(|context| {
+            waker.register(context.waker());
+            self.state
+                .lock(|state| if is_awaited(state.get()) { Poll::Ready(state.get()) } else { Poll::Pending })
+        })
+        .await
+    }
+}
+
+/// A [`RegisterLock`] that was granted. It is released when the guard is dropped.
+#[must_use]
+pub struct RegisterGuard<'l> {
+    _turn: Turn<'l>,
+    token: Token,
+    shared: &'l Shared,
+}
+
+impl RegisterGuard<'_> {
+    /// The fencing token, which is greater than that of any earlier holder. A resource checks it with a
+    /// [`Fence`](crate::Fence).
+    #[must_use]
+    pub const fn token(&self) -> Token {
+        self.token
+    }
+
+    /// Returns true while no other board can hold the lock, if clocks differ by less than 3 %. Once false, it
+    /// stays so.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.shared.held_until().is_some()
+    }
+
+    /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time.
+    pub async fn lost(&self) {
+        while let ends @ Some(_) = self.shared.held_until() {
+            let taken_over = self.shared.until(&self.shared.owner, |state| state == State::Idle);
+            select(Timer::at(on_clock(ends)), taken_over).await;
+        }
+    }
+}
+
+impl Drop for RegisterGuard<'_> {
+    fn drop(&mut self) {
+        self.shared.set_if(State::Idle, |_| true);
+    }
+}

@@ -1,0 +1,307 @@
+//! A board that keeps one register on Paxos, without a leader or a log.
+//!
+//! The admission notices flash that was erased, or copied before an earlier boot. A copy from the last boot
+//! shows in the ballot that the board has promised, which never falls. Each message begins with that ballot, and
+//! each claim ends with the one that the board has found in its flash.
+
+use crate::admission::{Admission, Greeting};
+use crate::config::{MESSAGE_BYTES, micros, node_ids};
+use crate::frame::FrameHeader;
+use crate::link::DropReason;
+use crate::{
+    BoardLink, Config, Error, Flash, MAX_COMMAND_BYTES, MessageKind, Node, NodeOutput, Phy, Receiver, Sizes,
+};
+use core::ops::Range;
+use embedded_storage::nor_flash::NorFlash;
+use postcard::experimental::max_size::MaxSize;
+use quorate::cluster::Finding;
+use quorate::codec::{self, Malformed};
+use quorate::paxos::Change;
+use quorate::paxos::register::{self, Outcome, Registers, Request};
+use quorate::paxos::synod::{Acceptor, Ballot};
+use quorate::space::{Fixed, parts};
+use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Unrestored};
+
+const MAX_NODES: usize = 7;
+/// A value, a ballot for each board and two more, and three short numbers.
+const RECORD_BYTES: usize = MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_MAX_SIZE + 3;
+/// See [`Flash::read_log`].
+const BUFFER_BYTES: usize = 2 * RECORD_BYTES + 72;
+
+type Machine<C, const NODES: usize> = Registers<C, Fixed<NODES, 2, 1, 1, false, { parts::NONE }>, 1>;
+
+/// The large parts of a [`RegisterMember`]. Keep it in a variable that is never moved.
+pub struct RegisterMemory<C: Change, const NODES: usize> {
+    admission: Admission<NODES>,
+    link: BoardLink,
+    machine: Unrestored<Machine<C, NODES>>,
+    buffer: [u8; BUFFER_BYTES],
+    claim_interval_micros: u64,
+}
+
+impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
+    /// The sizes of a register. It does not compile for a value that is too long.
+    pub const SIZES: Sizes = {
+        assert!(
+            C::Value::POSTCARD_MAX_SIZE <= MAX_COMMAND_BYTES,
+            "a register has at most 128 bytes, of which a lock takes 36"
+        );
+        assert!(NODES >= 1 && NODES <= MAX_NODES, "a register has 1 to 7 boards");
+        assert!(
+            RECORD_BYTES + u64::POSTCARD_MAX_SIZE <= MESSAGE_BYTES,
+            "a message has one number more than a record"
+        );
+        Sizes { record_bytes: RECORD_BYTES, snapshot_bytes: 0, buffer_bytes: BUFFER_BYTES }
+    };
+
+    /// The slot for an answer with the value. A link reassembles only two messages at a time, so a slot also has
+    /// room for all fragments, and the waits between them.
+    const ANSWER_BYTES: usize = {
+        let bytes = 40 + 4 * NODES + C::Value::POSTCARD_MAX_SIZE;
+        if NODES > 3 && bytes > 100 { 2 * bytes } else { bytes }
+    };
+
+    /// The memory of one of the `boards`, which has not started.
+    #[must_use]
+    #[inline(never)] // So that it is built in its place.
+    pub fn new(config: &Config, phy: Phy, boards: &[u64; NODES], now: Instant) -> Self {
+        let mut link = config.link(0, phy);
+        // Boards that were switched on together do not stay in step.
+        let claim_interval_micros = 2 * config.timing(&mut link, NODES).heartbeat + config.seed % 4_096;
+        link.reply_bytes = Self::ANSWER_BYTES;
+        let timing = config.timing(&mut link, NODES);
+        let mut nodes = node_ids::<NODES>(boards);
+        // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has made.
+        if let Some(own) = nodes.iter().position(|&id| id == config.id) {
+            nodes.swap(0, own);
+        }
+        let settings = register::Config {
+            id: config.id,
+            nodes,
+            retry_interval: micros(timing.heartbeat / 2),
+            request_timeout: micros(timing.request_timeout),
+        };
+        Self {
+            admission: Admission::default(),
+            link: BoardLink::unchecked(link),
+            machine: Unrestored::new(&settings, now),
+            buffer: [0; BUFFER_BYTES],
+            claim_interval_micros,
+        }
+    }
+
+    /// Opens the store in a `region` of flash, which is a range of offsets in bytes, and restores the register
+    /// from it. `config` and `boards` are those of [`new`](Self::new).
+    ///
+    /// # Errors
+    /// The settings are invalid, or the store cannot be opened or restored.
+    ///
+    /// # Panics
+    /// On the second call.
+    #[inline(never)] // So that its stack is free again afterwards.
+    pub fn start<F: NorFlash>(
+        &mut self,
+        config: &Config,
+        boards: &[u64; NODES],
+        flash: F,
+        region: Range<u32>,
+    ) -> Result<RegisterMember<'_, C, F, NODES>, Error<F::Error>> {
+        let mut flash =
+            Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
+        let mut rng = config.rng(flash.incarnation());
+        self.link.begin(flash.incarnation(), rng.next())?;
+        self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
+        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
+        self.admission.meet_founders(config.id, boards);
+        Ok(RegisterMember {
+            admission: &mut self.admission,
+            link: &mut self.link,
+            restored: promised(node.machine),
+            promises: [Ballot::ZERO; NODES],
+            claims_at: None,
+            claimed: 0,
+            claim_interval_micros: self.claim_interval_micros,
+            waiting: None,
+            response: None,
+            malformed: 0,
+            node,
+        })
+    }
+}
+
+/// One of `NODES` boards that keep a register with the changes `C`. [`RegisterMemory::start`] returns one.
+///
+/// Run it like a [`Member`](crate::Member), except that one call of [`poll`](Self::poll) does all that is due.
+pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
+    admission: &'m mut Admission<NODES>,
+    link: &'m mut BoardLink,
+    /// The promise that this board has found in its flash.
+    restored: Ballot,
+    /// The highest promise that it has heard of each board, in the order of the machine.
+    promises: [Ballot; NODES],
+    /// When claims are repeated, while a board has not answered.
+    claims_at: Option<Instant>,
+    /// The place of the board whose turn for a claim it was.
+    claimed: usize,
+    claim_interval_micros: u64,
+    /// The latest request, until the machine has room for it.
+    waiting: Option<Request<C>>,
+    response: Option<Outcome<C::Value>>,
+    malformed: u32,
+    node: Node<'m, Machine<C, NODES>, F>,
+}
+
+impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES> {
+    /// Changes the register, or reads it. A request that is still running ends first, and gets no response.
+    pub fn request(&mut self, change: Option<C>) {
+        let request =
+            change.map_or(Request::Get { register: 0 }, |change| Request::Change { register: 0, change });
+        (self.waiting, self.response) = (Some(request), None);
+    }
+
+    /// Takes in a frame.
+    #[inline(never)]
+    pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
+        let Some((header, payload)) = self.link.open(frame) else { return };
+        match self.on_frame(now, &header, payload) {
+            Ok(()) => {}
+            Err(Refusal::Dropped(why)) => self.link.count_drop(why),
+            Err(Refusal::Malformed) => self.malformed = self.malformed.saturating_add(1),
+        }
+    }
+
+    /// Does all that is due. So every promise is durable before a frame with it can be sent.
+    ///
+    /// # Errors
+    /// The board has stopped. Drop it.
+    #[inline(never)]
+    pub fn poll(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
+        self.admission.save(&mut self.node.stores[0], self.node.buffer)?;
+        while self.poll_machine(now)? {}
+        if self.claims_at.is_none_or(|at| at <= now) {
+            self.repeat_claim(now);
+        }
+        self.admission.send_claims(now, self.link, self.restored);
+        Ok(())
+    }
+
+    /// The outcome of the last request, once.
+    pub const fn take_response(&mut self) -> Option<Outcome<C::Value>> {
+        self.response.take()
+    }
+
+    /// The time of the next call. The receiver stays on, since any board may ask at any time.
+    pub fn receiver(&self) -> Receiver {
+        let deadlines = [self.node.machine.deadline(), self.link.deadline(), self.claims_at];
+        Receiver { is_on: true, until: deadlines.iter().flatten().min().copied() }
+    }
+
+    /// The link, whose frames the caller sends.
+    pub const fn link(&mut self) -> &mut BoardLink {
+        self.link
+    }
+
+    /// The number of this boot, from 1.
+    pub const fn incarnation(&self) -> u32 {
+        self.node.stores[0].incarnation()
+    }
+
+    /// The number of messages that were dropped because they do not decode, as those of another firmware.
+    pub const fn malformed_messages(&self) -> u32 {
+        self.malformed
+    }
+
+    fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
+        let at = self.node.machine.config().nodes.iter().position(|&id| id == header.from);
+        // Rule radio.register.guest: A request of a client, which needs no admission, is no message of a board.
+        let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
+        let heard = at
+            .filter(|_| is_for_register)
+            .and_then(|at| self.promises.get_mut(at))
+            .ok_or(DropReason::NotAdmitted)?;
+        let sender = self.admission.on_frame(header)?;
+        let Some(mut message) = self.link.deliver(now, header, payload, sender) else { return Ok(()) };
+        if header.kind == MessageKind::Claim {
+            let (greeting, restored): (Greeting, Ballot) = codec::decode_exact(message)?;
+            let has_booted = self.admission.on_greeting(header, &greeting)? == Finding::Recorded;
+            // Rule radio.register.copy: A board that boots with a lower promise than it has made is shut out.
+            if has_booted && restored < *heard {
+                self.admission.reject(header.from);
+            }
+        } else {
+            let promised = codec::decode(&mut message)?;
+            let message = Machine::<C, NODES>::decode_message(message)?;
+            *heard = Ballot::max(*heard, promised);
+            self.node.machine.handle(now, Input::Message { from: header.from, message });
+        }
+        Ok(())
+    }
+
+    /// Repeats one claim at a time, and none behind a request: a board that has more to send misses answers.
+    fn repeat_claim(&mut self, now: Instant) {
+        self.claims_at = None;
+        for _ in 1..NODES {
+            self.claimed = if self.claimed + 1 < NODES { self.claimed + 1 } else { 1 };
+            // Rule radio.register.claims: A board repeats its claim until each other one has admitted it.
+            if self
+                .node
+                .machine
+                .config()
+                .nodes
+                .get(self.claimed)
+                .is_some_and(|&peer| !self.admission.may_send(peer))
+            {
+                self.claims_at = Some(Instant::from_micros(now.as_micros() + self.claim_interval_micros));
+                return;
+            }
+        }
+    }
+
+    /// Carries out the next output of the machine. Returns whether there was one.
+    fn poll_machine(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
+        if let Some(request) = self.waiting.take() {
+            self.waiting = self.node.machine.request(now, request).err().map(|refusal| refusal.request);
+        }
+        let mut outgoing: Option<(NodeId, _)> = None;
+        let is_busy = self.node.poll(now, |output| match output {
+            NodeOutput::Send { to, message } => outgoing = Some((to, message)),
+            NodeOutput::Event(event) => {
+                // Rule radio.register.response: The outcome of an earlier request does not answer a later one.
+                if self.waiting.is_none() {
+                    self.response = Some(event.outcome);
+                }
+            }
+        })?;
+        if let Some((to, message)) = &outgoing
+            && self.admission.is_settled(*to)
+        {
+            self.link.enqueue(now, *to, MessageKind::Peer, |buffer| {
+                codec::encode(&promised(self.node.machine), buffer)?;
+                Machine::<C, NODES>::encode_message(message, buffer)
+            });
+        }
+        Ok(is_busy)
+    }
+}
+
+fn promised<C: Change, const NODES: usize>(machine: &Machine<C, NODES>) -> Ballot {
+    machine.acceptor(0).map_or(Ballot::ZERO, Acceptor::promised)
+}
+
+/// The reason why a frame has no effect.
+enum Refusal {
+    Dropped(DropReason),
+    Malformed,
+}
+
+impl From<DropReason> for Refusal {
+    fn from(why: DropReason) -> Self {
+        Self::Dropped(why)
+    }
+}
+
+impl From<Malformed> for Refusal {
+    fn from(_: Malformed) -> Self {
+        Self::Malformed
+    }
+}
