@@ -4,6 +4,8 @@
 //! decides whether followers sleep, whether frames are authenticated, and whether the flash has error
 //! correction.
 
+pub mod register;
+
 use crate::{Cluster, Conditions, Ledger, NorError, World};
 use embassy_futures::select::select;
 use embassy_time::Timer;
@@ -48,6 +50,28 @@ impl History {
 
 type Shared = Rc<RefCell<History>>;
 
+/// The time for which a board uses the lock.
+struct Holding(usize, Shared);
+
+impl Holding {
+    fn new(board: usize, token: u64, shared: &Shared) -> Self {
+        let history = &mut *shared.borrow_mut();
+        let (others, last) = (history.holders.clone(), history.results.last().copied());
+        history.ensure(others.is_empty(), || format!("boards {board} and {others:?} hold the lock"));
+        history.ensure(Some(token) > last, || format!("token {token} came after {last:?}"));
+        history.holders.push(board);
+        history.results.insert(token);
+        history.served.insert(board);
+        Self(board, shared.clone())
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        self.1.borrow_mut().holders.retain(|holder| *holder != self.0);
+    }
+}
+
 /// What the boards do with a state.
 trait Workload: Bounded {
     async fn work(board: usize, handle: &Handle<Self>, history: Shared, rng: Rng);
@@ -56,12 +80,6 @@ trait Workload: Bounded {
 
 impl Workload for Locks {
     async fn work(board: usize, handle: &Handle<Self>, history: Shared, mut rng: Rng) {
-        struct Holding(usize, Shared);
-        impl Drop for Holding {
-            fn drop(&mut self) {
-                self.1.borrow_mut().holders.retain(|holder| *holder != self.0);
-            }
-        }
         let lock = Lock::new(handle, "pump", Duration::from_secs(6));
         let turns = async {
             loop {
@@ -70,17 +88,7 @@ impl Workload for Locks {
                 Timer::after_millis(rng.below(boards * boards * 200)).await;
                 let patience = embassy_time::Duration::from_millis(rng.below(60_000) >> rng.below(3).pow(3));
                 let Ok(guard) = embassy_time::with_timeout(patience, lock.acquire()).await else { continue };
-                let _holding = Holding(board, history.clone());
-                {
-                    let (history, token) = (&mut *history.borrow_mut(), guard.token().get());
-                    let (others, last) = (history.holders.clone(), history.results.last().copied());
-                    history
-                        .ensure(others.is_empty(), || format!("boards {board} and {others:?} hold the lock"));
-                    history.ensure(Some(token) > last, || format!("token {token} came after {last:?}"));
-                    history.holders.push(board);
-                    history.results.insert(token);
-                    history.served.insert(board);
-                }
+                let _holding = Holding::new(board, guard.token().get(), &history);
                 let millis = if rng.below(4) == 0 { 8_000 } else { rng.below(500) };
                 select(Timer::after_millis(millis), guard.lost()).await;
             }
@@ -196,7 +204,7 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
             }
             _ => {
                 self.note(format!("frames are replayed, cut and made up for {span:.1?}"));
-                self.interfere();
+                interfere(&mut self.cluster.world);
                 self.wait(span);
                 self.cluster.world.power_off(World::INTERFERENCE);
             }
@@ -218,25 +226,6 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
         });
         self.wait(Duration::from_secs(5));
         self.cluster.power_off(at);
-    }
-
-    fn interfere(&mut self) {
-        let world = &mut self.cluster.world;
-        let (mut antenna, air, mut rng) =
-            (world.antenna(World::INTERFERENCE), world.air.clone(), Rng::new(world.rng.next()));
-        world.spawn(World::INTERFERENCE, async move {
-            let mut recorded = Vec::new();
-            loop {
-                Timer::after_millis(rng.below(30)).await;
-                recorded.push(air.borrow().last_frame.clone());
-                let mut frame = recorded[rng.below(recorded.len() as u64) as usize].clone();
-                if rng.below(2) == 0 {
-                    frame.truncate(rng.below(frame.len() as u64) as usize);
-                    frame.extend((0..rng.below(60)).map(|_| rng.next() as u8));
-                }
-                let _ = antenna.send(&frame).await;
-            }
-        });
     }
 
     fn boot(&mut self, at: usize) {
@@ -292,4 +281,23 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
     fn note(&mut self, fault: String) {
         self.history.borrow_mut().faults.push((self.cluster.world.now().since(Default::default()), fault));
     }
+}
+
+/// Replays, cuts and makes up frames, until [`World::INTERFERENCE`] is switched off.
+fn interfere(world: &mut World) {
+    let (mut antenna, air, mut rng) =
+        (world.antenna(World::INTERFERENCE), world.air.clone(), Rng::new(world.rng.next()));
+    world.spawn(World::INTERFERENCE, async move {
+        let mut recorded = Vec::new();
+        loop {
+            Timer::after_millis(rng.below(30)).await;
+            recorded.push(air.borrow().last_frame.clone());
+            let mut frame = recorded[rng.below(recorded.len() as u64) as usize].clone();
+            if rng.below(2) == 0 {
+                frame.truncate(rng.below(frame.len() as u64) as usize);
+                frame.extend((0..rng.below(60)).map(|_| rng.next() as u8));
+            }
+            let _ = antenna.send(&frame).await;
+        }
+    });
 }
