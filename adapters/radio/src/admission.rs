@@ -312,3 +312,52 @@ impl<const NODES: usize> Admission<NODES> {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::Receivers;
+    use crate::{LinkConfig, Phy};
+
+    const PEER: NodeId = NodeId::new(2);
+
+    /// A greeting of the peer, which echoes the present challenge.
+    fn greeting(admission: &mut Admission<2>) -> Greeting {
+        let (claim, echo) =
+            (Lineage::<1>::default().claim(NodeId::new(1), None), admission.peer(PEER).unwrap().challenge);
+        Greeting { claim, asks: true, challenge: 300, echo }
+    }
+
+    fn header(incarnation: u32, counter: u64) -> FrameHeader {
+        let config = LinkConfig::new(quorate::ClusterId::new(7), PEER, incarnation, Phy::UDP);
+        config.header(MessageKind::Claim, Receivers::ALL, counter)
+    }
+
+    #[test]
+    fn claim_of_an_earlier_boot_is_not_accepted_again() {
+        let mut admission = Admission::default();
+        let [first, _] = [1, 2].map(|boot| {
+            let greeting = greeting(&mut admission);
+            assert!(admission.on_greeting(&header(boot, 5), &greeting).is_ok());
+            greeting
+        });
+        assert_eq!(admission.on_greeting(&header(1, 5), &first), Err(DropReason::NotAdmitted));
+    }
+
+    #[test]
+    fn claim_that_was_held_back_is_dropped_after_a_later_frame() {
+        let mut admission = Admission::default();
+        let first = greeting(&mut admission);
+        assert!(admission.on_greeting(&header(1, 5), &first).is_ok());
+        let held = greeting(&mut admission);
+        assert!(admission.on_greeting(&header(1, 7), &first).is_ok());
+        assert_eq!(admission.on_greeting(&header(1, 6), &held), Err(DropReason::Replayed));
+    }
+
+    #[test]
+    fn greeting_has_golden_bytes() {
+        let mut bytes = Vec::<u8, 16>::new();
+        codec::encode(&Greeting { echo: 9, ..greeting(&mut Admission::default()) }, &mut bytes).unwrap();
+        assert_eq!(bytes, [0, 1, 0, 0, 1, 0xAC, 2, 9]);
+    }
+}

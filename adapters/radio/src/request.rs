@@ -133,3 +133,16 @@ pub(crate) fn take_call(packet: &mut &[u8]) -> Result<Call, Malformed> {
     let [client, number, since] = numbers;
     Ok(Call { client, number, since: Index::new(since) })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_has_golden_bytes() {
+        let (call, mut packet) = (Call { client: 31, number: 300, since: Index::new(5) }, Packet::new());
+        put_call(&call, &mut packet);
+        assert_eq!(packet, [31, 0xAC, 2, 5]);
+        assert_eq!(take_call(&mut &packet[..]), Ok(call));
+    }
+}

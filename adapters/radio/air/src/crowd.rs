@@ -24,11 +24,12 @@ const KEY: Key = Key::new([7; 32]);
 type Checked<T = ()> = Result<T, String>;
 type Scene = fn(&mut Site) -> Checked;
 
-const SCENES: [(&str, Scene); 11] = [
+const SCENES: [(&str, Scene); 12] = [
     ("all boards are busy", Site::rush),
     ("the leader fails", |site| site.fail_over().map(drop)),
     ("all boards lose power", Site::power_cut),
     ("a client cannot reach the leader", Site::relay),
+    ("a client returns after a pause", Site::pause),
     ("the key is replaced", Site::replace_key),
     ("clients come and go", Site::churn),
     ("commands are held back", Site::hold_commands),

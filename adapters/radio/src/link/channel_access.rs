@@ -258,6 +258,14 @@ mod tests {
     }
 
     #[test]
+    fn overheard_frame_reserves_the_slots_of_its_replies() {
+        let mut air = channel(DutyCycle::UNLIMITED);
+        air.on_overheard(0, 6);
+        air.on_queued(0);
+        assert!(air.next_attempt() > 7 * u64::from(air.reply_micros));
+    }
+
+    #[test]
     fn backoff_seldom_collides_between_nodes() {
         let config = LinkConfig::new(ClusterId::new(1), NodeId::new(1), 1, Phy::IEEE_802_15_4);
         let collides = |seed| {

@@ -82,7 +82,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
             _ if !self.node.machine.accepts_calls() => {
-                // Rule radio.serve.relay: A request reaches the leader through at most one other member.
+                // Rule radio.serve.relay: A member relays a request to its leader, unless another has done so.
                 if let Some(leader) = self.leader.filter(|_| is_direct) {
                     self.send(now, leader, MessageKind::Request, packet);
                 }

@@ -3,7 +3,7 @@
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use indicatif::ProgressIterator;
 use quorate_air::figures::{self, Figures};
-use quorate_air::{faults, updates};
+use quorate_air::{crowd, faults, updates};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::ExitCode;
@@ -22,8 +22,8 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Boards share a lock or count, while they are jammed, reset, erased and replaced. Others are updated, or
-    /// catch up on a busy channel. Exits with 1 if an invariant breaks.
+    /// Boards share a lock or count, while they are jammed, reset, erased and replaced. Others are updated,
+    /// catch up on a busy channel, or serve a crowd under attack. Exits with 1 if an invariant breaks.
     Run {
         #[command(flatten)]
         boards: Boards,
@@ -43,6 +43,15 @@ enum Command {
         sleep: Option<u64>,
         /// Number of runs.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        seeds: u32,
+    },
+    /// Measures how soon three voters have a new leader among busy clients, without loss. Exits with 1 above 2 s.
+    Crowd {
+        /// Number of clients.
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(..=250))]
+        clients: u8,
+        /// Number of runs.
+        #[arg(long, default_value_t = 100)]
         seeds: u32,
     },
     /// Measures how fast flash wears in two days with a command each minute, and computes its life at 10,000
@@ -89,6 +98,7 @@ fn main() -> ExitCode {
         Command::Measure { boards, sleep, seeds } => {
             measure(&boards, sleep.map(Duration::from_millis), seeds)
         }
+        Command::Crowd { clients, seeds } => fail_over(clients, seeds),
         Command::Wear => wear(),
     };
     let text = match options.output {
@@ -110,6 +120,10 @@ fn run(boards: &Boards, first: u64, seeds: u32) -> Report {
         history.violation = history.violation.or_else(|| {
             update(loss, seed).err().map(|it| format!("{}\n{}", it.message, it.steps.join("\n")))
         });
+        // Its limits of time hold up to this loss.
+        if boards.voters == Voters::Three && boards.loss <= 20 {
+            history.violation = history.violation.or_else(|| crowd::run(loss, seed).err());
+        }
         let (results, leaders) = (history.results.len(), history.leaders.len());
         if seeds == 1 {
             report.lines.extend(
@@ -162,6 +176,24 @@ fn measure(boards: &Boards, sleep: Option<Duration>, seeds: u32) -> Report {
     }
     report.lines.push(format!("{} of {seeds} runs got a leader and their locks", runs.len()));
     report
+}
+
+fn fail_over(clients: u8, seeds: u32) -> Report {
+    let (mut report, mut times) = (Report::default(), Vec::new());
+    for seed in (0..seeds).progress() {
+        let took = crowd::fail_over(clients.into(), 0.0, seed.into()).map(|took| took.as_millis());
+        report.rows.push(json!({ "seed": seed, "ms": took.as_ref().ok(), "violation": took.as_ref().err() }));
+        match took {
+            Ok(millis) => times.push(millis),
+            Err(violation) => report.lines.push(format!("seed {seed}: {violation}")),
+        }
+    }
+    times.sort_unstable();
+    report.lines.push(format!("{} of {seeds} runs had a new leader within 2 s", times.len()));
+    report
+        .lines
+        .extend(times.last().map(|max| format!("median {} ms, maximum {max} ms", times[times.len() / 2])));
+    Report { has_failed: times.len() < seeds as usize, ..report }
 }
 
 fn wear() -> Report {

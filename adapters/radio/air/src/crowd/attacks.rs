@@ -47,10 +47,7 @@ impl Site {
     /// The frames are counted as dropped, and cause no write and no election.
     pub(super) fn replay_to_idle(&mut self) -> Checked {
         // A command that was given up may still take effect once, until other boards have taken all sessions.
-        for at in self.boards().into_iter().take(14) {
-            self.serve(&[at])?;
-            self.busy.borrow_mut().clear();
-        }
+        self.take_sessions()?;
         self.set_loss(0.0);
         self.wait(SECOND);
         let rebooted = self.below(4);
@@ -73,19 +70,27 @@ impl Site {
         ensure(dropped(self) > before, "no frame was counted as dropped")
     }
 
-    /// A voter hears again how it has met a leader after an earlier boot, or after one of that leader.
+    /// A voter hears again how it has met a leader after an earlier boot, or after this one.
     pub(super) fn replay_to_lone(&mut self) -> Checked {
         let [leader, lone, other] = self.roles()?;
         let frames = self.record(|site| {
             site.boot(&[lone]);
             site.wait(SECOND);
         });
+        // The frames that it has lost would merely be late, until it has had a later one.
+        self.wait_until(10 * SECOND, "the voter follows", |site| {
+            site.cluster.status(lone).is_some_and(|it| it.raft.leader.is_some())
+        })?;
         [leader, other].into_iter().for_each(|at| self.cluster.power_off(at));
-        if self.below(2) == 0 {
-            self.boot(&[lone]);
-        }
+        self.replay(frames.clone());
+        self.expect_no_leader(lone)?;
+        self.cluster.world.power_off(World::INTERFERENCE);
+        self.boot(&[lone]);
+        self.wait(SECOND);
+        let flash = self.flash();
         self.replay(frames);
         self.expect_no_leader(lone)?;
+        ensure(flash == self.flash(), "a recorded claim has caused a write")?;
         self.boot(&[leader, other]);
         Ok(())
     }

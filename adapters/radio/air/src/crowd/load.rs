@@ -63,6 +63,25 @@ impl Site {
         Ok(())
     }
 
+    /// The first command after the pause succeeds, although the sessions have changed hands.
+    pub(super) fn pause(&mut self) -> Checked {
+        let (first, client) = (self.commands.borrow().results.len(), self.clients[0]);
+        self.command(client);
+        self.wait_until(10 * SECOND, "the client has a reply", |site| site.replies(client, first) == 1)?;
+        self.take_sessions()?;
+        self.command(client);
+        self.wait_until(10 * SECOND, "the client has a second reply", |site| site.replies(client, first) == 2)
+    }
+
+    /// Lets clients other than the first take all sessions.
+    pub(super) fn take_sessions(&mut self) -> Checked {
+        for at in self.clients.clone().into_iter().skip(1).take(14) {
+            self.serve(&[at])?;
+            self.busy.borrow_mut().clear();
+        }
+        Ok(())
+    }
+
     /// The procedure of the guide. One client misses it, and is refused only at its end.
     pub(super) fn replace_key(&mut self) -> Checked {
         if self.cluster.boards[0].config.key.is_none() {
