@@ -73,6 +73,13 @@ impl Config {
         }
     }
 
+    /// These settings with a [`key`](Self::key) and a [`second_key`](Self::second_key).
+    #[cfg(feature = "auth")]
+    #[must_use]
+    pub fn with_keys(self, key: [u8; 32], second_key: Option<[u8; 32]>) -> Self {
+        Self { key: Some(crate::Key::new(key)), second_key: second_key.map(crate::Key::new), ..self }
+    }
+
     /// Random numbers that differ between boards and boots even if `seed` does not.
     #[must_use]
     pub const fn rng(&self, incarnation: u32) -> Rng {

@@ -20,7 +20,11 @@ use quorate_embassy::{Board, Config, Lock, Locks, Membership, Region, Voter};
 
 esp_bootloader_esp_idf::esp_app_desc!();
 
-const CLUSTER: u64 = 7;
+/// The cluster ID and the keys: see build.rs.
+mod site {
+    include!(concat!(env!("OUT_DIR"), "/site.rs"));
+}
+
 const ID: u64 = match u64::from_str_radix(env!("BOARD_ID", "set BOARD_ID to 1, 2 or 3"), 10) {
     Ok(id) => id,
     Err(_) => panic!("BOARD_ID is no number"),
@@ -42,7 +46,8 @@ async fn main(_spawner: embassy_executor::Spawner) {
     // The generator is truly random while Wi-Fi runs.
     let seed = u64::from(Rng::new().random()) << 32 | u64::from(Rng::new().random());
     let flash = FlashStorage::new(chip.FLASH);
-    let board = Board { config: Config::new(CLUSTER, ID, seed), radio, flash, region: RECORDS };
+    let config = Config::new(site::CLUSTER, ID, seed).with_keys(site::KEY, site::SECOND_KEY);
+    let board = Board { config, radio, flash, region: RECORDS };
     let mut button = Input::new(chip.GPIO9, InputConfig::default().with_pull(Pull::Up));
     let mut relay = Output::new(chip.GPIO7, Level::Low, OutputConfig::default());
 

@@ -25,6 +25,9 @@ struct Options {
     /// The file with its records. Without it, the voter cannot return under its ID.
     #[arg(long, default_value = "gateway.store")]
     store: PathBuf,
+    /// The file with the cluster ID and the key, with which the boards were built.
+    #[arg(long, default_value = quorate_site::FILE_NAME)]
+    site: PathBuf,
     /// The address to listen on, such as 0.0.0.0:7007.
     #[arg(long)]
     listen: SocketAddr,
@@ -39,11 +42,15 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-async fn run(Options { id, store, listen, peers }: Options) -> Result<std::convert::Infallible, String> {
+async fn run(
+    Options { id, store, site, listen, peers }: Options,
+) -> Result<std::convert::Infallible, String> {
+    let site = quorate_site::Site::read(&site).map_err(|error| error.to_string())?;
     let radio = Udp::bind(listen, peers).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
     let flash =
         FileFlash::open(&store).map_err(|error| format!("cannot open {}: {error}", store.display()))?;
-    let config = Config::new(7, id, RandomState::new().hash_one(id));
+    let config =
+        Config::new(site.cluster, id, RandomState::new().hash_one(id)).with_keys(site.key, site.second_key());
     let board = Board { config, radio, flash, region: Region::<0, STORE_BYTES> };
     let input = input().map_err(|error| error.to_string())?;
     let operate = async {

@@ -8,6 +8,7 @@ use embassy_net_driver_channel::{self as channel, driver};
 use embassy_time::with_timeout;
 use gateway::{FileFlash, STORE_BYTES};
 use quorate_embassy::{Board, Config, Lock, Locks, Membership, Region, Voter, radio::Udp};
+use quorate_site::{FILE_NAME, Site};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -57,7 +58,9 @@ async fn board(id: u64, folder: &Path, wire: std::net::UdpSocket, peers: [Socket
     };
     let radio = Udp { socket, peers: &[(Ipv4Addr::BROADCAST, PORT).into()] };
     let flash = FileFlash::open(&folder.join(id.to_string())).expect("a new file");
-    let board = Board { config: Config::new(7, id, id), radio, flash, region: Region::<0, STORE_BYTES> };
+    let site = Site::read(&folder.join(FILE_NAME)).expect("a site");
+    let config = Config::new(site.cluster, id, id).with_keys(site.key, None);
+    let board = Board { config, radio, flash, region: Region::<0, STORE_BYTES> };
     let vote = BOARDS[id as usize - 2].run(board, Membership::Founder(&[1, 2, 3]), |_| {});
     let Either4::<_, _, (), ()>::First(error) = select4(vote, network.run(), send, receive).await else {
         return;
@@ -95,6 +98,7 @@ fn board_waits_while_the_gateway_holds_the_lock() {
         [(); 3].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port"));
     let [one, two, three] = [&free, &second, &third].map(|socket| socket.local_addr().expect("an address"));
     drop(free);
+    Site::create(&folder.path().join(FILE_NAME)).expect("a new file");
     for (id, wire, peers) in [(2, second, [one, three]), (3, third, [one, two])] {
         let folder = folder.path().to_owned();
         std::thread::spawn(move || async_io::block_on(board(id, &folder, wire, peers)));
@@ -102,6 +106,7 @@ fn board_waits_while_the_gateway_holds_the_lock() {
     let start = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
         command
+            .current_dir(&folder)
             .arg("--store")
             .arg(folder.path().join("1"))
             .arg("--listen")

@@ -14,7 +14,12 @@ use embassy_nrf::{
 };
 use quorate_embassy::{Config, Error, Membership, Region, radio::Ieee802154};
 
-const CLUSTER: u64 = 7;
+/// The cluster ID and the keys: see build.rs.
+#[cfg_attr(not(feature = "auth"), expect(dead_code, reason = "an open image has no keys"))]
+mod site {
+    include!(concat!(env!("OUT_DIR"), "/site.rs"));
+}
+
 /// The records are in the flash from here to its end. The program must end before: see memory.x.
 pub const RECORDS: u32 = 0xC_0000;
 static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
@@ -46,7 +51,9 @@ pub fn init() -> Parts {
     let word = |at| Some(UICR.customer(at).read()).filter(|&word| word != u32::MAX);
     let Some(id) = word(0) else { defmt::panic!("give this board an ID: probe-rs write b32 0x10001080 ID") };
     let founders = FOUNDERS.get(..word(1).unwrap_or(3) as usize).unwrap_or_default();
-    let config = Config::new(CLUSTER, id.into(), Rng::new_blocking(chip.RNG).blocking_next_u64());
+    let config = Config::new(site::CLUSTER, id.into(), Rng::new_blocking(chip.RNG).blocking_next_u64());
+    #[cfg(feature = "auth")]
+    let config = config.with_keys(site::KEY, site::SECOND_KEY);
     let radio = Ieee802154::new(radio::ieee802154::Radio::new(chip.RADIO, Irqs));
     Parts {
         board: Board { config, radio, flash: Nvmc::new(chip.NVMC), region: Region },

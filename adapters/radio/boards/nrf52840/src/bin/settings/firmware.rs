@@ -13,9 +13,7 @@ use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::{self, ByRole, Transaction, participant};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, TxId, Unrestored};
 use quorate_embassy::{NorFlash, Radio};
-use quorate_radio::{
-    Config, Error, FRAME_BYTES, Flash, FlashOptions, Link, LinkConfig, MessageKind, Node, NodeOutput,
-};
+use quorate_radio::{Config, Error, FRAME_BYTES, Flash, FlashOptions, Link, MessageKind, Node, NodeOutput};
 
 const BOARDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 /// A log holds twice this. With room for two transactions, the machine writes a checkpoint after 16 short records.
@@ -60,7 +58,6 @@ enum Event {
 }
 
 /// Runs a board until its flash fails. The partitions hold the logs of coordinator and participant, and the settings.
-/// Of `config`, only the IDs and the seed are used: frames are not encrypted.
 pub async fn run<R: Radio, F: NorFlash>(
     config: Config,
     mut radio: R,
@@ -73,8 +70,7 @@ pub async fn run<R: Radio, F: NorFlash>(
     let mut settings = stored.unwrap_or(Ok(Settings::FACTORY)).map_err(|_| Error::InvalidRecords)?;
     device.apply(settings);
 
-    let link_config = LinkConfig::new(config.cluster, config.id, store.incarnation(), radio.phy());
-    let mut link = CommitLink::new(link_config, config.seed)?;
+    let mut link = CommitLink::new(config.link(store.incarnation(), radio.phy()), config.seed)?;
     let mut memory = Unrestored::<Commit>::new(&timing(config.id), now());
     let logs = [open(&config, first)?, open(&config, second)?];
     let mut node = Node::restore(&mut memory, logs, &mut buffer, config.seed)?;
