@@ -20,7 +20,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 TEMPLATE = HERE.parent / "nrf52840"
 LEASE_SECONDS = 5
 TRIAL_SECONDS = 0
-RUNS = ["valves", "3", "7", "update-3", "update-7"]
+RUNS = ["valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
 # Against growth. docs/embedding.md has the figures.
 FLASH_LIMIT, RAM_LIMIT = 96 * 1024, 19 * 1024
@@ -188,6 +188,32 @@ def valves(image, renode, claim):
     return events
 
 
+def register(image, renode, claim):
+    script = Script(image, 3)
+    for board in (1, 2, 3):
+        script.on(board, "pins IsTapped true")
+    spans = {"the boards start": script.wait(4)}
+    script.on(1, "records CutAtWord 20")
+    for board in (1, 2, 3):
+        script.on(board, "machine Reset")
+    spans["a reset of all boards, and a torn write"] = script.wait(3)
+    script.on(3, "records Erase 0 0x40000", "machine Reset")
+    spans["a board is erased"] = script.wait(3)
+    script.on(1, "probe ReportStack")
+
+    events = script.run(renode)
+    counts = [(event, int(event.what.split()[1])) for event in events if event.what.startswith("presses")]
+    earlier = [0]
+    for name, (start, end) in spans.items():
+        new = [count for event, count in counts if start < event.seconds <= end]
+        claim(new and min(new) > max(earlier) and len(set(new)) == len(new), f"{len(new)} new counts after {name}")
+        earlier += new
+    claim(sum(event.what == "cut" for event in events) == 1, "a write was torn")
+    problems = [(event.board, event.what) for event in events if event.what.startswith(("stopped", "error"))]
+    claim(problems == [(3, "stopped: DataLost")], "the erased board stops, and no other does")
+    return events
+
+
 def update(old, new, boards, renode, claim):
     script, everyone = Script(old, boards), range(1, boards + 1)
     for board in everyone:
@@ -231,8 +257,8 @@ def main():
     env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS), TRIAL_SECONDS=str(TRIAL_SECONDS))
     images, renode, results = target / "thumbv7em-none-eabihf" / "release", os.path.abspath(options.renode), []
 
-    def build(program, voters=3):
-        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin", program]
+    def build(program, voters=3, has_key=False):
+        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin", program] + ([] if has_key else ["--no-default-features"])
         subprocess.run(command, cwd=TEMPLATE, env=dict(env, VOTERS=str(voters)), check=True)
         return images / program
 
@@ -245,8 +271,10 @@ def main():
         if name.startswith("update"):
             boards = int(name[-1])
             events = update(build("valves", boards), build("valves2", boards), boards, renode, claim)
+        elif name == "register":
+            events = register(build("register"), renode, claim)
         else:
-            events = valves(build("valves"), renode, claim) if name == "valves" else pump(build("pump"), int(name), renode, claim)
+            events = valves(build("valves"), renode, claim) if name == "valves" else pump(build("pump", has_key=True), int(name), renode, claim)
         for event in events if options.verbose else []:
             print(f"{event.seconds:8.3f} s  board {event.board}: {event.what}")
     print(f"{sum(results)} passed, {len(results) - sum(results)} failed")
