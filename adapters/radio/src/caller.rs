@@ -14,13 +14,15 @@
 
 use crate::config::Timing;
 use crate::request::{Packet, put_call, put_request};
-use crate::{CommandError, MessageKind, Request, Response};
+use crate::{CommandError, FRAME_BYTES, MessageKind, Request, Response};
 use quorate::codec::{self, Malformed};
 use quorate::replicated::Call;
 use quorate::{Application, Index, Instant, NodeId, Rng};
 
 /// Requests of other boards that may postpone one attempt.
 const MAX_OVERHEARD: u8 = 128;
+/// A round trip covers a short request. Waits double with each such length.
+const ROUND_TRIP_BYTES: usize = 48;
 
 /// The pending request of a board, and when to repeat it. Times are microseconds.
 pub(crate) struct Caller<A: Application> {
@@ -102,7 +104,8 @@ impl<A: Application> Caller<A> {
             return self.fail(CommandError::Invalid);
         }
         // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay so.
-        let wait = self.round_trip * u64::from(1 + u32::from(self.is_invited) + self.attempts / 4);
+        let round_trips = 1 + u32::from(self.is_invited) + self.attempts / 4;
+        let wait = self.round_trip * u64::from(round_trips << (packet.len() / ROUND_TRIP_BYTES));
         self.retry_at = now + wait + self.rng.below(wait / 4);
         (self.attempts, self.overheard) = (self.attempts + 1, 0);
         true
@@ -135,14 +138,15 @@ impl<A: Application> Caller<A> {
     }
 
     /// Takes note of a frame on the channel, for whichever board.
-    pub(crate) fn on_overheard(&mut self, kind: MessageKind) {
+    pub(crate) fn on_overheard(&mut self, kind: MessageKind, bytes: usize) {
         self.is_passed_over |= kind == MessageKind::Reply;
         let is_waiting = self.request.is_some() && !self.is_invited;
         // Rule radio.client.crowd: Each request postpones the waiting clients by about a round trip, so that
         // a crowd sends no more than one in that time.
         if kind == MessageKind::Request && is_waiting && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
-            self.retry_at += self.rng.below(2 * self.round_trip);
+            self.retry_at +=
+                self.rng.below(self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES)));
         }
     }
 

@@ -179,7 +179,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     fn has_room(&self, sender: Sender, max_guests: usize) -> bool {
         let guests = self.served.iter().filter(|served| served.sender == Sender::Guest).count();
-        // Rule radio.serve.members: Clients leave a place for the commands of members.
+        // Clients leave a place for the commands of members.
         !self.served.is_full() && (sender == Sender::Peer || guests < max_guests)
     }
 

@@ -29,7 +29,9 @@ impl Site {
         others.iter().take(15).for_each(|&at| self.command(at));
         self.wait(2 * SECOND);
         self.set_deaf(client, false);
-        self.replay(frames.clone());
+        self.replay(
+            frames.iter().filter(|frame| matches!(header(frame), Some((REQUEST, ..)))).cloned().collect(),
+        );
         self.wait(SECOND / 2);
         self.keep_busy(&others[..2]);
         self.wait(SECOND * 5 / 2);
