@@ -145,7 +145,7 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
     new.check_update_from(&old, seed..seed.saturating_add(1))
 }
 
-/// A voter needs a state of up to 8,000 `bytes` while three clients are busy. It first fails during the transfer,
+/// A voter needs a state of 1,500 to 8,000 `bytes` while three clients are busy. It first fails during the transfer,
 /// then hears no more chunks, and then catches up. Returns the time that this takes, and the entries meanwhile.
 ///
 /// # Errors
@@ -161,11 +161,10 @@ pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result
     site.advance(20)?;
     for is_distant in [false, true] {
         site.boot(at);
-        site.advance(16)?;
+        site.seen.borrow_mut().boards[at].long_frames = Some(22);
+        site.expect("a transfer begins", |seen| seen.boards[at].long_frames == Some(0))?;
         site.note(&format!("board {} is {}", at + 1, if is_distant { "distant" } else { "off" }));
-        if is_distant {
-            site.seen.borrow_mut().boards[at].is_distant = true;
-        } else {
+        if !is_distant {
             site.power_off(at);
         }
         let took = site.advance(ENTRIES)?;

@@ -142,7 +142,7 @@ impl<'f> Site<'f> {
     }
 
     /// Waits for something that has to happen, and returns how long that took.
-    pub(super) fn expect(
+    pub(crate) fn expect(
         &mut self,
         what: &str,
         condition: impl Fn(&Seen) -> bool,
@@ -192,7 +192,7 @@ impl<'f> Site<'f> {
     }
 }
 
-/// A radio that records frames, and loses all long ones while its board [is distant](Boot::is_distant).
+/// A radio that records frames, and loses the [long ones](Boot::long_frames) of a distant board.
 struct ProbedRadio(Antenna, Probe);
 
 impl Radio for ProbedRadio {
@@ -212,9 +212,16 @@ impl Radio for ProbedRadio {
     async fn receive(&mut self, frame: &mut [u8]) -> Result<usize, RadioError> {
         loop {
             let len = self.0.receive(frame).await?;
-            if len <= SHORT_FRAME_BYTES || !self.1.seen.borrow().boards[self.1.at].is_distant {
-                return Ok(len);
+            match self.1.seen.borrow_mut().boards[self.1.at]
+                .long_frames
+                .as_mut()
+                .filter(|_| len > SHORT_FRAME_BYTES)
+            {
+                Some(0) => continue,
+                Some(left) => *left -= 1,
+                None => {}
             }
+            return Ok(len);
         }
     }
 

@@ -38,8 +38,8 @@ impl Seen {
 pub(crate) struct Boot {
     /// It sends commands without a pause.
     pub(crate) is_busy: bool,
-    /// It hears only short frames: heartbeats, but no chunk of a snapshot.
-    pub(crate) is_distant: bool,
+    /// After so many long frames it hears only short ones: heartbeats, but no chunk of a snapshot.
+    pub(crate) long_frames: Option<u32>,
     pub(crate) applied: u64,
     pub(super) is_served: bool,
     /// It calls `finish_upgrade` in the place of its next command.

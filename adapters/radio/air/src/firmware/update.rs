@@ -17,7 +17,7 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
     }
     site.install(site.clients.start, new);
     // A cluster also begins with the old version if only one founder has that.
-    if site.world.rng.below(3) == 0 {
+    if seed % 5 == 1 {
         site.voters.clone().skip(1).for_each(|at| site.install(at, new));
     }
     site.settle()?;
@@ -27,7 +27,7 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
     }
     go_back(&mut site, old, new)?;
     replay(&mut site)?;
-    finish(&mut site, old, new)?;
+    finish(&mut site, old, new, seed % 3 != 1)?;
 
     let at = site.any_voter();
     site.world.set_jammed(at, true);
@@ -77,8 +77,13 @@ fn replay(site: &mut Site<'_>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Finishes the upgrade. Boards go back at the moment at which only the leader knows that.
-fn finish<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Result<(), Violation> {
+/// Finishes the upgrade. When only the leader knows that, all go back, or a follower `misses_it` and goes back later.
+fn finish<'f>(
+    site: &mut Site<'f>,
+    old: &'f Firmware,
+    new: &'f Firmware,
+    misses_it: bool,
+) -> Result<(), Violation> {
     site.seen.borrow_mut().allowed_version = new.version;
     for _ in 0..ATTEMPTS {
         let caller = site.world.rng.below(site.clients.start as u64 + 1) as usize;
@@ -88,10 +93,10 @@ fn finish<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Resu
         }
     }
     site.expect("the upgrade is finished", |seen| seen.version == new.version)?;
-    if site.voters.len() > 2 && site.world.rng.below(2) == 0 {
-        let at = site.any_voter();
+    if site.voters.len() > 2 && misses_it {
+        let at = site.voters.clone().min_by_key(|&at| site.seen.borrow().boards[at].applied).unwrap_or(0);
         site.power_off(at);
-        let entries = site.world.rng.below(2 * MANY_ENTRIES);
+        let entries = site.world.rng.below(4 * MANY_ENTRIES);
         site.advance(entries)?;
         expect_stop(site, at, old)?;
         site.install(at, new);
