@@ -228,10 +228,10 @@ def update(old, new, boards, renode, claim):
     script.wait(1 + boards / 3)
     # Board 1 tries to finish the upgrade after each of its starts.
     spans = {"all but one are updated": install(new, reversed(everyone[:-1]), TRIAL_SECONDS + 4)}
-    spans["all have gone back"] = install(old, everyone[:-1], 3)
+    spans["all have gone back"] = install(old, everyone[:-1], boards)
     spans["all are updated"] = install(new, reversed(everyone), TRIAL_SECONDS + 6)
     late = install(old, [boards], 0.6)
-    spans["the last board has the new image again"] = install(new, [boards], 3)
+    spans["the last board has the new image again"] = install(new, [boards], boards)
 
     events = script.run(renode)
     for name, (start, end) in spans.items():
