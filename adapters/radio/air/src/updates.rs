@@ -161,7 +161,7 @@ pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result
     site.advance(20)?;
     for is_distant in [false, true] {
         site.boot(at);
-        site.seen.borrow_mut().boards[at].long_frames = Some(22);
+        site.seen.borrow_mut().boards[at].long_frames = Some(u32::from(bytes) / 64);
         site.expect("a transfer begins", |seen| seen.boards[at].long_frames == Some(0))?;
         site.note(&format!("board {} is {}", at + 1, if is_distant { "distant" } else { "off" }));
         if !is_distant {
