@@ -134,6 +134,8 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
         0 => [first::<VOTERS>(), later::<VOTERS, 2>(None)],
         1 => [later::<VOTERS, 2>(None), later::<VOTERS, 3>(None)],
         2 => [first::<VOTERS>(), later::<VOTERS, 3>(None)],
+        // Without loss, a board whose transfer stalls never counts as silent.
+        _ if seed % 16 == 15 => return catch_up::<VOTERS>(4_000, 0.0, seed).map(drop),
         _ => return catch_up::<VOTERS>(if seed & 4 == 0 { 1_500 } else { 4_000 }, loss, seed).map(drop),
     };
     let [old, new] = releases.map(|firmware| {
