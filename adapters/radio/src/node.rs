@@ -68,7 +68,7 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             }
             Self::Outdated => "a later version is in force: install its firmware, and keep the flash",
             Self::DataLost => {
-                "this board has lost data: erase it, and let it replace its old ID under a new one"
+                "this board has lost data: erase it, and let it replace its old ID under a new one, or set up a new cluster"
             }
         })
     }

@@ -45,6 +45,31 @@ fn seven_boards_keep_the_longest_value_across_resets() {
 }
 
 #[test]
+fn messages_have_golden_bytes() {
+    let mut world = World::new(Conditions::default(), 1);
+    let [first, _] = [0, 1].map(|at| {
+        let (config, flash) = (Config::new(7, at as u64 + 1, 1), Nor::<4, 4096>::new(2, 1));
+        let board = Board { config, radio: world.antenna(at), flash, region: Region::<0, 8192> };
+        let register = Rc::new(Register::<u8, 2>::new());
+        let running = register.clone();
+        world.spawn(at, async move { panic!("{}", running.run(board, &[1, 2]).await) });
+        register
+    });
+    world.run_for(Duration::from_secs(2));
+    world.air.borrow_mut().recording = Some(Vec::new());
+    world.spawn(0, async move { assert_eq!(first.set(9).await, Ok(())) });
+    world.run_for(Duration::from_secs(1));
+    let frames = world.air.borrow_mut().recording.take().expect("it was set");
+    // The third frame proposes the value. Its header, the ID of the request and its checksum are left out.
+    let mut message = &frames[2][6..frames[2].len() - 4];
+    let (promise_and_tag, _): ([u8; 4], u64) = codec::decode(&mut message).expect("a message");
+    assert_eq!(
+        (promise_and_tag, message),
+        ([0x81, 0x80, 8, 2], &[0, 0x81, 0x80, 4, 9, 1, 0x81, 0x80, 4][..])
+    );
+}
+
+#[test]
 fn invalid_list_of_boards_is_refused() {
     for boards in [[2, 3, 4], [1, 2, 2], [1, 2, 65_536]] {
         let config = Config::new(7, 1, 1);

@@ -74,7 +74,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     /// Waits for the lock, however long that takes. Dropping the future gives up.
     ///
     /// A board looks at the lock about 100 times in a lease. After it has held the lock, it lets the others look
-    /// first, for a 64th of a lease or 100 ms.
+    /// first, for a 64th of a lease and some round trips.
     pub async fn acquire(&self) -> RegisterGuard<'_> {
         let shared = &self.shared;
         let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };
@@ -95,11 +95,14 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         let (mut observer, pause) = (Observer::default(), PAUSE_MILLIS.max(self.ttl_millis / 128));
         loop {
             self.shared.until(&self.shared.runner, |state| state == State::Wanted).await;
+            let asked = embassy_time::Instant::now();
             // Unlike an attempt to acquire, a read writes nothing, and does not delay the holder.
             let millis = match self.register.mailbox.call(None).await {
                 Some(Outcome::Current((_, lock))) if observer.expired(now(), &lock) == lock.lease => {
+                    let read_millis = (asked.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
                     self.serve(lock.lease).await;
-                    2 * pause
+                    // A waiter needs a pause and some round trips to go first.
+                    2 * pause + 8 * read_millis
                 }
                 _ => pause + self.random() as u32 % (pause / 2),
             };
@@ -134,7 +137,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             if select(dropped, Timer::after_millis(millis.max(PAUSE_MILLIS.into()))).await.is_first() {
                 return;
             }
-            // Each renewal changes the lease, so that waiters begin to count again.
+            // Rule embassy.lease.nonce: Each renewal changes the lease, so that waiters begin to count again.
             lease.nonce += 1;
             let renewed = State::Granted { token, ends: lease.ends(now()) };
             let next = match self
@@ -147,7 +150,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
                 Some(Outcome::Current(_)) => State::Idle,
                 Some(Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_)) | None => continue,
             };
-            // No renewal revives a lease whose end a guard may have seen.
+            // Rule embassy.lease.lost: No renewal revives a lease whose end a guard may have seen.
             shared.set_if(next, |state| state.held_until().is_some());
         }
     }

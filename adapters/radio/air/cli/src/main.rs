@@ -112,6 +112,8 @@ fn main() -> ExitCode {
 
 fn run(boards: &Boards, first: u64, seeds: u32) -> Report {
     let run = if boards.voters == Voters::Three { faults::run::<4> } else { faults::run::<8> };
+    let register =
+        if boards.voters == Voters::Three { faults::register::run::<3> } else { faults::register::run::<7> };
     let update = if boards.voters == Voters::Three { updates::run::<3> } else { updates::run::<7> };
     let (mut report, mut failed) = (Report::default(), 0);
     for seed in (0..seeds).progress().map(|count| first.wrapping_add(count.into())) {
@@ -123,6 +125,11 @@ fn run(boards: &Boards, first: u64, seeds: u32) -> Report {
         // Its limits of time hold up to this loss.
         if boards.voters == Voters::Three && boards.loss <= 20 {
             history.violation = history.violation.or_else(|| crowd::run(loss, seed).err());
+        }
+        if boards.loss <= 20 {
+            history.violation = history
+                .violation
+                .or_else(|| register(loss, seed).violation.map(|it| format!("register: {it}")));
         }
         let (results, leaders) = (history.results.len(), history.leaders.len());
         if seeds == 1 {

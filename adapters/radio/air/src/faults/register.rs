@@ -1,15 +1,15 @@
 //! Boards that use a register and its lock while they fail.
 //!
-//! After the faults, each board must be served again. Then the channel becomes perfect, and the lock must be
-//! prompt. In the end one board loses its flash, in a way that the seed chooses. The seed also decides whether
+//! After the faults, each board must be served again. Then the channel becomes perfect, and two boards compete
+//! for the lock. In the end one board loses its flash, in a way that the seed chooses. The seed also decides whether
 //! frames are authenticated, and whether the flash has error correction.
 
+mod duels;
 mod workload;
 
 use super::{FAULTS, History, Shared, interfere};
 use crate::{Chip, Conditions, Nor, NorError, World};
-use embassy_futures::select::{Either, select, select3};
-use embassy_time::Timer;
+use embassy_futures::select::select3;
 use quorate::Rng;
 use quorate_embassy::{
     Board, CommandError, Config, Error, FlashError, Key, Region, Register, RegisterLock, WithLock,
@@ -123,9 +123,9 @@ impl<const NODES: usize> Run<NODES> {
             }
             4 => {
                 self.note(format!("board {id} is deaf for {span:.1?}"));
-                (0..NODES).for_each(|from| self.world.set_cut(from, at, true));
+                self.set_deaf(at, true);
                 self.wait(span);
-                (0..NODES).for_each(|from| self.world.set_cut(from, at, false));
+                self.set_deaf(at, false);
             }
             5 => {
                 self.note("all boards are reset".into());
@@ -163,27 +163,6 @@ impl<const NODES: usize> Run<NODES> {
         let before = sent(self);
         self.wait(TTL);
         self.ensure(sent(self) == before, "idle boards are silent");
-    }
-
-    /// The first board may have to wait for a lease. The second does not.
-    fn check_lock(&mut self) {
-        for (at, patience) in [(0, TTL_MILLIS * 5 / 4), (1, TTL_MILLIS / 8)] {
-            let is_kept = self.call(at, async move |register| {
-                let lock = RegisterLock::new(register, TTL);
-                let hold = async {
-                    let Either::First(guard) = select(lock.acquire(), Timer::after_millis(patience)).await
-                    else {
-                        return false;
-                    };
-                    let is_kept = select(guard.lost(), Timer::after_millis(2 * TTL_MILLIS)).await.is_second();
-                    drop(guard);
-                    Timer::after_millis(500).await;
-                    is_kept
-                };
-                matches!(select(lock.run(), hold).await, Either::Second(true))
-            });
-            self.ensure(is_kept == Some(true), "the lock is granted in time, and renews itself");
-        }
     }
 
     /// `copy` is the flash of the victim before its last boot.
@@ -228,6 +207,10 @@ impl<const NODES: usize> Run<NODES> {
         self.ensure(result == Some(Ok(())), "a change succeeds without faults");
         self.wait(TTL / 8);
         value
+    }
+
+    fn set_deaf(&mut self, at: usize, is_deaf: bool) {
+        (0..NODES).for_each(|from| self.world.set_cut(from, at, is_deaf));
     }
 
     fn boot(&mut self, at: usize) {
