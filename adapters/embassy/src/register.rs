@@ -76,9 +76,12 @@ pub struct RegisterStatus {
 /// A call fails if no majority has answered in time, or if the board has stopped. A change that has failed or was
 /// dropped may still take effect, once. It cannot do so after a later change of this board has succeeded.
 pub struct Register<T: RegisterValue, const NODES: usize, L: Change = WithoutLock> {
-    mailbox: Mailbox<Option<Edit<T, L>>, Outcome<Contents<T, L>>>,
+    mailbox: Mailbox<Request<T, L>, Outcome<Contents<T, L>>>,
     status: CriticalSectionMutex<Cell<Option<RegisterStatus>>>,
 }
+
+/// `None` reads the register.
+type Request<T, L> = Option<Edit<T, L>>;
 
 /// The value and the lock.
 type Contents<T, L> = (T, <L as Change>::Value);
