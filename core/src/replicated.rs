@@ -156,7 +156,6 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_snapshot_loaded: bool,
     /// The version of the application that is in force.
     version: u8,
-    logs_version: bool,
     is_outdated: bool,
 
     // Requests of this node.
@@ -374,7 +373,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// same.
     fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
         let (command, is_own) = match request {
-            Request::Command(_) if !S::FORWARDING => return Err(Reason::Unsupported),
             Request::Query(_) if !S::READS => return Err(Reason::Unsupported),
             Request::Command(command) => (Some(command), true),
             Request::Submit { command, .. } => (Some(command), false),
@@ -383,14 +381,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
             Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
         };
-        if !S::QUEUES_COMMANDS {
+        if !S::FORWARDING {
             return Err(Reason::Unsupported);
         }
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
-        }
-        if !S::FORWARDING && self.raft.leader_first_index().is_none() {
-            return Err(Reason::NotLeader(self.raft.status().leader));
         }
         let command_bytes = command.as_deref().map_or(0, codec::encoded_bytes);
         let limit_bytes = self.max_command_bytes();
@@ -454,10 +449,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(if due <= self.last_stamp && !is_new { latest } else { due.min(latest) })
     }
 
-    const fn own_session(&self) -> OwnSession {
-        if S::FORWARDING { self.own_session } else { OwnSession::Absent }
-    }
-
     /// Commands of the node's own session whose replies it has not received yet.
     const fn own_in_flight(&self) -> u64 {
         self.own_sequence.get() - self.own_acknowledged.get()
@@ -467,26 +458,22 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn assert_invariants(&self) {
         assert!(self.applied.index <= self.commit_index, "only committed entries are applied");
         assert!(self.commit_index <= self.raft.last_applied(), "Raft delivers an entry before it is applied");
-        if S::FORWARDING {
-            assert!(
-                self.own_acknowledged <= self.own_sequence,
-                "only replies to sent commands are acknowledged"
-            );
-            assert!(
-                self.own_in_flight() <= REPLIES as u64,
-                "the session caches a reply for each of its commands"
-            );
-            let is_absent = matches!(self.own_session, OwnSession::Absent);
-            assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
+        if !S::FORWARDING {
+            return;
         }
+        assert!(self.own_acknowledged <= self.own_sequence, "only replies to sent commands are acknowledged");
+        assert!(
+            self.own_in_flight() <= REPLIES as u64,
+            "the session caches a reply for each of its commands"
+        );
+        let is_absent = matches!(self.own_session, OwnSession::Absent);
+        assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
         let max_pending_bytes = self.raft.config().window_bytes + ENVELOPE_BYTES as u64;
         assert!(
             self.pending_commands.size_bytes() <= max_pending_bytes,
             "pending commands are limited in bytes"
         );
-        if S::QUEUES_COMMANDS {
-            self.pending_commands.assert_invariants();
-        }
+        self.pending_commands.assert_invariants();
     }
 }
 

@@ -459,7 +459,6 @@ where
                 let reason = match refusal.reason {
                     replicated::Reason::Busy
                     | replicated::Reason::Membership(_)
-                    | replicated::Reason::NotLeader(_)
                     | replicated::Reason::Unsupported
                     | replicated::Reason::Exhausted => Reason::Busy,
                     replicated::Reason::TooLarge { limit_bytes } => Reason::TooLarge { limit_bytes },

@@ -35,7 +35,7 @@ const SESSIONS: usize = 12;
 
 /// The machine of a [`Member`]. It queues no commands, since boards repeat their [calls](quorate::replicated::Call).
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
-    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::NONE }, 32>, SESSIONS, 1>;
+    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
 
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
@@ -124,7 +124,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES {
             self.poll_joining(now);
         }
-        let (last, mut event) = (self.node.machine.last_entry().index, None);
+        let (last, mut has_notified) = (self.node.machine.last_entry().index, false);
         let on_output = |output: NodeOutput<'_, Machine<A, NODES, CHANGES>>| match output {
             NodeOutput::Send { to, message } if self.admission.may_send(to) => {
                 let put = |buffer: &mut MessageBuffer<'_>| {
@@ -139,17 +139,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 );
             }
             NodeOutput::Send { .. } => self.sleep.stay_awake(),
-            NodeOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
-                event = Some(Happened::Notification)
-            }
-            NodeOutput::Event(Event::SnapshotRefused(_)) => event = Some(Happened::Refusal),
+            NodeOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => has_notified = true,
             NodeOutput::Event(_) => {}
         };
         let is_busy = self.node.poll(now, on_output)?;
-        match event {
-            Some(Happened::Notification) => self.notified = self.node.machine.applied(),
-            Some(Happened::Refusal) => return Err(Error::InvalidEncoding),
-            None => {}
+        if has_notified {
+            self.notified = self.node.machine.applied();
         }
         self.poll_served(now);
         Ok(is_busy || self.node.machine.is_outdated() || self.poll_claims(now))
@@ -247,12 +242,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
         self.admission.send_claims(now, self.link, self.admission.version)
     }
-}
-
-/// An event of the machine, without what it borrows.
-enum Happened {
-    Notification,
-    Refusal,
 }
 
 #[inline(never)]

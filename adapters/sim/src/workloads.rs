@@ -40,7 +40,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(|seed| raft::members::Operators::new(seed).with_leases(leases))
     })
     .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
-    SimulatedMachine::new("small", "Raft without optional parts, to the end of narrow numbers", |run| {
+    SimulatedMachine::new("small", "The machine of a board, to the end of narrow numbers", |run| {
         run.workload(raft::small::Clients::new)
     }),
     SimulatedMachine::new("lock", "Lock service: clients with sessions", |run| {

@@ -19,11 +19,8 @@ pub trait Space: Copy + Debug + 'static {
     /// Maximum number of snapshot bytes in a message.
     const CHUNK: usize;
     /// Maximum number of pending requests of each kind. One of them is reserved for the node itself, so at
-    /// least 2.
+    /// least 2 with [`parts::FORWARDING`].
     const REQUESTS: usize;
-    /// A [`Replicated`](crate::Replicated) keeps commands until they have an outcome, which takes two requests or
-    /// more. Otherwise it takes [calls](crate::replicated::Call). All nodes of a cluster must agree in this.
-    const QUEUES_COMMANDS: bool = Self::REQUESTS > 1;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
     /// See [`parts::READS`].
@@ -38,6 +35,10 @@ pub trait Space: Copy + Debug + 'static {
     const COMMIT_NOTICES: bool = true;
     /// See [`parts::ENCODING_CHECKS`].
     const ENCODING_CHECKS: bool = true;
+    /// See [`parts::UPGRADES`].
+    const UPGRADES: bool = false;
+    /// See [`parts::PACING`].
+    const PACING: bool = false;
     /// The width of the IDs of nodes, of terms and of indexes, from 8 to 64. Raft refuses settings, records and
     /// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
     ///
@@ -73,8 +74,8 @@ pub trait Space: Copy + Debug + 'static {
 /// The optional parts of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated), for the parameter `PARTS` of
 /// [`Fixed`]. Combine them with `|`. A chip has no code for the others.
 ///
-/// Messages and records have the same format with any parts. A node drops the messages of a part that it lacks, so
-/// give all nodes of a cluster the same ones.
+/// All nodes of a cluster need the same parts: a node drops the messages of one that it lacks. `FORWARDING` and
+/// `UPGRADES` also decide what the store means, so they stay the same for the life of the cluster.
 ///
 /// ```
 /// use quorate::space::{Fixed, Space, parts};
@@ -87,8 +88,8 @@ pub mod parts {
     pub const NONE: u8 = 0;
     /// Reads and queries (thesis 6.4). Without this part they are refused, and a client reads with a command.
     pub const READS: u8 = 1;
-    /// Any node accepts commands, and has a session of its own. Without this part, only the leader accepts them,
-    /// in the sessions of clients and in the order of their numbers.
+    /// Any node accepts commands, and has a session of its own. Without this part, a node queues none, and the leader
+    /// takes [calls](crate::replicated::Call).
     pub const FORWARDING: u8 = 1 << 1;
     /// Leadership transfer (thesis 3.10). Membership changes include it, to remove a leader.
     pub const LEADERSHIP_TRANSFER: u8 = 1 << 2;
@@ -103,8 +104,14 @@ pub mod parts {
     /// A node decodes each command and each snapshot before it stores them. Without this part, a type that does
     /// not [decode again](crate::codec::round_trip) makes the store unreadable: test the application on a host.
     pub const ENCODING_CHECKS: u8 = 1 << 5;
-    /// All parts, as on the heap.
-    pub const ALL: u8 = u8::MAX;
+    /// The log and the snapshots hold the version of the application, which [`upgrade`](crate::Replicated::upgrade)
+    /// raises. On the heap, a `Replica` does that.
+    pub const UPGRADES: u8 = 1 << 6;
+    /// A leader slows commands while a follower receives a snapshot, so that a short log lasts until the transfer
+    /// ends. The heap has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
+    pub const PACING: u8 = 1 << 7;
+    /// The parts of the heap, and the default.
+    pub const STANDARD: u8 = !(UPGRADES | PACING);
 }
 
 /// A value that exists only [on the heap](Space::IS_ON_HEAP).
@@ -261,7 +268,7 @@ pub enum Fixed<
     const CHUNK_BYTES: usize = 64,
     const MAX_REQUESTS: usize = LOG_ENTRIES,
     const MEMBERSHIP_CHANGES: bool = false,
-    const PARTS: u8 = { parts::ALL },
+    const PARTS: u8 = { parts::STANDARD },
     const NUMBER_BITS: u32 = 64,
 > {}
 
@@ -286,6 +293,8 @@ impl<
     const ADAPTIVE_TIMING: bool = PARTS & parts::ADAPTIVE_TIMING != 0;
     const COMMIT_NOTICES: bool = PARTS & parts::COMMIT_NOTICES != 0;
     const ENCODING_CHECKS: bool = PARTS & parts::ENCODING_CHECKS != 0;
+    const UPGRADES: bool = PARTS & parts::UPGRADES != 0;
+    const PACING: bool = PARTS & parts::PACING != 0;
     const NUMBER_BITS: u32 = NUMBER_BITS;
     type PeerList<T: Debug> = heapless::Vec<T, MAX_NODES>;
     type Window<T: Debug> = heapless::Deque<T, LOG_ENTRIES>;

@@ -16,9 +16,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         let Some((at, content)) = self.next_entry() else { return false };
         let upgrade = match content {
-            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. })
-                if self.logs_version() =>
-            {
+            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) if S::UPGRADES => {
                 version
             }
             Some(_) | None => 0,
@@ -38,7 +36,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied = at;
         if let Some(StampedOperation { operation, .. }) = content {
             self.application.tick(entry);
-            if S::QUEUES_COMMANDS {
+            if S::FORWARDING {
                 self.apply(entry, &operation);
             } else {
                 self.apply_call(entry, &operation);
@@ -106,7 +104,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn on_session_opened(&mut self, client_id: u64, session: SessionId) {
-        if matches!(self.own_session(), OwnSession::Opening(number) if number == client_id) {
+        if matches!(self.own_session, OwnSession::Opening(number) if number == client_id) {
             self.own_session = OwnSession::Open(session);
             self.pending_commands.set_own_session(session);
         }
@@ -140,7 +138,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.is_out_of_order = true;
             return;
         }
-        let is_own = matches!(self.own_session(), OwnSession::Open(own) if own == session);
+        let is_own = matches!(self.own_session, OwnSession::Open(own) if own == session);
         if is_own && matches!(dedup, Dedup::Failed(Failure::SessionExpired)) {
             return self.on_own_session_expired(session);
         }
@@ -170,7 +168,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// An idle node whose session has made room for newer ones opens another with its next command.
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
-        if let OwnSession::Open(own) = self.own_session()
+        if let OwnSession::Open(own) = self.own_session
             && self.own_in_flight() == 0
             && !self.sessions.contains(own)
         {
@@ -197,7 +195,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.commit_index = self.commit_index.max(last_included.index);
         self.is_snapshot_loaded = true;
         self.refused_snapshot = None;
-        if let OwnSession::Opening(client) = self.own_session()
+        if !S::FORWARDING {
+            return;
+        }
+        if let OwnSession::Opening(client) = self.own_session
             && let Some(session) = self.sessions.find_by_client(client)
         {
             self.on_session_opened(client, session);

@@ -13,7 +13,7 @@ use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 /// `since` has been removed.
 ///
 /// Calls replace [`Request`](super::Request)s for commands in a space without
-/// [`QUEUES_COMMANDS`](Space::QUEUES_COMMANDS).
+/// [`FORWARDING`](crate::space::parts::FORWARDING).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The ID of the client.
@@ -37,15 +37,10 @@ pub enum CallStatus<'a, R> {
 }
 
 impl Call {
-    /// The three numbers of an `Apply` hold those of the call, so that servers decode no further operation.
+    /// The entry of a call. Its client names the session, and acknowledges the log up to `since`.
     const fn operation<C>(&self, command: Option<C>) -> LogOperation<C> {
-        let (sequence, acknowledged) = (Sequence::new(self.number), Sequence::new(self.client));
-        LogOperation::Apply {
-            session: SessionId::new(self.since.next().get()),
-            sequence,
-            acknowledged,
-            command,
-        }
+        let (sequence, acknowledged) = (Sequence::new(self.number), Sequence::new(self.since.get()));
+        LogOperation::Apply { session: SessionId::new(self.client), sequence, acknowledged, command }
     }
 }
 
@@ -67,14 +62,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ///
     /// # Errors
     /// The command is too large, the indexes are exhausted, or this node is busy: it
-    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied `since`.
+    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied `since`. The
+    /// number 0 is never accepted.
     pub fn propose_call(
         &mut self,
         now: Instant,
         call: &Call,
         command: Option<A::Command>,
     ) -> Result<(), Reason> {
-        const { assert!(!S::QUEUES_COMMANDS, "calls need a space whose `MAX_REQUESTS` is 1") };
+        const { assert!(!S::FORWARDING, "calls need a space without `FORWARDING`") };
         self.advance_clock(now);
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
@@ -83,7 +79,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if command.as_ref().map_or(0, codec::encoded_bytes) > limit_bytes {
             return Err(Reason::TooLarge { limit_bytes });
         }
-        let is_ready = self.accepts_calls() && !self.delays_calls() && call.since <= self.applied.index;
+        let is_ready = call.number > 0
+            && self.accepts_calls()
+            && !self.delays_calls()
+            && call.since <= self.applied.index;
         if is_ready && self.propose(call.operation(command)) { Ok(()) } else { Err(Reason::Busy) }
     }
 
@@ -95,9 +94,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(super) fn apply_call(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         let LogOperation::Apply { session, sequence, acknowledged, command } = operation else { return };
         let mut apply = || command.as_ref().map(|command| self.application.apply(entry, command));
-        // A tick command has the default session.
-        let Some(since) = session.get().checked_sub(1) else { return drop(A::IS_STAMPED.then(apply)) };
-        let call = Call { client: acknowledged.get(), number: sequence.get(), since: Index::new(since) };
+        let call =
+            Call { client: session.get(), number: sequence.get(), since: Index::new(acknowledged.get()) };
+        // Only a tick command has no number.
+        if A::IS_STAMPED && call.number == 0 {
+            return drop(apply());
+        }
         // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it stale.
         if matches!(self.sessions.call_status(&call), CallStatus::New) {
             self.sessions.record_call(&call, apply(), entry);

@@ -1,5 +1,4 @@
-//! Paces commands while a follower receives a snapshot, with
-//! [`paces_commands`](super::Settings::paces_commands).
+//! Paces commands while a follower receives a snapshot, with [`PACING`](crate::space::parts::PACING).
 //!
 //! The follower then needs all entries after that snapshot. If a short log fills first, the next snapshot restarts
 //! the transfer, maybe for ever. So the leader spreads the free places of its log over the transfer.
@@ -17,14 +16,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Sends the current chunks again when a timer fires, as for a heartbeat. Raft alone would first ask whether
     /// they were lost, and commands would wait for two more messages that can be lost too.
     pub(super) fn repeat_chunks(&mut self) {
-        if !S::IS_ON_HEAP && self.limits.paces_commands {
+        if S::PACING {
             self.raft.retry_chunk_reads();
         }
     }
 
     /// Returns true if the next command has to wait. The next chunk or heartbeat causes another call.
     pub(super) fn is_waiting_for_transfer(&self) -> bool {
-        if S::IS_ON_HEAP || !self.limits.paces_commands {
+        if !S::PACING {
             return false;
         }
         let pause = self.time().as_micros().saturating_sub(self.last_stamp.as_micros());

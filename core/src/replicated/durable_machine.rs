@@ -54,14 +54,6 @@ pub struct Settings<S: Space> {
     /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
     /// effect only on the heap.
     pub is_state_durable: bool,
-    /// The log and the snapshots hold the version of the application, which [`Replicated::upgrade`] raises. It is
-    /// the same on all nodes, for the life of a cluster. The default is false. Has no effect on the heap, where a
-    /// `Replica` logs the version.
-    pub logs_version: bool,
-    /// A leader slows the commands that it has accepted while a follower receives a snapshot, so that a short log
-    /// lasts until the transfer ends. It still appends four in a `request_timeout`. The default is false. Has no
-    /// effect on the heap, which has `log_bytes` for that.
-    pub paces_commands: bool,
 }
 
 impl<S: Space> Settings<S> {
@@ -80,30 +72,15 @@ impl<S: Space> Settings<S> {
             snapshot_bytes: raft.window_bytes / 2,
             log_bytes: 0,
             is_state_durable: false,
-            logs_version: false,
-            paces_commands: false,
             raft,
         }
     }
 
     fn limits(&self) -> Limits {
         let &Self {
-            request_timeout,
-            forward_timeout,
-            tick_interval,
-            snapshot_entries,
-            snapshot_bytes,
-            paces_commands,
-            ..
+            request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, ..
         } = self;
-        Limits {
-            request_timeout,
-            forward_timeout,
-            tick_interval,
-            snapshot_entries,
-            snapshot_bytes,
-            paces_commands,
-        }
+        Limits { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes }
     }
 }
 
@@ -115,12 +92,11 @@ pub(super) struct Limits {
     pub(super) tick_interval: Duration,
     pub(super) snapshot_entries: usize,
     pub(super) snapshot_bytes: u64,
-    pub(super) paces_commands: bool,
 }
 
 impl Limits {
     fn check<S: Space>(&self, raft: &Config<S>) -> Result<(), RestoreError> {
-        if S::FORWARDING && !S::QUEUES_COMMANDS {
+        if S::FORWARDING && S::REQUESTS < 2 {
             return Err(RestoreError::InvalidSettings("`Space::REQUESTS` is less than 2"));
         }
         if S::FORWARDING
@@ -161,7 +137,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             commit_index: Position::ORIGIN.index,
             is_snapshot_loaded: false,
             version: 1,
-            logs_version: settings.logs_version,
             is_outdated: false,
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
@@ -406,7 +381,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if version != VERSION {
             return Err(Malformed::Version(version).into());
         }
-        if self.logs_version() {
+        if S::UPGRADES {
             self.version = match decode(&mut bytes)? {
                 version if (1..=A::VERSION).contains(&version) => version,
                 version => return Err(Malformed::Version(version).into()),

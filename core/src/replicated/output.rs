@@ -326,7 +326,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The end of the commands that can be sent. Commands of the node's own session wait until it is open.
     fn sendable_end(&self) -> usize {
-        if !S::FORWARDING || matches!(self.own_session, OwnSession::Open(_)) {
+        if let OwnSession::Open(_) = self.own_session {
             return self.pending_commands.len();
         }
         let is_waiting_for_session = |at: &usize| {
@@ -343,7 +343,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a leader, appends pending commands to the log.
     fn propose_pending(&mut self) {
-        if !S::QUEUES_COMMANDS
+        if !S::FORWARDING
             || self.raft.leader_first_index().is_none()
             || self.pending_commands.sent_count == self.pending_commands.len()
         {
@@ -467,7 +467,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn plan_expired(&mut self) -> Option<ReplicatedPlan<A>> {
-        if !S::QUEUES_COMMANDS && !S::READS {
+        if !S::FORWARDING && !S::READS {
             return None;
         }
         self.expire_requests();

@@ -110,7 +110,7 @@ impl<A: Application, S: Space> Default for PendingCommands<A, S> {
 
 impl<A: Application, S: Space> PendingCommands<A, S> {
     pub(super) fn len(&self) -> usize {
-        if S::QUEUES_COMMANDS { self.commands.len() } else { 0 }
+        if S::FORWARDING { self.commands.len() } else { 0 }
     }
 
     /// Releases unused memory.
@@ -196,8 +196,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
             };
             // An own command names the default session until its session is open. A client may name that one too.
             let awaits_session = |operation: &LogOperation<A::Command>| {
-                S::FORWARDING
-                    && command.is_own_session
+                command.is_own_session
                     && operation.command_id().is_some_and(|(session, _)| session == SessionId::default())
             };
             if !self
@@ -231,7 +230,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         if !matches!(command.state, PendingState::InFlight) {
             return None;
         }
-        let (ticket, is_own_session) = (command.ticket, S::FORWARDING && command.is_own_session);
+        let (ticket, is_own_session) = (command.ticket, command.is_own_session);
         command.state = if is_own_session { PendingState::Detached } else { PendingState::Finished };
         // A client may retry its command, so the number remains free for it.
         if let Some(LogOperation::Apply { command, .. }) = self.operation_mut(at).filter(|_| is_own_session) {
@@ -243,7 +242,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// The next outcome to report.
     pub(super) fn take_completed(&mut self) -> Option<(Ticket, CommandOutcome<A::Reply>)> {
-        if !S::QUEUES_COMMANDS || self.completed_count == 0 {
+        if !S::FORWARDING || self.completed_count == 0 {
             return None;
         }
         let at = (0..self.len()).find(|&at| {
@@ -304,7 +303,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// Updates the acknowledgement of a command in the node's own session before it is sent.
     pub(super) fn set_acknowledged(&mut self, at: usize, own_acknowledged: Sequence) {
-        let is_own = S::FORWARDING && self.commands.get(at).is_some_and(|command| command.is_own_session);
+        let is_own = self.commands.get(at).is_some_and(|command| command.is_own_session);
         if let Some(LogOperation::Apply { acknowledged, .. }) = self.operation_mut(at).filter(|_| is_own) {
             *acknowledged = own_acknowledged;
         }

@@ -3,8 +3,8 @@
 use super::{RefusedSnapshot, Sequence, SessionId};
 use crate::application::{Application, EntryMeta};
 use crate::codec::EncodingError;
+use crate::command;
 use crate::raft::{self, MembershipChange};
-use crate::{NodeId, command};
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
@@ -65,9 +65,6 @@ pub enum Reason {
     Snapshot(RefusedSnapshot),
     /// The members cannot be changed on this node, or not now.
     Membership(raft::Reason),
-    /// This node does not lead, and lacks [forwarding](crate::space::parts::FORWARDING). Retry on the given node,
-    /// or later if the leader is unknown.
-    NotLeader(Option<NodeId>),
     /// The [`Space`](crate::Space) lacks the [part](crate::space::parts) for this request.
     Unsupported,
     /// Indexes or terms have [reached the end](crate::Raft::is_exhausted) of their width.
@@ -82,7 +79,6 @@ impl fmt::Display for Reason {
             Self::Encoding(error) => raft::Reason::Encoding(*error).fmt(f),
             Self::Snapshot(refused) => write!(f, "the log is full: {refused}"),
             Self::Membership(reason) => reason.fmt(f),
-            Self::NotLeader(leader) => raft::Reason::NotLeader(*leader).fmt(f),
             Self::Unsupported => raft::Reason::Unsupported.fmt(f),
             Self::Exhausted => raft::Reason::Exhausted.fmt(f),
         }

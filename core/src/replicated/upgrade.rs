@@ -1,4 +1,4 @@
-//! The version of the application in the log, with [`logs_version`](super::Settings::logs_version).
+//! The version of the application in the log, with [`UPGRADES`](crate::space::parts::UPGRADES).
 //!
 //! Version 1 is in force at first. An [`Upgrade`](LogOperation::Upgrade) entry puts a later one in force, and all
 //! nodes migrate in that entry. The driver decides when: only it knows the releases that the members run.
@@ -15,7 +15,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// upgrade before any snapshot has the new version.
     pub const fn version(&self) -> u8 {
         // A first release has no code for any other.
-        if A::VERSION == 1 { 1 } else { self.version }
+        if !S::UPGRADES || A::VERSION == 1 { 1 } else { self.version }
     }
 
     /// Returns true if the next committed entry puts a version in force that this release does not know. The node
@@ -37,7 +37,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// On a leader, appends the entry that puts `version` in force, unless an upgrade is under way or the log is
     /// full. Repeat the call until [`version`](Self::version) has risen.
     pub fn upgrade(&mut self, now: Instant, version: u8) {
-        let is_due = self.logs_version() && self.version() < version && version <= A::VERSION;
+        let is_due = S::UPGRADES && self.version() < version && version <= A::VERSION;
         if is_due && self.raft.leader_first_index().is_some() && !self.is_upgrading() {
             self.advance_clock(now);
             self.update_route();
@@ -45,13 +45,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    pub(super) const fn logs_version(&self) -> bool {
-        !S::IS_ON_HEAP && self.logs_version
-    }
-
     /// The version whose layout a snapshot has, if that is logged.
     pub(super) fn snapshot_version(&self) -> Option<u8> {
-        self.logs_version().then_some(self.version())
+        S::UPGRADES.then_some(self.version())
     }
 
     /// Runs the migrations up to `version`, in the entry that puts it in force.

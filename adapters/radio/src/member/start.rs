@@ -64,8 +64,6 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             (micros(timing.heartbeat), micros(timing.election_timeout));
         let bytes = Sizes::append_bytes(A::COMMAND_BYTES);
         (raft.append_bytes, raft.record_bytes, raft.inflight_bytes) = (bytes, bytes, 2 * bytes as u64);
-        // The leader replies to a board itself, so no follower waits for the commit index.
-        raft.commit_propagation = raft::CommitPropagation::Piggybacked;
         // A follower that misses the last entries before a snapshot would need all of that.
         raft.trailing_entries = WINDOW as u32;
         // The number of entries is what limits the log.
@@ -74,8 +72,6 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             request_timeout: micros(timing.request_timeout),
             tick_interval: config.tick_interval,
             snapshot_entries: WINDOW * 3 / 4,
-            logs_version: true,
-            paces_commands: true,
             ..Settings::with_raft(raft)
         };
 

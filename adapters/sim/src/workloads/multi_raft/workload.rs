@@ -465,7 +465,6 @@ impl Workload<Machine> for BurstClients {
                     Reason::Busy
                     | Reason::Snapshot(_)
                     | Reason::Membership(_)
-                    | Reason::NotLeader(_)
                     | Reason::Unsupported
                     | Reason::Exhausted => {}
                 }

@@ -1,67 +1,76 @@
-//! Simulates the configuration of a board: no optional [parts], and numbers so narrow that many runs use them up.
+//! Simulates the configuration of a board: its [parts], calls of more clients than there are sessions, and numbers
+//! so narrow that many runs use them up.
 
 use crate::checks::raft::History;
 use crate::checks::replicated::random_elections;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use crate::{Coverage, NodeView};
 use quorate::raft::{Config, Record, Role};
-use quorate::replicated::{
-    Event, Message, Outcome, Reason, Request, Sequence, SessionId, Settings, StampedOperation, Ticket,
-};
+use quorate::replicated::{Call, CallStatus, Event, Message, Settings, StampedOperation};
 use quorate::space::{Fixed, parts};
-use quorate::{EntryMeta, Instant, NodeId, Replicated, Rng, State};
-use std::collections::BTreeMap;
+use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng, State};
 use std::time::Duration;
 
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 5;
+const SESSIONS: usize = 3;
 const WINDOW: usize = 16;
 const NUMBER_BITS: u32 = 8;
 /// The greatest term and index.
 const LAST: u64 = (1 << NUMBER_BITS) - 2;
 
-type Space = Fixed<16, WINDOW, 16, 4, false, { parts::NONE }, NUMBER_BITS>;
-/// A node that counts the commands of each client.
-pub type Machine = Replicated<Counts, Space, CLIENTS, 1>;
+type Space = Fixed<16, WINDOW, 16, 1, false, { parts::UPGRADES | parts::PACING }, NUMBER_BITS>;
+/// A node that notices a call which takes effect twice.
+pub type Machine = Replicated<Latest, Space, SESSIONS, 1>;
+/// A client, and the number of its call.
+type Command = (usize, u64);
 
-/// The number of applied commands, by client.
+/// The last applied call of each client.
 #[derive(Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Counts([u64; CLIENTS]);
+pub struct Latest {
+    numbers: [u64; CLIENTS],
+    has_gone_back: bool,
+}
 
-impl State for Counts {
-    type Command = usize;
+impl State for Latest {
+    type Command = Command;
     type Reply = u64;
 
-    fn apply(&mut self, _: EntryMeta, &client: &usize) -> u64 {
-        self.0[client] += 1;
-        self.0[client]
+    fn apply(&mut self, _: EntryMeta, &(client, number): &Command) -> u64 {
+        self.has_gone_back |= std::mem::replace(&mut self.numbers[client], number) >= number;
+        number
     }
 }
 
 crate::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
-        /// A follower refused a command.
-        NotLeader = "small: command refused by a follower",
-        /// A node refused a command at the end of its indexes.
+        /// A client gave up a call whose session may have been removed.
+        Stale = "small: call in doubt",
+        /// A node reached the end of its indexes.
         Exhausted = "small: numbers used up",
         /// A node started from a snapshot.
         Loaded = "small: snapshot loaded",
     }
 }
 
-/// Clients that repeat each command until they have its reply.
+#[derive(Clone, Copy, Debug)]
+struct Client {
+    call: Call,
+    /// The node that answers it after its next step.
+    asks: Option<NodeId>,
+    /// It has had a reply since the faults have ended, and stops.
+    is_done: bool,
+}
+
+/// Clients that repeat their calls or give them up, and an attacker who repeats any earlier one.
 #[derive(Clone, Debug)]
 pub struct Clients {
     seed: u64,
     nodes: Vec<NodeId>,
     history: History,
-    sessions: [Option<SessionId>; CLIENTS],
-    /// The number of replies, by client.
-    answered: [u64; CLIENTS],
-    /// After the faults, each client stops at this number.
-    goals: [u64; CLIENTS],
-    /// The tags of the pending requests.
-    pending: BTreeMap<(NodeId, Ticket), u64>,
+    clients: [Client; CLIENTS],
+    recorded: Vec<Call>,
+    is_healed: bool,
     is_exhausted: bool,
     coverage: Coverage,
 }
@@ -70,29 +79,46 @@ impl Clients {
     /// The workload of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        let call = |client| Call { client: client as u64, number: 1, since: Index::default() };
         Self {
             seed,
             nodes: Vec::new(),
             history: History::default(),
-            sessions: [None; CLIENTS],
-            answered: [0; CLIENTS],
-            goals: [u64::MAX; CLIENTS],
-            pending: BTreeMap::new(),
+            clients: std::array::from_fn(|client| Client { call: call(client), asks: None, is_done: false }),
+            recorded: Vec::new(),
+            is_healed: false,
             is_exhausted: false,
             coverage: Coverage::of(Path::NAMES),
         }
     }
 
-    fn on_outcome(&mut self, tag: u64, outcome: &Outcome<Counts>) -> Check {
-        let (number, client) = (tag / CLIENTS as u64, tag as usize % CLIENTS);
-        if let Outcome::Opened(session) = *outcome {
-            self.sessions[client] = Some(session);
+    /// Tells the clients that ask this node what has become of their calls.
+    fn answer(&mut self, node: NodeId, machine: &Machine) -> Check {
+        for (Client { call, asks, is_done }, latest) in
+            self.clients.iter_mut().zip(machine.application().numbers)
+        {
+            if asks.take_if(|asked| *asked == node && call.since <= machine.applied()).is_none() {
+                continue;
+            }
+            let status = machine.call_status(call);
+            let is_true = match status {
+                CallStatus::New => latest < call.number,
+                CallStatus::Applied(_, reply) => {
+                    *is_done = self.is_healed;
+                    reply == Some(&call.number) && latest == call.number
+                }
+                CallStatus::Stale => {
+                    self.coverage.hit(Path::Stale as usize);
+                    machine.applied().get() >= call.since.get() + SESSIONS as u64
+                }
+            };
+            ensure(is_true, "the status of a call is true", || {
+                format!("{call:?} is {status:?} after {latest}")
+            })?;
+            call.number += u64::from(status != CallStatus::New);
+            call.since = machine.applied();
         }
-        let Outcome::Applied { reply, .. } = *outcome else { return Ok(()) };
-        self.answered[client] = self.answered[client].max(number);
-        ensure(reply == number, "a command takes effect once", || {
-            format!("client {client} has the count {reply} after its command {number}")
-        })
+        Ok(())
     }
 }
 
@@ -102,12 +128,7 @@ impl Workload<Machine> for Clients {
         let (trailing_entries, snapshot_entries) = (rng.below(2) as u32 * 16, 4 + rng.below(9) as usize);
         let config =
             Config { append_bytes: 112, inflight_bytes: 224, trailing_entries, ..Config::new(node, nodes) };
-        let paces_commands = rng.below(2) == 0;
-        Settings {
-            snapshot_entries,
-            paces_commands,
-            ..Settings::with_raft(random_elections(config, &mut rng))
-        }
+        Settings { snapshot_entries, ..Settings::with_raft(random_elections(config, &mut rng)) }
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
@@ -118,53 +139,37 @@ impl Workload<Machine> for Clients {
         (0..CLIENTS as u64).for_each(|client| context.set_timer(Duration::from_millis(100), client));
     }
 
-    fn on_timer(&mut self, _: Instant, client_id: u64, context: &mut WorkloadContext<Machine>) -> Check {
-        let client = client_id as usize;
-        if self.answered[client] >= self.goals[client] {
+    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+        let (client, rng) = (&mut self.clients[timer as usize], &mut context.rng);
+        if client.is_done {
             return Ok(());
         }
-        let pause = Duration::from_millis(1 + context.rng.below(40 << (self.seed % 4)));
-        context.set_timer(pause, client_id);
-        let any = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
-        let node = self.history.leader().filter(|_| context.rng.below(8) > 0).unwrap_or(any);
-        let acknowledged = Sequence::new(self.answered[client]);
-        let sequence = acknowledged.next();
-        let request = match self.sessions[client] {
-            Some(session) => Request::Submit { session, sequence, acknowledged, command: client },
-            None => Request::OpenSession { client_id },
+        let pause = Duration::from_millis(1 + rng.below(80 << (self.seed % 4)));
+        let any = self.nodes[rng.below(self.nodes.len() as u64) as usize];
+        let node = self.history.leader().filter(|_| rng.below(8) > 0).unwrap_or(any);
+        client.call.number += u64::from(!self.is_healed && rng.below(8) == 0);
+        client.asks = Some(node);
+        self.recorded.push(client.call);
+        let age = if self.is_healed || rng.below(4) > 0 {
+            0
+        } else {
+            rng.below(self.recorded.len().min(30) as u64)
         };
-        context.submit(node, sequence.get() * CLIENTS as u64 + client_id, request);
+        let call = self.recorded[self.recorded.len() - 1 - age as usize];
+        let command = Some((call.client as usize, call.number));
+        context.call(node, move |machine, now| _ = machine.propose_call(now, &call, command));
+        context.set_timer(pause, timer);
         Ok(())
     }
 
-    fn on_submitted(
-        &mut self,
-        at: At,
-        tag: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
-        match answer {
-            SubmitResult::Accepted(ticket) => _ = self.pending.insert((at.node, ticket), tag),
-            SubmitResult::Refused(refusal) => match refusal.reason {
-                Reason::NotLeader(_) => self.coverage.hit(Path::NotLeader as usize),
-                Reason::Exhausted => self.coverage.hit(Path::Exhausted as usize),
-                Reason::Busy => {}
-                other => return Err(BrokenInvariant::new("a valid command is not refused", other)),
-            },
-            SubmitResult::Unreachable => {}
-        }
-        Ok(())
-    }
-
-    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, usize>) -> Check {
+    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, Command>) -> Check {
         let Message::Raft(message) = message else {
             return Err(BrokenInvariant::new("a node without forwarding forwards nothing", at.node));
         };
         self.history.on_sent(at, to, message)
     }
 
-    fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<usize>>) -> Check {
+    fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<Command>>) -> Check {
         self.history.on_record(at, record)
     }
 
@@ -174,24 +179,18 @@ impl Workload<Machine> for Clients {
 
     fn on_event(
         &mut self,
-        at: At,
-        event: Event<'_, Counts, Space, CLIENTS, 1>,
+        _: At,
+        event: Event<'_, Latest, Space, SESSIONS, 1>,
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
         if let Event::SnapshotLoaded { .. } = event {
             self.coverage.hit(Path::Loaded as usize);
         }
-        let Event::RequestCompleted { ticket, outcome } = event else { return Ok(()) };
-        let tag = self.pending.remove(&(at.node, ticket));
-        self.on_outcome(
-            tag.ok_or_else(|| BrokenInvariant::new("a request has one outcome", at.node))?,
-            &outcome,
-        )
+        Ok(())
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.history.on_crash(at);
-        self.pending.retain(|(node, _), _| *node != at.node);
         Ok(())
     }
 
@@ -210,7 +209,11 @@ impl Workload<Machine> for Clients {
             detail,
         )?;
         ensure(machine.counters().invalid_messages == 0, "a correct peer sends no invalid message", detail)?;
-        self.is_exhausted |= is_exhausted;
+        ensure(!machine.application().has_gone_back, "a call takes effect once, and in order", detail)?;
+        if is_exhausted && !std::mem::replace(&mut self.is_exhausted, true) {
+            self.coverage.hit(Path::Exhausted as usize);
+        }
+        self.answer(at.node, machine)?;
         self.history.after_step(at, &status)
     }
 
@@ -223,7 +226,7 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.goals = self.answered.map(|count| count + 2);
+        self.is_healed = true;
     }
 
     fn check_liveness(
@@ -241,11 +244,9 @@ impl Workload<Machine> for Clients {
         let has_caught_up = all().all(|machine| {
             machine.applied() == leader.status().last && machine.application() == leader.application()
         });
-        let is_done = (has_caught_up || !can_elect)
-            && (self.answered == self.goals || self.is_exhausted)
-            && self.pending.is_empty();
-        Ok((!is_done)
-            .then(|| format!("caught up: {has_caught_up}, {:?} of {:?} replies", self.answered, self.goals)))
+        let waiting = self.clients.iter().filter(|client| !client.is_done && !self.is_exhausted).count();
+        Ok((can_elect && (!has_caught_up || waiting > 0))
+            .then(|| format!("caught up: {has_caught_up}, {waiting} clients wait")))
     }
 
     fn coverage(&self) -> Coverage {
