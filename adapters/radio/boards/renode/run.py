@@ -20,10 +20,11 @@ HERE = pathlib.Path(__file__).resolve().parent
 TEMPLATE = HERE.parent / "nrf52840"
 LEASE_SECONDS = 5
 TRIAL_SECONDS = 0
-RUNS = ["valves", "register", "3", "7", "update-3", "update-7"]
+RUNS = ["flash", "valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
-# Against growth. docs/embedding.md has the figures.
-FLASH_LIMIT, RAM_LIMIT = 96 * 1024, 19 * 1024
+# Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never raise them.
+FLASH_LIMITS = {("valves", False): 72_000, ("valves", True): 77_000, ("register", False): 36_000}
+RAM_LIMIT = 16_000
 
 Event = collections.namedtuple("Event", "seconds board what")
 
@@ -172,18 +173,38 @@ def pump(image, boards, renode, claim):
     return events
 
 
+def sizes(image):
+    """Flash and static RAM."""
+    line = subprocess.run(["size", image], capture_output=True, text=True, check=True).stdout.splitlines()[1]
+    text, data, bss = map(int, line.split()[:3])
+    return text + data, data + bss
+
+
+def deepest_stack(events):
+    return max(int(event.what.split()[1]) for event in events if event.what.startswith("stack"))
+
+
 def valves(image, renode, claim):
-    script = Script(image, 3)
-    script.wait(6)
-    for board in (1, 2, 3):
+    script, everyone = Script(image, 3), (1, 2, 3)
+    for board in everyone:
+        script.on(board, "pins IsTapped true", "pins LongestBreakMillis 100")
+    script.wait(1.5)
+    # The stack has to cover a snapshot that is written, restored, sent and installed.
+    script.on(3, "machine Reset", "cpu IsHalted true")
+    away = script.wait(5)
+    script.on(3, "cpu IsHalted false")
+    script.on(1, "machine Reset")
+    script.wait(3)
+    for board in everyone:
         script.on(board, "probe ReportStack")
     events = script.run(renode)
+    served = [event for event in events if event.what.startswith("open: Ok")]
+    missed = sum(away[0] < event.seconds <= away[1] for event in served)
+    is_back = any(event.board == 3 and event.seconds > away[1] for event in served)
+    claim(missed > 16 and is_back, f"a board misses {missed} commands, and takes part again")
     claim(any(event.what == "lit" for event in events), "a valve opens")
-    stack = max(int(event.what.split()[1]) for event in events if event.what.startswith("stack"))
-    sizes = subprocess.run(["size", image], capture_output=True, text=True, check=True).stdout.splitlines()[1]
-    text, data, bss = map(int, sizes.split()[:3])
-    claim(text + data <= FLASH_LIMIT, f"valves take {text + data} bytes of flash")
-    claim(data + bss + stack <= RAM_LIMIT, f"valves take {data + bss} bytes of RAM, and {stack} of stack")
+    ram, stack = sizes(image)[1], deepest_stack(events)
+    claim(ram + stack <= RAM_LIMIT, f"valves: {ram} bytes of RAM and {stack} of stack, of {RAM_LIMIT}")
     claim(not any("alloc" in name and name.startswith("__rust") for name in script.symbols), "no allocator is linked")
     return events
 
@@ -250,7 +271,7 @@ def update(old, new, boards, renode, claim):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("renode", help="the conda environment with renode-cli")
-    parser.add_argument("--only", choices=RUNS, help="one run; a number alone is the pump on so many boards")
+    parser.add_argument("--only", choices=RUNS, help="one run; `flash` needs no Renode, and a number alone is the pump on so many boards")
     parser.add_argument("-v", "--verbose", action="store_true", help="prints each event")
     options = parser.parse_args()
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", TEMPLATE / "target")).resolve()
@@ -268,7 +289,12 @@ def main():
 
     for name in [options.only] if options.only else RUNS:
         print(f"running {name} ...", file=sys.stderr, flush=True)
-        if name.startswith("update"):
+        if name == "flash":
+            events = []
+            for (program, has_key), limit in FLASH_LIMITS.items():
+                flash = sizes(build(program, has_key=has_key))[0]
+                claim(flash <= limit, f"{program}{' with auth' * has_key}: {flash} bytes of flash, of {limit}")
+        elif name.startswith("update"):
             boards = int(name[-1])
             events = update(build("valves", boards), build("valves2", boards), boards, renode, claim)
         elif name == "register":
