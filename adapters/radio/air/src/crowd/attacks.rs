@@ -112,8 +112,8 @@ impl Site {
         Ok(())
     }
 
-    /// A spare board asks to replace a voter, is jammed and taken away. Another one replaces a voter among busy
-    /// clients. The requests of the first then change nothing.
+    /// A spare board asks to replace a voter, is jammed and taken away. Its requests change nothing at a
+    /// new leader, nor after another board has replaced a voter among busy clients.
     pub(super) fn hold_join(&mut self) -> Checked {
         let spare = self.add_replacement(9, 1);
         let frames = self.record(|site| {
@@ -129,6 +129,8 @@ impl Site {
             site.wait(SECOND / 2);
         });
         self.cluster.power_off(spare);
+        self.boot(&self.voters.clone());
+        self.expect_no_entry(frames.clone())?;
         self.cluster.power_off(2);
         self.keep_busy(&self.clients.clone());
         let new = self.add_replacement(4, 3);
@@ -137,6 +139,10 @@ impl Site {
             site.cluster.status(new).is_some_and(|it| it.is_voter)
         })?;
         self.wait(2 * SECOND);
+        self.expect_no_entry(frames)
+    }
+
+    fn expect_no_entry(&mut self, frames: Vec<Vec<u8>>) -> Checked {
         self.set_loss(0.0);
         self.end_scene()?;
         self.wait(SECOND);
