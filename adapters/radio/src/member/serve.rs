@@ -103,7 +103,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     fn on_hello(&mut self, now: Instant, origin: &Origin) {
-        // Rule radio.serve.invite: A leader invites only as many boards as it can serve.
+        // The index of a board that is invited too early would grow stale.
         if self.has_room(origin.sender, INVITED_GUESTS) && !self.node.machine.delays_calls() {
             self.respond(now, origin, None);
         }
