@@ -134,7 +134,7 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
         0 => [first::<VOTERS>(), later::<VOTERS, 2>(None)],
         1 => [later::<VOTERS, 2>(None), later::<VOTERS, 3>(None)],
         2 => [first::<VOTERS>(), later::<VOTERS, 3>(None)],
-        // Without loss, a board whose transfer stalls never counts as silent.
+        // Without loss, a board whose transfer stalls rarely counts as silent.
         _ if seed % 16 == 15 => return catch_up::<VOTERS>(4_000, 0.0, seed).map(drop),
         _ => return catch_up::<VOTERS>(if seed & 4 == 0 { 1_500 } else { 4_000 }, loss, seed).map(drop),
     };
@@ -154,6 +154,7 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
 /// It does not catch up, or has slowed the others for too long.
 pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result<(Duration, u64), Violation> {
     const ENTRIES: u64 = 80;
+    const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
     let firmware = later::<VOTERS, 2>(Some(bytes)).loss(loss);
     let mut site = Site::new(&firmware, seed);
     site.clients.clone().for_each(|at| site.seen.borrow_mut().boards[at].is_busy = true);
@@ -169,7 +170,14 @@ pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result
         if !is_distant {
             site.power_off(at);
         }
-        let took = site.advance(ENTRIES)?;
+        let (mut took, end) = (Duration::ZERO, site.seen.borrow().applied() + ENTRIES);
+        while site.seen.borrow().applied() < end {
+            let pause = site.advance(1)?;
+            if pause > COMMAND_TIMEOUT {
+                return Err(site.violation(format!("no command is applied for {pause:.1?}")));
+            }
+            took += pause;
+        }
         if took > 3 * usual + Duration::from_secs(if is_distant { 10 } else { 5 }) {
             return Err(site.violation(format!("{ENTRIES} commands take {took:.1?}, and {usual:.1?} before")));
         }
