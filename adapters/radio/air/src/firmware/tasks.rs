@@ -118,15 +118,15 @@ impl Probe {
     }
 
     fn check_state<A: Bounded>(&self, index: u64, version: u8, state: &A) -> Result<(), String> {
-        let (seen, mut bytes) = (&mut *self.seen.borrow_mut(), Vec::new());
+        let (seen, mut bytes) = (&mut *self.seen.borrow_mut(), Bytes(Vec::new()));
         (seen.boards[self.at].applied, seen.version) = (index, seen.version.max(version));
         if version > seen.allowed_version {
             return Err(format!("has version {version} before the upgrade is finished"));
         }
-        if state.write_snapshot_for(version, &mut bytes).is_err() || bytes.len() > A::STATE_BYTES {
+        if state.write_snapshot_for(version, &mut bytes).is_err() || bytes.0.len() > A::STATE_BYTES {
             return Err(format!("has no encoding within its `MaxSize` for version {version}"));
         }
-        let encoded = (version, bytes);
+        let encoded = (version, bytes.0);
         if let Some(other) = seen.states.get(&index) {
             return if *other == encoded { Ok(()) } else { Err("differs from that of another board".into()) };
         }
@@ -141,6 +141,16 @@ impl Probe {
         if let Err(why) = checked {
             self.seen.borrow_mut().violation.get_or_insert(format!("board {}: {why}", self.at + 1));
         }
+    }
+}
+
+/// The air builds the core as a chip does, without the feature `alloc` and its sinks.
+struct Bytes(Vec<u8>);
+
+impl codec::Sink for Bytes {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), codec::BufferFull> {
+        self.0.extend(bytes);
+        Ok(())
     }
 }
 
