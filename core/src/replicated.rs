@@ -440,7 +440,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// `tick_interval`, since a cluster that restarts continues from the last logged time.
     fn next_tick(&self) -> Option<Timestamp> {
         // A full log accepts no tick. This is evaluated again once it has space.
-        let may_tick = self.clock.is_running() && self.raft.accepts_command(ENVELOPE_BYTES);
+        let may_tick = self.clock.is_running()
+            && self.raft.accepts_command(ENVELOPE_BYTES)
+            && !self.is_tick_waiting_for_transfer();
         let due = self.application.deadline().filter(|_| may_tick)?;
         let latest = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
         // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.

@@ -251,10 +251,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         followers.any(|at| leader.progress.get(at).is_some_and(|peer| is_behind(peer) && can_store(peer)))
     }
 
-    /// Returns true if a follower receives the snapshot, and the log is a little longer than its progress allows.
-    /// That allowance grows from 3/16 to 11/16 of the window. The remainder is for the time in which the follower
-    /// installs the snapshot.
-    pub(crate) fn is_log_just_ahead_of_transfer(&self) -> bool {
+    /// Returns true if a follower receives the snapshot, and the log with `reserved` more entries is a little longer
+    /// than its progress allows. That allowance grows from 3/16 to 11/16 of the window. The remainder is for the time
+    /// in which the follower installs the snapshot.
+    pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         leader.progress.iter().enumerate().any(|(at, progress)| {
             let ProgressState::Snapshot { snapshot, received_bytes } = progress.state else { return false };
@@ -262,7 +262,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             let allowed = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
             // Rule raft.pace.active: No command waits for a follower that is silent, or has stored nothing.
             let is_receiving = received_bytes > 0 && leader.active_peers().contains(at);
-            is_receiving && (allowed..allowed + S::WINDOW / 4).contains(&self.log.len())
+            is_receiving
+                && (allowed.saturating_sub(reserved)..allowed + S::WINDOW / 4).contains(&self.log.len())
         })
     }
 

@@ -23,6 +23,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if the next command has to wait. The next chunk or heartbeat causes another call.
     pub(super) fn is_waiting_for_transfer(&self) -> bool {
+        self.is_paced(0)
+    }
+
+    /// The same for a tick. It leaves a place to commands, which advance the time as well.
+    pub(super) fn is_tick_waiting_for_transfer(&self) -> bool {
+        self.is_paced(1)
+    }
+
+    fn is_paced(&self, reserved: usize) -> bool {
         if !S::PACING {
             return false;
         }
@@ -32,6 +41,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return false;
         }
         // Rule replicated.pace.transfer: The log grows no faster than a follower receives the snapshot before it.
-        self.raft.is_log_just_ahead_of_transfer()
+        self.raft.is_log_just_ahead_of_transfer(reserved)
     }
 }

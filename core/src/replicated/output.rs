@@ -420,7 +420,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 // for it. The sender then reports that, and its later commands go on.
                 command.take_if(|command| encoded_bytes(command) > self.max_command_bytes());
             }
-            if self.is_applied(&operation) || self.propose(operation) { Ok(()) } else { Err(()) }
+            if self.is_applied(&operation) || !self.is_waiting_for_transfer() && self.propose(operation) {
+                Ok(())
+            } else {
+                Err(())
+            }
         });
         // Rule replicated.notice.forward: A follower learns at once that its commands are committed.
         self.raft.announce_commit_to(from);

@@ -6,7 +6,7 @@ use crate::firmware::Site;
 use crate::{Firmware, Violation};
 use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::{EntryMeta, Rng, State};
+use quorate::{EntryMeta, Rng, State, Timestamp};
 use quorate_embassy::{Key, Region, Sizes, Voter};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -16,6 +16,8 @@ const REGION: Region<0, 0x1_8000> = Region;
 const MAX_TEXT_BYTES: usize = 8_000;
 /// Numbers from here on need version 2, though the first release can decode them.
 const LARGE: u8 = 220;
+/// The entries of such a timer alone would fill the log during a transfer.
+const PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default, MaxSize, Serialize, Deserialize)]
 struct First {
@@ -45,10 +47,12 @@ struct Later<const VERSION: u8> {
     /// A call has had another version than the migrations so far, or too early a one.
     is_confused: bool,
     text: String,
+    /// The end of a timer that repeats once the text was set.
+    timer: Option<Timestamp>,
 }
 
 impl<const VERSION: u8> MaxSize for Later<VERSION> {
-    const POSTCARD_MAX_SIZE: usize = 10 + MAX_TEXT_BYTES;
+    const POSTCARD_MAX_SIZE: usize = 21 + MAX_TEXT_BYTES;
 }
 
 #[derive(Clone, Debug, MaxSize, Serialize, Deserialize)]
@@ -71,7 +75,10 @@ impl<const VERSION: u8> State for Later<VERSION> {
                 self.digest = self.digest.wrapping_mul(29 + 2 * u32::from(entry.version)) ^ u32::from(number)
             }
             LaterMessage::Long(_) => {}
-            LaterMessage::Resize(bytes) => self.text = ".".repeat(bytes.into()),
+            LaterMessage::Resize(bytes) => {
+                self.text = ".".repeat(bytes.into());
+                self.timer.get_or_insert(entry.time.after(PERIOD));
+            }
         }
         command.clone()
     }
@@ -85,6 +92,13 @@ impl<const VERSION: u8> State for Later<VERSION> {
 
     fn tick(&mut self, entry: EntryMeta) {
         self.is_confused |= entry.version != 1 + self.migrations;
+        if self.timer.is_some_and(|end| end <= entry.time) {
+            self.timer = Some(entry.time.after(PERIOD));
+        }
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.timer
     }
 
     fn migrate(&mut self, entry: EntryMeta) {
