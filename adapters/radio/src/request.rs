@@ -23,6 +23,8 @@ pub enum Request<C> {
     Join {
         /// The voter whose place the sender takes; `None` for a learner.
         replaces: Option<NodeId>,
+        /// The version of the sender's firmware.
+        firmware: u8,
     },
     /// Puts the version of the sender's firmware in force, if all members have it.
     FinishUpgrade,
@@ -52,6 +54,8 @@ pub enum JoinRefusal {
     IdTooSmall,
     /// The cluster has no place for another member.
     NoRoom,
+    /// Its firmware is older than the version in force.
+    Outdated,
 }
 
 /// The reason why a command has no reply.

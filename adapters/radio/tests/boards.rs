@@ -216,11 +216,9 @@ fn old_copy_is_noticed_after_many_boots_alone() {
     let copy = cluster.boards[0].flash.0.borrow().clone();
     cluster.boot(0);
     cluster.world.run_for(3 * SECOND);
-    // Two followers may not have met since the boot.
-    let witness = cluster.wait_for_leader().expect("a leader").0.max(1);
     (0..3).for_each(|at| cluster.power_off(at));
     *cluster.boards[0].flash.0.borrow_mut() = copy;
-    for at in [0; 12].into_iter().chain([witness]) {
+    for at in [0; 12].into_iter().chain([1]) {
         cluster.boot(at);
         cluster.world.run_for(SECOND);
     }
@@ -433,9 +431,9 @@ fn requests_and_responses_have_golden_bytes() {
     let upgrade =
         (Request::<u8>::FinishUpgrade, [Response::<u8>::Upgraded, Response::Failed(CommandError::Outdated)]);
     assert_eq!(codec::decode_exact(&[4, 4, 3, 5]), Ok(upgrade));
-    let join = Request::Join { replaces: Some(quorate::NodeId::new(3)) };
+    let join = Request::Join { replaces: Some(quorate::NodeId::new(3)), firmware: 2 };
     let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
-    assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3]), Ok(requests));
+    assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3, 2]), Ok(requests));
     let (index, invalid) = (Index::new(5), Response::Failed(CommandError::Invalid));
     let responses = [
         Response::Applied(index, 9_u8),

@@ -2,7 +2,7 @@
 
 use postcard::experimental::max_size::MaxSize;
 use quorate_air::{Cluster, Conditions, Firmware, updates};
-use quorate_embassy::{EntryMeta, Membership, Region, State, Voter};
+use quorate_embassy::{Board, EntryMeta, Error, Membership, Region, State, Voter};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -106,4 +106,31 @@ fn new_cluster_and_its_replacement_have_the_version_of_their_firmware() {
     cluster.boot(new);
     cluster.world.run_for(Duration::from_secs(4));
     assert_eq!(cluster.status(new).map(|status| (status.is_voter, status.version)), Some((true, 2)));
+}
+
+#[test]
+fn spare_with_old_firmware_takes_no_place() {
+    let mut cluster = Cluster::<Careless<2>, 4, true>::new(Conditions::default(), 1, |_| {});
+    cluster.boot_all();
+    cluster.call(0, async |handle| handle.command(Mistake::None).await).expect("it ends").0.expect("a reply");
+    cluster.power_off(2);
+    let [old, new] = [4, 5].map(|id| cluster.add(id, Some(Membership::Replaces(3))));
+    let (spare, radio) = (&cluster.boards[old], cluster.world.antenna(old));
+    let board = Board {
+        config: spare.config.clone(),
+        radio,
+        flash: spare.flash.clone(),
+        region: Region::<0, 0x8000>,
+    };
+    let error = spare.error.clone();
+    cluster.world.spawn(old, async move {
+        error.set(Some(
+            Voter::<Careless<1>, 4, true>::new().run(board, Membership::Replaces(3), |_| {}).await,
+        ));
+    });
+    cluster.world.run_for(Duration::from_secs(4));
+    assert_eq!(cluster.boards[old].error.get(), Some(Error::Outdated));
+    cluster.boot(new);
+    cluster.world.run_for(Duration::from_secs(4));
+    assert_eq!(cluster.status(new).map(|status| status.is_voter), Some(true));
 }

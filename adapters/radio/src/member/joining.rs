@@ -32,6 +32,7 @@ impl JoinRefusal {
     pub(super) const fn error<E>(self) -> Error<E> {
         match self {
             Self::IdUsed => Error::DataLost,
+            Self::Outdated => Error::Outdated,
             Self::IdTooSmall => {
                 Error::InvalidConfig("a member has had a greater ID: erase this board, and raise its ID")
             }
@@ -68,7 +69,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let request = if self.admission.lineage.is_new() {
             Request::<A::Command>::IsNew
         } else {
-            Request::Join { replaces }
+            Request::Join { replaces, firmware: A::VERSION }
         };
         let mut packet = Packet::new();
         put_call(&call, &mut packet);
@@ -78,7 +79,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         });
         // It may have become the leader before the old voter has left.
         if self.node.machine.accepts_calls() {
-            self.on_join(now, &Origin { call, via: self.id, sender: Sender::Peer, version: 1 }, replaces);
+            self.on_join(
+                now,
+                &Origin { call, via: self.id, sender: Sender::Peer, version: 1 },
+                replaces,
+                A::VERSION,
+            );
         }
     }
 
@@ -122,7 +128,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     /// On a leader, takes the next step for a board that joins.
-    pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>) {
+    pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>, firmware: u8) {
         // Rule radio.join.recent: A request to join counts only if it was made after the last change of members.
         if origin.call.since < self.members_changed {
             self.link.count_drop(DropReason::Replayed);
@@ -132,9 +138,18 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let members = self.node.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
-        let refusal = self.check_id(board).err().or(is_full.then_some(JoinRefusal::NoRoom));
+        // Rule radio.join.version: A board that would have to stop takes no place.
+        let is_outdated = firmware < self.node.machine.version();
+        let refusal = self
+            .check_id(board)
+            .err()
+            .or(is_outdated.then_some(JoinRefusal::Outdated))
+            .or(is_full.then_some(JoinRefusal::NoRoom));
         if let Some(refusal) = refusal.filter(|_| !is_member) {
             return self.respond(now, origin, Some(Response::Joining(Err(refusal))));
+        }
+        if A::VERSION > 1 && self.node.machine.is_upgrading() {
+            return;
         }
         let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.node.machine);
         match replaces {

@@ -94,7 +94,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Ok(Request::FinishUpgrade) => self.respond(now, origin, Some(Response::Upgraded)),
             Ok(Request::Command(command)) => self.submit(now, origin, Some(command)),
             Ok(Request::IsNew) if CHANGES => self.on_is_new(now, origin),
-            Ok(Request::Join { replaces }) if CHANGES => self.on_join(now, origin, replaces),
+            Ok(Request::Join { replaces, firmware }) if CHANGES => {
+                self.on_join(now, origin, replaces, firmware)
+            }
             Ok(Request::IsNew | Request::Join { .. }) => {}
             Err(_) if rest.is_empty() => self.on_hello(now, origin),
             Err(_) => self.respond(now, origin, Some(Response::Failed(CommandError::Invalid))),
