@@ -47,13 +47,15 @@ pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command>, in
 pub(super) struct Roster<const NODES: usize> {
     /// In [`ticks`].
     max_age: u32,
+    /// The last time at which this board did not lead, in [`ticks`].
+    followed_at: u32,
     followers: Vec<Firmware, NODES>,
 }
 
 impl<const NODES: usize> Roster<NODES> {
     pub(super) const fn new(timing: &Timing) -> Self {
         // A caller waits twice as long before it asks.
-        Self { max_age: ticks(timing.request_timeout / 4), followers: Vec::new() }
+        Self { max_age: ticks(timing.request_timeout / 4), followed_at: 0, followers: Vec::new() }
     }
 
     /// Takes in the version before a message, and passes the message to the machine.
@@ -109,6 +111,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
             return self.node.machine.upgrade(now, origin.version);
         }
+        // A new leader may not have heard each member yet.
+        if A::VERSION > 1
+            && finishes
+            && ticks(now.as_micros()).wrapping_sub(self.roster.followed_at) <= self.roster.max_age
+        {
+            return;
+        }
         // The refusal uses the call up, so that no copy of it takes effect after the upgrade.
         self.submit(now, origin, None);
     }
@@ -136,6 +145,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return Err(Error::Outdated);
         }
         if A::VERSION > 1 {
+            if !self.node.machine.accepts_calls() {
+                self.roster.followed_at = ticks(now.as_micros());
+            }
             // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
             self.admission.raise_version(self.node.machine.version());
             // Rule radio.upgrade.first: A new cluster begins with the version of its founders.
