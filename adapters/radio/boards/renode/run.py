@@ -23,7 +23,12 @@ TRIAL_SECONDS = 0
 RUNS = ["flash", "valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
 # Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never raise them.
-FLASH_LIMITS = {("valves", False): 72_000, ("valves", True): 77_000, ("register", False): 36_000}
+FLASH_LIMITS = {
+    ("valves", False): 72_000,
+    ("valves", True): 77_000,
+    ("valves2", False): 72_000,
+    ("register", False): 36_000,
+}
 RAM_LIMIT = 16_000
 
 Event = collections.namedtuple("Event", "seconds board what")
@@ -274,8 +279,10 @@ def main():
     parser.add_argument("--only", choices=RUNS, help="one run; `flash` needs no Renode, and a number alone is the pump on so many boards")
     parser.add_argument("-v", "--verbose", action="store_true", help="prints each event")
     options = parser.parse_args()
-    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", TEMPLATE / "target")).resolve()
+    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE / "target")).resolve()
     env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS), TRIAL_SECONDS=str(TRIAL_SECONDS))
+    # Runs repeat only with the same site.
+    env["QUORATE_SITE"] = str(HERE / "public.site")
     images, renode, results = target / "thumbv7em-none-eabihf" / "release", os.path.abspath(options.renode), []
 
     def build(program, voters=3, has_key=False):
