@@ -31,6 +31,8 @@ enum Slot<Q, R> {
     Empty,
     Request(Q),
     Response(R),
+    /// The board has stopped with the request, and may run again before the caller looks.
+    Abandoned,
 }
 
 impl<Q, R> Mailbox<Q, R> {
@@ -51,7 +53,7 @@ impl<Q, R> Mailbox<Q, R> {
         poll_fn(|context| {
             self.caller.register(context.waker());
             self.with(|shared| {
-                if !matches!(shared.slot, Slot::Response(_)) && !shared.has_stopped {
+                if !matches!(shared.slot, Slot::Response(_) | Slot::Abandoned) && !shared.has_stopped {
                     return Poll::Pending;
                 }
                 Poll::Ready(if let Slot::Response(response) = shared.take() { Some(response) } else { None })
@@ -119,7 +121,47 @@ pub(crate) struct Running<'m, Q, R>(&'m Mailbox<Q, R>);
 
 impl<Q, R> Drop for Running<'_, Q, R> {
     fn drop(&mut self) {
-        self.0.with(|shared| (shared.has_stopped, shared.rng) = (true, None));
+        self.0.with(|shared| {
+            (shared.has_stopped, shared.rng) = (true, None);
+            if let Slot::Empty = shared.slot {
+                shared.slot = Slot::Abandoned;
+            }
+        });
         self.0.caller.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use core::pin::pin;
+    use embassy_futures::poll_once;
+    // Its clock and its critical section.
+    use quorate_air as _;
+
+    #[test]
+    fn call_ends_if_the_board_restarts_before_its_caller_runs() {
+        let mailbox = Mailbox::<u8, u8>::new();
+        let (running, mut call) = (mailbox.start(), pin!(mailbox.call(1)));
+        assert_eq!(
+            (poll_once(&mut call), poll_once(mailbox.next_request())),
+            (Poll::Pending, Poll::Ready(1))
+        );
+        drop(running);
+        let _again = mailbox.start();
+        assert_eq!(poll_once(call), Poll::Ready(None));
+    }
+
+    #[test]
+    fn response_to_a_cancelled_call_does_not_answer_the_next() {
+        let mailbox = Mailbox::<u8, u8>::new();
+        assert_eq!(
+            (poll_once(mailbox.call(1)), poll_once(mailbox.next_request())),
+            (Poll::Pending, Poll::Ready(1))
+        );
+        let mut call = pin!(mailbox.call(2));
+        assert_eq!(poll_once(&mut call), Poll::Pending);
+        mailbox.respond(Some(1));
+        assert_eq!((poll_once(call), poll_once(mailbox.next_request())), (Poll::Pending, Poll::Ready(2)));
     }
 }
