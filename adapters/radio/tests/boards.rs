@@ -212,17 +212,21 @@ fn board_that_cannot_join_says_why() {
 
 #[test]
 fn old_copy_is_noticed_after_many_boots_alone() {
-    let (mut cluster, _) = started::<Ledger, 3, false>();
-    let copy = cluster.boards[0].flash.0.borrow().clone();
-    cluster.boot(0);
-    cluster.world.run_for(3 * SECOND);
-    (0..3).for_each(|at| cluster.power_off(at));
-    *cluster.boards[0].flash.0.borrow_mut() = copy;
-    for at in [0; 12].into_iter().chain([1]) {
-        cluster.boot(at);
-        cluster.world.run_for(SECOND);
+    for seed in 0..20 {
+        let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), seed, |_| {});
+        cluster.boot_all();
+        cluster.wait_for_leader().expect("a leader");
+        let copy = cluster.boards[0].flash.0.borrow().clone();
+        cluster.boot(0);
+        cluster.world.run_for(3 * SECOND);
+        (0..3).for_each(|at| cluster.power_off(at));
+        *cluster.boards[0].flash.0.borrow_mut() = copy;
+        for at in [0; 12].into_iter().chain([1]) {
+            cluster.boot(at);
+            cluster.world.run_for(SECOND);
+        }
+        assert_eq!(cluster.boards[0].error.get(), Some(Error::DataLost), "seed {seed}");
     }
-    assert_eq!(cluster.boards[0].error.get(), Some(Error::DataLost));
 }
 
 #[test]
