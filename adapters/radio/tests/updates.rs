@@ -2,8 +2,9 @@
 
 use postcard::experimental::max_size::MaxSize;
 use quorate_air::{Cluster, Conditions, Firmware, updates};
-use quorate_embassy::{Board, EntryMeta, Error, Membership, Region, State, Voter};
+use quorate_embassy::{Board, EntryMeta, Error, Membership, Region, State, Timestamp, Voter};
 use serde::{Deserialize, Serialize};
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 
 #[test]
@@ -39,12 +40,29 @@ enum Mistake {
     Invariant,
     SkippedField,
     EarlyChange,
+    EarlyReply,
+    StaticReply,
+    Panic,
+    Timer(Tick),
 }
+
+/// What happens an hour after the last command.
+#[derive(Clone, Copy, Debug, MaxSize, Serialize, Deserialize)]
+enum Tick {
+    Repeats,
+    CountsDown,
+    StaysDue,
+    ChangesEarly,
+}
+
+const HOUR: Duration = Duration::from_secs(3_600);
+static SENSOR: AtomicU8 = AtomicU8::new(0);
 
 /// A state that makes the mistake which a command names.
 #[derive(Debug, Default, MaxSize, Serialize, Deserialize)]
 struct Careless<const VERSION: u8> {
     sum: i32,
+    timer: Option<(Timestamp, Tick)>,
     fragile: Option<Fragile>,
     #[serde(skip)]
     commands: i32,
@@ -64,8 +82,41 @@ impl<const VERSION: u8> State for Careless<VERSION> {
             Mistake::Invariant => self.sum = -1,
             Mistake::SkippedField => self.sum = self.commands,
             Mistake::EarlyChange => self.sum += i32::from(VERSION),
+            Mistake::EarlyReply => return Fragile { value: Some(VERSION) },
+            Mistake::StaticReply => return Fragile { value: Some(SENSOR.fetch_add(1, Relaxed)) },
+            Mistake::Panic => panic!("out of range"),
+            Mistake::Timer(tick) => (self.sum, self.timer) = (50, Some((entry.time.after(HOUR), *tick))),
         }
         Fragile { value: Some(entry.version) }
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.timer.map(|(end, _)| end)
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        let Some((end, tick)) = self.timer.as_mut().filter(|(end, _)| *end <= entry.time) else { return };
+        match tick {
+            Tick::Repeats => {}
+            Tick::CountsDown => self.sum -= 1,
+            Tick::StaysDue => return,
+            Tick::ChangesEarly => self.sum += i32::from(VERSION),
+        }
+        *end = end.after(HOUR);
+    }
+}
+
+/// A release after `Careless<1>` with another layout and further commands, which declares neither.
+#[derive(Debug, Default, MaxSize, Serialize, Deserialize)]
+struct Forgetful(Careless<1>, u8);
+
+impl State for Forgetful {
+    const VERSION: u8 = 2;
+    type Command = u8;
+    type Reply = Fragile;
+
+    fn apply(&mut self, entry: EntryMeta, _: &u8) -> Fragile {
+        self.0.apply(entry, &Mistake::None)
     }
 }
 
@@ -81,7 +132,11 @@ fn check_names_the_mistake_of_a_state() {
         (&Mistake::Reply, "a reply does not decode"),
         (&Mistake::State, "does not decode"),
         (&Mistake::Invariant, "breaks the invariant"),
-        (&Mistake::SkippedField, "differs"),
+        (&Mistake::SkippedField, "differs from Careless"),
+        (&Mistake::StaticReply, "differs from Fragile { value: Some(0) } of board"),
+        (&Mistake::Panic, "panics: out of range"),
+        (&Mistake::Timer(Tick::CountsDown), "breaks the invariant"),
+        (&Mistake::Timer(Tick::StaysDue), "stays due"),
     ] {
         let violation = careless::<1>(mistake).check(0..3).expect_err("it is noticed");
         assert!(violation.message.contains(text), "{mistake:?}: {violation}");
@@ -91,8 +146,31 @@ fn check_names_the_mistake_of_a_state() {
 #[test]
 fn check_notices_a_release_that_changes_too_early() {
     let update = |mistake| careless::<2>(mistake).check_update_from(&careless::<1>(mistake), 0..1);
-    assert_eq!(update(&Mistake::None), Ok(()));
-    assert!(update(&Mistake::EarlyChange).is_err_and(|violation| violation.message.contains("differs")));
+    assert_eq!(update(&Mistake::Timer(Tick::Repeats)), Ok(()));
+    for (mistake, text) in [
+        (&Mistake::EarlyChange, "(EarlyChange), the state"),
+        (&Mistake::EarlyReply, "(EarlyReply), the reply"),
+        (&Mistake::Timer(Tick::ChangesEarly), "after the `tick`"),
+    ] {
+        let message = update(mistake).expect_err("it is noticed").message;
+        assert!(message.contains(text) && message.contains("their releases differ"), "{message}");
+    }
+}
+
+#[test]
+fn check_names_what_a_release_has_forgotten() {
+    for (variant, text) in [(0, "`encode` or `decode` forgotten"), (99, "`version_of` forgotten")] {
+        let new = Firmware::new(
+            &Voter::<Forgetful, 4, true>::new(),
+            Region::<0, 0x8000>,
+            move |_| variant,
+            |_| true,
+        );
+        // Where all frames are lost, a command comes before any state.
+        let old = careless::<1>(&Mistake::None).loss(if variant == 0 { 0.0 } else { 1.0 });
+        let violation = new.check_update_from(&old, 0..1).expect_err("it is noticed");
+        assert!(violation.message.contains(text), "{violation}");
+    }
 }
 
 #[test]

@@ -81,7 +81,8 @@ pub struct Cluster<A: Bounded, const NODES: usize, const CHANGES: bool = false> 
     config: Config,
 }
 
-type OnChange<A> = dyn Fn(usize, &A);
+/// The function in [`Cluster::on_change`].
+pub type OnChange<A> = dyn Fn(usize, &A);
 
 impl<A: Bounded, const NODES: usize, const CHANGES: bool> Cluster<A, NODES, CHANGES> {
     /// A cluster with the greatest odd number of founders that it has room for, which are switched off.

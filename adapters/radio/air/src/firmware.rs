@@ -1,12 +1,14 @@
 //! Tries the state of a firmware on simulated boards, under faults and through an update.
 
+mod observed;
 mod site;
 mod tasks;
 mod update;
 
 pub(crate) use site::Site;
 
-use quorate::{Bounded, Rng};
+use observed::Observed;
+use quorate::{Bounded, EntryMeta, Rng, codec};
 use quorate_embassy::{Board, Client, Config, Membership, Region, Voter};
 use std::fmt;
 use std::ops::Range;
@@ -19,9 +21,10 @@ const FAULTS: usize = 6;
 ///
 /// A run has as many voters as the voter has room for, and three clients. All of them send commands. It fails if
 ///
-/// - the invariant does not hold, or two boards encode different states after the same entry;
+/// - the invariant does not hold, or two boards encode different states or replies for the same entry;
+/// - a deadline stays due after its `tick`;
 /// - a state, a command or a reply does not decode again, or exceeds its `MaxSize`;
-/// - a board stops, is not served after the faults, or does not catch up.
+/// - a board stops, panics, is not served after the faults, or does not catch up.
 ///
 /// The radio and the flash are those of an nRF52840. `docs/air.md` has an example.
 pub struct Firmware {
@@ -31,10 +34,16 @@ pub struct Firmware {
     loss: f64,
     configure: Box<dyn Fn(&mut Config)>,
     start: Box<Start>,
+    idle: Box<Idle>,
+    decodes_command: Decodes,
+    decodes_state: Decodes,
 }
 
 /// Starts the tasks of a board.
 type Start = dyn Fn(&mut Site<'_>, usize);
+/// Takes the encoded state after an entry through its next deadlines.
+type Idle = dyn Fn(&Probe, EntryMeta, &[u8]) -> Result<(), String>;
+type Decodes = fn(&[u8]) -> bool;
 
 impl Firmware {
     /// A firmware with the type of `voter`, which itself is not used. `commands` draws a command, and `invariant`
@@ -60,14 +69,15 @@ impl Firmware {
             let (probe, rng) = (Probe { at, seen: Rc::clone(&site.seen) }, Rng::new(site.world.rng.next()));
             if at < voters {
                 site.world.spawn(at, async move {
-                    let voter = Voter::<A, NODES, CHANGES, BUFFER>::new();
-                    let on_change = |state: &A| probe.on_change(voter.status(), state, invariant(state));
+                    let voter = Voter::<Observed<A>, NODES, CHANGES, BUFFER>::new();
+                    let on_change =
+                        |state: &Observed<A>| probe.report(probe.on_change(voter.status(), state, invariant));
                     let task = Box::pin(voter.run(board, Membership::Founder(&founders), on_change));
                     probe.run(task, voter.handle(), commands, rng).await;
                 });
             } else {
                 site.world.spawn(at, async move {
-                    let client = Client::<A>::new();
+                    let client = Client::<Observed<A>>::new();
                     probe.run(client.run(board, &founders), client.handle(), commands, rng).await;
                 });
             }
@@ -79,6 +89,9 @@ impl Firmware {
             loss: 0.2,
             configure: Box::new(|_| {}),
             start: Box::new(start),
+            idle: Box::new(move |probe, entry, bytes| probe.idle(entry, bytes, invariant)),
+            decodes_command: |bytes| codec::decode_exact::<A::Command>(bytes).is_ok(),
+            decodes_state: |bytes| A::restore(bytes).is_ok(),
         }
     }
 
@@ -95,7 +108,7 @@ impl Firmware {
     }
 
     /// Runs a new cluster for each seed. Its boards are switched off, jammed and reset, and lose power while they
-    /// write.
+    /// write. At the end, the state goes through its next 100 deadlines without commands.
     ///
     /// # Errors
     /// The first run that fails.
@@ -104,7 +117,8 @@ impl Firmware {
             let mut site = Site::new(self, seed);
             site.settle()?;
             (0..FAULTS).try_for_each(|_| site.fault())?;
-            site.settle()
+            site.settle()?;
+            site.idle()
         })
     }
 

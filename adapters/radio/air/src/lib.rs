@@ -18,7 +18,7 @@ pub mod updates;
 mod world;
 
 pub use antenna::{Air, Antenna};
-pub use cluster::{Cluster, Ledger};
+pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
 pub use firmware::{Firmware, Violation};
 pub use flash::{Chip, Nor, NorError};
 pub use medium::{Arrival, ChannelBusy, Conditions, Counters, Medium, Station};

@@ -7,6 +7,7 @@ use quorate_embassy::radio::RadioError;
 use quorate_embassy::{Config, Error, FlashError, Phy, Radio};
 use std::cell::RefCell;
 use std::ops::Range;
+use std::panic::{self, AssertUnwindSafe};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -135,6 +136,20 @@ impl<'f> Site<'f> {
         self.expect("the commands go on", |seen| seen.applied() >= end)
     }
 
+    /// Each voter takes a copy of the last state with a timer through its deadlines. They may be days away, and the
+    /// heartbeats of one day would take minutes to simulate.
+    pub(super) fn idle(&mut self) -> Result<(), Violation> {
+        let Some((entry, bytes)) = self.seen.borrow_mut().last_with_timer.take() else { return Ok(()) };
+        self.note(&format!("copies of the state after entry {} skip to their deadlines", entry.index.get()));
+        let seen = Rc::default();
+        self.voters.clone().try_for_each(|at| {
+            let probe = Probe { at, seen: Rc::clone(&seen) };
+            catch_panic(|| (self.firmware[at].idle)(&probe, entry, &bytes))
+                .and_then(|checked| checked)
+                .map_err(|why| self.violation(format!("board {}: {why}", at + 1)))
+        })
+    }
+
     /// Lets a random time pass.
     pub(crate) fn pause(&mut self, max_millis: u64) -> Result<(), Violation> {
         let span = Duration::from_millis(self.world.rng.below(max_millis));
@@ -159,8 +174,8 @@ impl<'f> Site<'f> {
     ) -> Result<Option<Duration>, Violation> {
         let (start, seen) = (self.world.now(), self.seen.clone());
         while self.world.now() < start.after(limit) {
-            let holds =
-                self.world.run_until(Duration::from_millis(20), || condition(&seen.borrow())).is_some();
+            let step = || self.world.run_until(Duration::from_millis(20), || condition(&seen.borrow()));
+            let holds = catch_panic(step).map_err(|why| self.violation(why))?.is_some();
             if let Some(message) = seen.borrow_mut().violation.take() {
                 return Err(self.violation(message));
             }
@@ -190,6 +205,14 @@ impl<'f> Site<'f> {
     pub(crate) fn violation(&self, message: String) -> Violation {
         Violation { seed: self.seed, message, steps: self.steps.clone() }
     }
+}
+
+/// A panic ends the run as any failed check does, with its seed and its steps.
+fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    panic::catch_unwind(AssertUnwindSafe(work)).map_err(|payload| {
+        let text = payload.downcast_ref().map(String::as_str).or_else(|| payload.downcast_ref().copied());
+        format!("the firmware panics: {}", text.unwrap_or("no message"))
+    })
 }
 
 /// A radio that records frames, and loses the [long ones](Boot::long_frames) of a distant board.

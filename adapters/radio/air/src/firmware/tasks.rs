@@ -1,15 +1,20 @@
 //! The tasks of a board under test, and the checks of what they see.
 
+use super::observed::{Call, Observed};
+use super::update::Update;
 use crate::NorError;
 use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
-use quorate::{Bounded, Rng, codec};
+use quorate::{Bounded, EntryMeta, Rng, codec};
 use quorate_embassy::{CommandError, Error, Handle, Status};
 use serde::{Serialize, de::DeserializeOwned};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::rc::Rc;
+
+/// The most deadlines that a state idles through: a periodic timer has no last one.
+const DEADLINES: usize = 100;
 
 /// What the boards of a run share with its script.
 #[derive(Default)]
@@ -22,8 +27,33 @@ pub(crate) struct Seen {
     pub(super) violation: Option<String>,
     /// The frames of boards that have called `finish_upgrade`.
     pub(super) recorded: Vec<Vec<u8>>,
+    pub(super) update: Option<Update>,
+    /// The last entry after which the state had a deadline, and that state.
+    pub(super) last_with_timer: Option<(EntryMeta, Vec<u8>)>,
     /// The version and the state after each entry.
-    states: BTreeMap<u64, (u8, Vec<u8>)>,
+    states: BTreeMap<u64, (u8, Value)>,
+    /// The command of each entry that has one, and its reply.
+    replies: BTreeMap<u64, (String, Value)>,
+}
+
+/// A state or a reply, on the first board that has had it.
+struct Value {
+    at: usize,
+    release: u8,
+    bytes: Vec<u8>,
+    text: String,
+}
+
+impl Value {
+    /// Describes it to a board of `release` that has another.
+    fn difference(&self, release: u8) -> String {
+        let causes = if release == self.release {
+            "look for a static, a clock, a sensor, or a field that serde skips"
+        } else {
+            "their releases differ: look for a forgotten `encode`, `version_of` or test of `entry.version`"
+        };
+        format!("differs from {} of board {}; {causes}", self.text, self.at + 1)
+    }
 }
 
 impl Seen {
@@ -84,6 +114,12 @@ impl Probe {
     async fn send<A: Bounded>(&self, handle: &Handle<A>, command: A::Command) -> Result<(), String> {
         check_value("command", &command, A::COMMAND_BYTES)?;
         let (needed, in_force) = (A::version_of(&command), self.seen.borrow().version);
+        if let Some(Update { old_version, old_decodes_command, .. }) = self.seen.borrow().update
+            && needed <= old_version
+            && !old_decodes_command(&encode(&command))
+        {
+            return Err(format!("the old release cannot decode {command:?}; is `version_of` forgotten?"));
+        }
         let result = handle.command(command.clone()).await;
         let seen = &mut *self.seen.borrow_mut();
         let applied_version = seen.states.last_key_value().map_or(0, |(_, (version, _))| *version);
@@ -102,42 +138,110 @@ impl Probe {
         Ok(())
     }
 
-    pub(super) fn on_change<A: Bounded>(&self, status: Option<Status>, state: &A, is_valid: bool) {
+    pub(super) fn on_change<A: Bounded>(
+        &self,
+        status: Option<Status>,
+        Observed { state, last_tick, calls }: &Observed<A>,
+        invariant: impl Fn(&A) -> bool,
+    ) -> Result<(), String> {
         let Status { raft, version, malformed_messages, .. } = status.expect("the voter runs");
         // Commands and states are checked before they are sent.
         if malformed_messages > 0 {
-            self.report(Err("a reply does not decode again, or a command of another release".into()));
+            return Err("a reply does not decode again, or a command of another release".into());
         }
+        calls.take().iter().try_for_each(|call| self.check_reply(call))?;
         let index = raft.applied.get();
-        let checked = if is_valid {
-            self.check_state(index, version, state)
-        } else {
-            Err("breaks the invariant".into())
-        };
-        self.report(checked.map_err(|why| format!("the state after entry {index} {why}: {state:?}")));
-    }
-
-    fn check_state<A: Bounded>(&self, index: u64, version: u8, state: &A) -> Result<(), String> {
-        let (seen, mut bytes) = (&mut *self.seen.borrow_mut(), Bytes(Vec::new()));
+        let bytes = self.check_state(index, version, state, invariant(state)).map_err(|why| {
+            let command = self.seen.borrow().replies.get(&index).map(|(command, _)| format!(" ({command})"));
+            format!("after entry {index}{}, the state {state:?} {why}", command.unwrap_or_default())
+        })?;
+        let seen = &mut *self.seen.borrow_mut();
         (seen.boards[self.at].applied, seen.version) = (index, seen.version.max(version));
         if version > seen.allowed_version {
-            return Err(format!("has version {version} before the upgrade is finished"));
+            return Err(format!("entry {index} has version {version} before the upgrade is finished"));
         }
+        // The timers of a stamped application also need commands of a leader.
+        if last_tick.index.get() == seen.applied() && state.deadline().is_some() && !A::IS_STAMPED {
+            seen.last_with_timer = Some((*last_tick, bytes));
+        }
+        Ok(())
+    }
+
+    /// Ticks the state after `entry` at its next deadlines, as a cluster without commands does.
+    pub(super) fn idle<A: Bounded>(
+        &self,
+        mut entry: EntryMeta,
+        bytes: &[u8],
+        invariant: impl Fn(&A) -> bool,
+    ) -> Result<(), String> {
+        let mut state =
+            A::restore(bytes).map_err(|error| format!("the state does not decode again: {error}"))?;
+        for _ in 0..DEADLINES {
+            let Some(due) = state.deadline() else { break };
+            (entry.index, entry.time) = (entry.index.next(), entry.time.max(due));
+            state.tick(entry);
+            while state.next_notification().is_some() {}
+            let checked = if state.deadline().is_some_and(|next| next <= due) {
+                Err("has a deadline that stays due".into())
+            } else {
+                self.check_state(entry.index.get(), entry.version, &state, invariant(&state))
+            };
+            checked
+                .map_err(|why| format!("after the `tick` at {:?}, the state {state:?} {why}", entry.time))?;
+        }
+        Ok(())
+    }
+
+    fn check_reply<A: Bounded>(&self, Call { index, command, reply }: &Call<A>) -> Result<(), String> {
+        let (replies, bytes) = (&mut self.seen.borrow_mut().replies, encode(reply));
+        let (_, first) =
+            replies.entry(*index).or_insert_with(|| (format!("{command:?}"), self.value::<A>(reply, &bytes)));
+        if first.bytes != bytes {
+            let why = first.difference(A::VERSION);
+            return Err(format!("in entry {index} ({command:?}), the reply {reply:?} {why}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the encoding of a state that passes.
+    fn check_state<A: Bounded>(
+        &self,
+        index: u64,
+        version: u8,
+        state: &A,
+        is_valid: bool,
+    ) -> Result<Vec<u8>, String> {
+        if !is_valid {
+            return Err("breaks the invariant".into());
+        }
+        let (seen, mut bytes) = (&mut *self.seen.borrow_mut(), Bytes(Vec::new()));
         if state.write_snapshot_for(version, &mut bytes).is_err() || bytes.0.len() > A::STATE_BYTES {
             return Err(format!("has no encoding within its `MaxSize` for version {version}"));
         }
-        let encoded = (version, bytes.0);
-        if let Some(other) = seen.states.get(&index) {
-            return if *other == encoded { Ok(()) } else { Err("differs from that of another board".into()) };
+        let Bytes(bytes) = bytes;
+        if let Some((first_version, first)) = seen.states.get(&index) {
+            let is_equal = *first_version == version && first.bytes == bytes;
+            return if is_equal { Ok(bytes) } else { Err(first.difference(A::VERSION)) };
         }
-        seen.states.insert(index, encoded);
+        seen.states.insert(index, (version, self.value::<A>(state, &bytes)));
+        if seen
+            .update
+            .is_some_and(|update| version == update.old_version && !(update.new_decodes_state)(&bytes))
+        {
+            return Err("does not decode in the new release; is `encode` or `decode` forgotten?".into());
+        }
         codec::check_readable(&|sink| state.write_snapshot_for(version, sink), &|bytes| {
             A::restore(bytes).is_ok()
         })
-        .map_err(|error| format!("does not decode again, because {error}"))
+        .map_err(|error| format!("does not decode again, because {error}"))?;
+        Ok(bytes)
     }
 
-    fn report(&self, checked: Result<(), String>) {
+    fn value<A: Bounded>(&self, value: &dyn Debug, bytes: &[u8]) -> Value {
+        Value { at: self.at, release: A::VERSION, bytes: bytes.to_vec(), text: format!("{value:?}") }
+    }
+
+    pub(super) fn report(&self, checked: Result<(), String>) {
         if let Err(why) = checked {
             self.seen.borrow_mut().violation.get_or_insert(format!("board {}: {why}", self.at + 1));
         }
@@ -152,6 +256,12 @@ impl codec::Sink for Bytes {
         self.0.extend(bytes);
         Ok(())
     }
+}
+
+/// Empty for a value without an encoding.
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = Bytes(Vec::new());
+    codec::encode(value, &mut bytes).map(|()| bytes.0).unwrap_or_default()
 }
 
 fn check_value<T: Debug + Serialize + DeserializeOwned>(

@@ -1,6 +1,6 @@
 //! The script of an update: back and forth, finishing too early, finishing, and going back too late.
 
-use super::{Firmware, Site, Violation};
+use super::{Decodes, Firmware, Site, Violation};
 use crate::World;
 use embassy_time::Timer;
 use quorate_embassy::{CommandError, Error, Radio};
@@ -10,11 +10,24 @@ const ATTEMPTS: usize = 10;
 /// A board that misses so many entries needs a snapshot.
 const MANY_ENTRIES: u64 = 20;
 
+/// What each of two releases has to read of the other.
+#[derive(Clone, Copy)]
+pub(super) struct Update {
+    pub(super) old_version: u8,
+    pub(super) old_decodes_command: Decodes,
+    pub(super) new_decodes_state: Decodes,
+}
+
 pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Violation> {
     let mut site = Site::new(old, seed);
     if new.version <= old.version {
         return Err(site.violation("the new firmware needs a greater `VERSION`".into()));
     }
+    site.seen.borrow_mut().update = Some(Update {
+        old_version: old.version,
+        old_decodes_command: old.decodes_command,
+        new_decodes_state: new.decodes_state,
+    });
     site.install(site.clients.start, new);
     // A cluster also begins with the old version if only one founder has that.
     if seed % 5 == 1 {
@@ -35,7 +48,8 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
     site.world.set_jammed(at, false);
     site.install(at, new);
     site.fault()?;
-    site.settle()
+    site.settle()?;
+    site.idle()
 }
 
 /// A voter that is off or old prevents the upgrade. Then all go back, and forth again.
@@ -50,6 +64,7 @@ fn go_back<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Res
         site.advance(MANY_ENTRIES)?;
     }
     site.install(absent, old);
+    site.idle()?;
     expect_answer(site, Err(CommandError::Outdated))?;
     for firmware in [old, new] {
         for at in site.voters.clone() {
