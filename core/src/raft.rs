@@ -441,6 +441,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Keeps the latest time if the clock goes back.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
     }

@@ -185,6 +185,7 @@ impl Ledger {
     }
 
     /// Records that a change needs saving. Returns its epoch.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn stage(&mut self) -> Epoch {
         self.unsaved = true;
         self.epoch()

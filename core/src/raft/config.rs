@@ -139,16 +139,13 @@ impl<S: Space> Config<S> {
             (S::CHUNK == 0, "`Space::CHUNK` is 0"),
             (self.heartbeat_interval.is_zero(), "`heartbeat_interval` is 0"),
             (
-                self.election_timeout / 2 < self.heartbeat_interval,
+                time::duration_to_micros(self.election_timeout) / 2 < self.heartbeat_interval_micros(),
                 "`election_timeout` is less than two heartbeat intervals",
             ),
             (self.append_bytes as u64 > self.window_bytes, "`append_bytes` exceeds `window_bytes`"),
             (self.append_bytes > self.record_bytes, "`append_bytes` exceeds `record_bytes`"),
         ];
-        rules
-            .into_iter()
-            .find(|rule| rule.0)
-            .map_or(Ok(()), |rule| Err(RestoreError::InvalidSettings(rule.1)))
+        rules.iter().find(|rule| rule.0).map_or(Ok(()), |rule| Err(RestoreError::InvalidSettings(rule.1)))
     }
 
     /// Maximum number and total size of the entries in the log when a command is proposed.

@@ -242,9 +242,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             last_included.term <= self.term && last_included.index > self.commit_index
         });
         // A complete snapshot comes first, even before a part of a later one: this node may have acknowledged it.
-        let latest = candidates.max_by_key(|(snapshot, stored)| {
+        let rank = |(snapshot, stored): &(SnapshotId, u64)| {
             (*stored == snapshot.size_bytes, snapshot.last_included.index, *stored)
-        });
+        };
+        let latest = candidates.reduce(|best, next| if rank(next) < rank(best) { best } else { next });
         if let Some(&(snapshot, stored_bytes)) = latest {
             if stored_bytes == snapshot.size_bytes {
                 self.install_snapshot(snapshot);
