@@ -129,6 +129,8 @@ pub struct Link<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, co
     next_counter: u64,
     queue: SendQueue<QUEUE>,
     fragment_progress: FragmentProgress,
+    /// Replies that have overtaken the oldest message.
+    overtaking_replies: u8,
     peers: PeerTable<PEERS>,
     reassembler: Reassembler<MESSAGE>,
     counters: Counters,
@@ -163,6 +165,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             next_counter: config.first_counter,
             queue: SendQueue::new(),
             fragment_progress: FragmentProgress::default(),
+            overtaking_replies: 0,
             peers: PeerTable::new(config.peer_timeout_micros),
             reassembler: Reassembler::new(config.reassembly_micros),
             counters: Counters::default(),

@@ -1,14 +1,16 @@
 //! The tasks of `quorate-embassy` on simulated boards.
 
+mod common;
+
 use embassy_futures::block_on;
 use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
 use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
-use quorate_air::{Cluster, Conditions, Ledger, crowd, faults, figures};
+use quorate_air::{Cluster, Conditions, Ledger, World, crowd, faults, figures};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
-use quorate_radio::{Config, JoinRefusal, Key, Request, Response};
+use quorate_radio::{Config, JoinRefusal, Key, MessageKind, Request, Response};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -28,6 +30,25 @@ fn count<const NODES: usize, const CHANGES: bool>(
     at: usize,
 ) -> Result<u32, CommandError> {
     cluster.call(at, async |handle| handle.command((1, 0)).await).expect("a command ends").0
+}
+
+/// The frame of a request from board 31 to a founder.
+fn request_frame(at: usize, packet: &[u8]) -> Vec<u8> {
+    let mut link = common::link(31, 1);
+    common::enqueue_at(&mut link, 0, at as u64 + 1, MessageKind::Request, packet);
+    common::transmit_all(&mut link, 127).0.remove(0)
+}
+
+/// From now on, an attacker sends this frame, with pauses between the copies.
+fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
+    let mut antenna = world.antenna(World::INTERFERENCE);
+    world.power_off(World::INTERFERENCE);
+    world.spawn(World::INTERFERENCE, async move {
+        loop {
+            let _ = antenna.send(&frame).await;
+            Timer::after_millis(pause_millis).await;
+        }
+    });
 }
 
 #[test]
@@ -400,6 +421,18 @@ fn cluster_works_within_a_duty_cycle_of_one_percent() {
     assert!(
         status.raft.term.get() == 1 && status.link.airtime_micros < cluster.world.now().as_micros() / 100
     );
+}
+
+#[test]
+fn answers_to_a_recorded_hello_leave_airtime_for_entries() {
+    let limit = DutyCycle { permille: 10, period: 60 * SECOND };
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.duty_cycle = limit);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    repeat(&mut cluster.world, request_frame(leader, &[31, 1, 0]), 20);
+    cluster.world.run_for(20 * SECOND);
+    (1..=5).for_each(|number| assert_eq!(count(&mut cluster, leader), Ok(number)));
+    assert_eq!(cluster.status(leader).expect("it runs").raft.term.get(), 1);
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(super) struct FragmentProgress {
 
 /// Small messages that may be sent between two fragments.
 const MAX_MESSAGES_BETWEEN_FRAGMENTS: u8 = 4;
+/// Replies that may overtake the oldest message. They would wait for the slots behind its frame.
+const MAX_OVERTAKING_REPLIES: u8 = 2;
 
 /// A frame that is due. Send it, and say how that went. If it is dropped instead, its message stays queued.
 #[must_use]
@@ -49,7 +51,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
     /// The radio has taken the frame. It may still be on the air.
     pub fn sent(self, now: Instant) {
-        let Link { config, channel, queue, counters, fragment_progress, .. } = self.link;
+        let Link { config, channel, queue, counters, fragment_progress, overtaking_replies, .. } = self.link;
         let airtime = config.phy.airtime_micros(self.frame.len());
         channel.on_sent(
             now.as_micros().max(after(self.started_at, airtime)),
@@ -60,6 +62,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         counters.bytes_sent += self.frame.len() as u64;
         counters.airtime_micros += u64::from(airtime);
         *fragment_progress = self.progress;
+        if self.message.offset == 0 {
+            *overtaking_replies = 0;
+        } else if self.message.kind == MessageKind::Reply {
+            *overtaking_replies = overtaking_replies.saturating_add(1);
+        }
         if self.message.is_started {
             queue.update(&self.message);
         } else {
@@ -132,9 +139,9 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                 _ if !self.fits_one_frame(&waiting, mtu) => large_rank + u8::from(!waiting.is_started),
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat => 3,
-                // It would wait for the slots behind the next entries.
-                MessageKind::Reply => 4,
-                MessageKind::Peer | MessageKind::Claim | MessageKind::Request => 5,
+                // Rule radio.queue.replies: Answers to recorded requests do not take all airtime.
+                MessageKind::Reply if self.overtaking_replies < MAX_OVERTAKING_REPLIES => 4,
+                MessageKind::Peer | MessageKind::Claim | MessageKind::Request | MessageKind::Reply => 5,
             };
             if rank < best_rank {
                 (best, best_rank) = (waiting.offset, rank);
