@@ -198,9 +198,12 @@ impl<const NODES: usize> Admission<NODES> {
         let continues = earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
         if !is_echo && !continues {
-            // An answer would stop a board that knows a namesake of this one. A real loss shows when this one asks.
+            // An echo would stop a board that knows a namesake of this one.
             if !is_disputed {
                 peer.echo = greeting.challenge;
+            }
+            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, to prove that.
+            if !is_disputed || greeting.asks {
                 peer.due.get_or_insert(false);
             }
             return Err(DropReason::NotAdmitted);

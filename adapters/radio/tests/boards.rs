@@ -156,6 +156,30 @@ fn old_copy_of_the_flash_does_not_vote() {
 }
 
 #[test]
+fn old_copy_learns_of_its_rejection_after_it_has_challenged_the_leader() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let follower = (leader + 1) % 3;
+    cluster.world.run_for(SECOND);
+    let copy = cluster.boards[follower].flash.0.borrow().clone();
+    assert_eq!(count(&mut cluster, follower), Ok(1));
+    cluster.world.run_for(SECOND);
+    *cluster.boards[follower].flash.0.borrow_mut() = copy;
+    cluster.boot(follower);
+    assert!((0..2_000).any(|_| {
+        cluster.world.run_for(SECOND / 2_000);
+        cluster.status(follower).is_some_and(|status| status.raft.leader.is_some())
+    }));
+    let flash = cluster.boards[leader].flash.clone();
+    let cells = flash.0.borrow().cells.clone();
+    cluster.world.run_until(SECOND, || flash.0.borrow().cells != cells).expect("the rejection is stored");
+    for (is_cut, error) in [(true, None), (false, Some(Error::DataLost))] {
+        cluster.world.set_cut(leader, follower, is_cut);
+        cluster.world.run_for(2 * SECOND);
+        assert_eq!(cluster.boards[follower].error.get(), error);
+    }
+}
+
+#[test]
 fn replacement_votes_and_cannot_return_once_it_is_erased() {
     let (mut cluster, _) = started::<Ledger, 4, true>();
     cluster.power_off(2);
