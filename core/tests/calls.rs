@@ -50,10 +50,9 @@ fn call_takes_effect_once_and_never_after_a_later_one() {
         let (mut numbers, mut sent) = ([1 << 20; CLIENTS], Vec::new());
         for step in 1..40 {
             let client = rng.below(CLIENTS as u64) as usize;
-            // A client that loses count has had its last reply.
-            let last = sent.iter().rev().find_map(|&(_, (sender, step))| (sender == client).then_some(step));
-            if rng.below(4) == 0 && last == Some(node.application().0[client]) {
-                numbers[client] -= 100;
+            // The client loses count, perhaps with a call in flight.
+            if rng.below(4) == 0 {
+                numbers[client] -= 1_000;
             }
             numbers[client] += 1;
             let call = Call { client: client as u64, number: numbers[client], since: node.applied() };

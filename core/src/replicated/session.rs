@@ -19,6 +19,9 @@ name! {
     Sequence, "#"
 }
 
+/// A [`Call`] whose number is further ahead may be from before its client has lost count.
+const MAX_CALL_GAP: u64 = 256;
+
 /// The reply to a command, kept until the client acknowledges it. `None` if the command was skipped.
 #[derive(Clone, Debug)]
 pub(super) struct CachedReply<R> {
@@ -169,8 +172,10 @@ where
             if let Some(cached) = session.replies.get(0).filter(|_| call.number == last) {
                 return CallStatus::Applied(cached.index, cached.reply.as_ref());
             }
+            // Rule call.gap: Only numbers that are close show the order of two calls.
+            let follows = call.number > last && call.number - last <= MAX_CALL_GAP;
             // Rule call.later: A call follows one that its client had given up only if it is later in both ways.
-            let is_later = call.number > last && call.since.get() >= session.id.0;
+            let is_later = follows && call.since.get() >= session.id.0;
             is_later || call.since >= session.last_used
         } else {
             let oldest = self.list.first().filter(|_| self.list.len() == SESSIONS);
