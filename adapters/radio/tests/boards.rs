@@ -460,6 +460,25 @@ fn answers_to_a_recorded_hello_leave_airtime_for_entries() {
 }
 
 #[test]
+fn invalid_command_uses_its_call_up() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    // The second packet stands for the first, as later firmware decodes it.
+    for packet in [&[31, 1, 0, 1, 0][..], &[31, 1, 0, 1, 0, 1, 0]] {
+        cluster.world.air.borrow_mut().recording = Some(Vec::new());
+        repeat(&mut cluster.world, request_frame(leader, packet), 100);
+        cluster.world.run_for(SECOND);
+        let frames = cluster.world.air.borrow_mut().recording.take().expect("it was set");
+        let (.., response) = frames
+            .iter()
+            .rev()
+            .find_map(|frame| common::receive(&mut common::link(31, 1), frame))
+            .expect("a response");
+        assert_eq!(codec::decode_exact(&response[3..]), Ok(Response::<u32>::Failed(CommandError::Invalid)));
+    }
+    assert_eq!(count(&mut cluster, leader), Ok(1));
+}
+
+#[test]
 fn full_lock_table_stays_within_its_bounds() {
     let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
     let mut apply = |command: Command<16>| {

@@ -79,12 +79,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         });
         // It may have become the leader before the old voter has left.
         if self.node.machine.accepts_calls() {
-            self.on_join(
-                now,
-                &Origin { call, via: self.id, sender: Sender::Peer, version: 1 },
-                replaces,
-                A::VERSION,
-            );
+            let origin = Origin { call, via: self.id, sender: Sender::Peer, version: 1, refusal: None };
+            self.on_join(now, &origin, replaces, A::VERSION);
         }
     }
 

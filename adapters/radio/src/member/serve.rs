@@ -32,6 +32,8 @@ pub(super) struct Origin {
     pub(super) sender: Sender,
     /// The version that the request needs.
     pub(super) version: u8,
+    /// The error if the entry of the call has no command; `None` for a board that joins.
+    pub(super) refusal: Option<CommandError>,
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
@@ -73,11 +75,20 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let call = take_call(&mut rest)?;
         let version = rest.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
-        let origin = &Origin { call, via, version, sender: if is_direct { sender } else { Sender::Guest } };
+        let (request, is_early) = (codec::decode_exact(rest), version > self.node.machine.version());
+        let refusal = match request {
+            Ok(Request::IsNew) => None,
+            // It may have been refused before its version came in force.
+            Ok(_) if version > 1 => Some(CommandError::Outdated),
+            Err(_) if is_early => Some(CommandError::Outdated),
+            Ok(_) | Err(_) => Some(CommandError::Invalid),
+        };
+        let sender = if is_direct { sender } else { Sender::Guest };
+        let origin = &Origin { call, via, sender, version, refusal };
         if origin.sender == Sender::Guest && self.link.client_bytes() >= MAX_BACKLOG_BYTES {
             return Ok(());
         }
-        match codec::decode_exact(rest) {
+        match request {
             Ok(Request::LastNotification) => {
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
@@ -88,7 +99,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 }
             }
             // Rule radio.upgrade.command: A command enters the log only under a version that knows it.
-            request if version > self.node.machine.version() => {
+            request if is_early => {
                 self.on_early_request(now, origin, matches!(request, Ok(Request::FinishUpgrade)))
             }
             Ok(Request::FinishUpgrade) => self.respond(now, origin, Some(Response::Upgraded)),
@@ -99,7 +110,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
             Ok(Request::IsNew | Request::Join { .. }) => {}
             Err(_) if rest.is_empty() => self.on_hello(now, origin),
-            Err(_) => self.respond(now, origin, Some(Response::Failed(CommandError::Invalid))),
+            // The refusal uses the call up, since other firmware may decode a copy of it.
+            Err(_) => self.submit(now, origin, None),
         }
         Ok(())
     }
@@ -142,7 +154,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 let _ = self.served.push(*origin);
                 return;
             }
-            Some(Err(Reason::TooLarge { .. })) => Some(CommandError::Invalid),
+            Some(Err(Reason::TooLarge { .. })) => {
+                return self.submit(now, &Origin { refusal: Some(CommandError::Invalid), ..*origin }, None);
+            }
             Some(Err(Reason::Exhausted)) => Some(CommandError::Exhausted),
             // The call has had no effect so far. An invitation renews its index, so it stays fresh while it waits.
             Some(Err(_)) | None => None,
@@ -167,8 +181,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             CallStatus::Applied(index, Some(reply)) => {
                 self.respond(now, origin, Some(Response::Applied(index, reply.clone())))
             }
-            CallStatus::Applied(_, None) if origin.version > 1 => {
-                self.respond(now, origin, Some(Response::Failed(CommandError::Outdated)))
+            CallStatus::Applied(_, None) if origin.refusal.is_some() => {
+                self.respond(now, origin, origin.refusal.map(Response::Failed))
             }
             CallStatus::Applied(_, None) if CHANGES => {
                 let answer = self.check_id(NodeId::new(origin.call.client));
