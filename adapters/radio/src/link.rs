@@ -280,11 +280,12 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Some(Received { from, is_broadcast: to == Receivers::ALL, kind, message })
     }
 
-    /// Keeps off the channel while others reply to a frame, and returns its kind. Like sensing a carrier, this
-    /// trusts any sender.
+    /// Keeps off the channel while others reply to a frame of this cluster, and returns its kind. The header is
+    /// not verified, so its effect is bounded.
     pub(crate) fn overhear(&mut self, now: Instant, mut frame: &[u8]) -> Option<MessageKind> {
-        let header = FrameHeader::take(&mut frame).ok()?;
-        self.channel.on_overheard(now.as_micros(), header.to.slots());
+        let header =
+            FrameHeader::take(&mut frame).ok().filter(|header| header.cluster == self.config.cluster)?;
+        self.channel.on_overheard(now.as_micros(), header.to.slots(), !self.queue.is_empty());
         Some(header.kind)
     }
 

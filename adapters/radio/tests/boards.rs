@@ -479,6 +479,31 @@ fn invalid_command_uses_its_call_up() {
 }
 
 #[test]
+fn forged_headers_do_not_mute_a_client() {
+    for pause_millis in [100, 12] {
+        let (mut cluster, _) = started::<Ledger, 3, false>();
+        let client = cluster.add(31, None);
+        cluster.boot(client);
+        // It announces the replies of 64 receivers.
+        let mut header = vec![0x05];
+        [7, 1, u64::MAX, 1, 1].into_iter().for_each(|number| common::put_number(&mut header, number));
+        repeat(&mut cluster.world, header, pause_millis);
+        (1..=10).for_each(|number| assert_eq!(count(&mut cluster, client), Ok(number)));
+    }
+}
+
+#[test]
+fn only_replies_of_its_own_cluster_tell_a_client_that_the_leader_is_busy() {
+    for (id, error) in [(7, CommandError::Busy), (8, CommandError::TimedOut)] {
+        let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
+        let client = cluster.add(31, None);
+        cluster.boot(client);
+        repeat(&mut cluster.world, vec![0x21, id, 1, 32, 1, 1], 100);
+        assert_eq!(count(&mut cluster, client), Err(error));
+    }
+}
+
+#[test]
 fn full_lock_table_stays_within_its_bounds() {
     let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
     let mut apply = |command: Command<16>| {

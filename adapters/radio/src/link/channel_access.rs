@@ -5,6 +5,10 @@ use quorate::Rng;
 
 /// The largest exponent of a backoff.
 pub(crate) const MAX_EXPONENT: u8 = 16;
+/// The followers in the largest cluster.
+const MAX_OVERHEARD_REPLIES: u32 = 9;
+/// Overheard frames for whose replies a queued frame waits.
+const MAX_DEFERRALS: u8 = 8;
 
 /// Decides when the next frame may be sent. Times are microseconds.
 pub(crate) struct ChannelAccess {
@@ -14,6 +18,8 @@ pub(crate) struct ChannelAccess {
     max_exponent: u8,
     /// The exponent of the next backoff.
     exponent: u8,
+    /// Those of the [`MAX_DEFERRALS`] that the next frame has had.
+    deferrals: u8,
     /// The earliest time of the next frame.
     next_attempt: u64,
     /// The end of the last frame of this node, and of the slots for its replies.
@@ -36,6 +42,7 @@ impl ChannelAccess {
             min_exponent,
             max_exponent,
             exponent: min_exponent,
+            deferrals: 0,
             next_attempt: 0,
             reserved_until: 0,
             own_slot_until: 0,
@@ -73,10 +80,15 @@ impl ChannelAccess {
     }
 
     /// A frame for other nodes has ended, of which `replies` have a slot.
-    pub fn on_overheard(&mut self, now: u64, replies: u32) {
-        let end = self.end_of_replies(now, replies);
+    pub fn on_overheard(&mut self, now: u64, replies: u32, has_queued: bool) {
+        // Rule radio.air.deferrals: Forged headers do not keep a client off the channel.
+        if self.deferrals == MAX_DEFERRALS {
+            return;
+        }
+        let end = self.end_of_replies(now, replies.min(MAX_OVERHEARD_REPLIES));
         // Rule radio.air.reserved: A client leaves the slots of members free.
         if self.next_attempt < end {
+            self.deferrals += u8::from(has_queued && replies > 0);
             self.next_attempt = self.after_backoff(end);
         }
     }
@@ -100,7 +112,7 @@ impl ChannelAccess {
     /// A frame was sent, which has ended at `end`. `replies` nodes have a slot after it.
     pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32) {
         self.budget.spend(end, airtime);
-        self.exponent = self.min_exponent;
+        (self.exponent, self.deferrals) = (self.min_exponent, 0);
         // Rule radio.air.gap: The next frame waits for the end of this one, and for its replies.
         self.reserved_until = self.end_of_replies(end, replies);
         self.next_attempt = self.after_backoff(self.reserved_until);
@@ -260,7 +272,7 @@ mod tests {
     #[test]
     fn overheard_frame_reserves_the_slots_of_its_replies() {
         let mut air = channel(DutyCycle::UNLIMITED);
-        air.on_overheard(0, 6);
+        air.on_overheard(0, 6, false);
         air.on_queued(0);
         assert!(air.next_attempt() > 7 * u64::from(air.reply_micros));
     }
