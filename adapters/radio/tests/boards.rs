@@ -7,10 +7,10 @@ use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
 use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
-use quorate_air::{Cluster, Conditions, Ledger, World, crowd, faults, figures};
+use quorate_air::{Chip, Cluster, Conditions, Ledger, Nor, World, crowd, faults, figures};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
-use quorate_radio::{Config, JoinRefusal, Key, MessageKind, Request, Response};
+use quorate_radio::{Config, JoinRefusal, Key, Memory, MessageKind, Request, Response};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -501,6 +501,36 @@ fn only_replies_of_its_own_cluster_tell_a_client_that_the_leader_is_busy() {
         repeat(&mut cluster.world, vec![0x21, id, 1, 32, 1, 1], 100);
         assert_eq!(count(&mut cluster, client), Err(error));
     }
+}
+
+#[test]
+fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
+    const DELAY: Duration = Duration::from_millis(350);
+    let founders = Membership::Founder(&[1, 2, 3]);
+    let mut memories = [1, 2, 3].map(|id| {
+        let config = Config::new(7, id, id);
+        (Memory::<Ledger, 3, false, 2048>::new(&config, Phy::UDP, founders, common::instant(0)), config)
+    });
+    let mut members = memories.each_mut().map(|(memory, config)| {
+        memory.start(config, founders, Chip(Rc::new(Nor::new(8, 1).into())), 0..8 * 4096).expect("it starts")
+    });
+    let mut frames = VecDeque::<(_, Vec<u8>)>::new();
+    for now in (0..35_000_000).step_by(2_000).map(common::instant) {
+        for (_, frame) in frames.drain(..frames.partition_point(|(arrival, _)| *arrival <= now)) {
+            members.iter_mut().for_each(|member| member.receive(now, &mut frame.clone()));
+        }
+        if now == common::instant(30_000_000) {
+            members[0].request(now, Request::Command((1, 0)));
+        }
+        for member in &mut members {
+            while member.poll(now).expect("it runs") {}
+            if let Some(transmission) = member.link().transmit(now, 127) {
+                frames.push_back((now.after(DELAY), transmission.frame().to_vec()));
+                transmission.sent(now);
+            }
+        }
+    }
+    assert!(matches!(members[0].take_response(), Some(Response::Applied(_, 1))));
 }
 
 #[test]

@@ -94,8 +94,8 @@ pub mod parts {
     /// Leadership transfer (thesis 3.10). Membership changes include it, to remove a leader.
     pub const LEADERSHIP_TRANSFER: u8 = 1 << 2;
     /// Timeouts follow the network and the disk, and a leader steps down if its disk hangs. Without this part,
-    /// [`election_timeout`](crate::raft::Config::election_timeout) is fixed, and has to cover a round trip and two
-    /// syncs.
+    /// [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is slow
+    /// or fails, and has to cover the longest gap between two heartbeats.
     pub const ADAPTIVE_TIMING: u8 = 1 << 3;
     /// Messages and records that carry only a commit index. Without this part, the index is
     /// [piggybacked](crate::raft::CommitPropagation::Piggybacked), and

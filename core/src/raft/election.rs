@@ -212,7 +212,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             candidate.votes.insert(self.me);
             // The requests for votes leave only now.
             self.election_timer.started_at = self.now;
-            if S::ADAPTIVE_TIMING && candidate.campaign != Campaign::PreVote {
+            if candidate.campaign != Campaign::PreVote {
                 self.timing.votes_requested_at = self.now;
             }
             // A candidate expects the voters to sync as slowly as it just has.
@@ -234,11 +234,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     fn become_leader(&mut self) {
         let first_entry = self.make_room_to_lead();
-        if S::ADAPTIVE_TIMING {
-            self.timing.on_vote(self.now);
-            self.stalls.on_disk_recovered();
-            self.update_timeout();
-        }
+        self.timing.on_vote(self.now);
+        self.stalls.on_disk_recovered();
+        self.update_timeout();
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
@@ -378,7 +376,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a node that
         // was cut off keeps its timeout.
-        if S::ADAPTIVE_TIMING && self.role() == Role::Candidate {
+        if self.role() == Role::Candidate {
             self.timing.back_off();
         }
         self.start_election(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election });

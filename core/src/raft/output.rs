@@ -290,7 +290,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::TimeoutNow { last } if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last },
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
                 let leader_commit = self.commit_index;
-                let sent_at = if S::ADAPTIVE_TIMING { timing::stamp(self.now) } else { 0 };
+                // An estimate that never falls is not passed on.
+                let (sent_at, round_trip_micros) =
+                    if S::ADAPTIVE_TIMING { (timing::stamp(self.now), round_trip_micros) } else { (0, 0) };
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
             }
             MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => Message::HeartbeatReply {

@@ -9,7 +9,7 @@
 //! quiescent group, where it then does not delay the election after the leader's node has gone silent.
 //!
 //! All of this decides when a node acts, and never what it may do. Safety does not depend on it.
-//! Without [`Space::ADAPTIVE_TIMING`], a node measures nothing and keeps the shortest timeout.
+//! Without [`Space::ADAPTIVE_TIMING`], only its own elections lengthen the timeout of a node, until it follows.
 
 use super::Raft;
 use super::role::RoleState;
@@ -135,9 +135,6 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The election timeout for this round trip and sync.
     pub(super) fn timeout_micros_for(&self, round_trip_micros: u32, sync_micros: u32) -> u64 {
-        if !S::ADAPTIVE_TIMING {
-            return time::duration_to_micros(self.config.election_timeout);
-        }
         let needed =
             round_trip_micros.saturating_mul(ROUND_TRIPS).saturating_add(sync_micros.saturating_mul(SYNCS));
         let max = time::duration_to_micros(self.config.max_election_timeout);
@@ -158,7 +155,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn update_timeout(&mut self) {
         let Timing { last_sync_micros, previous_sync_micros, synced_at, round_trip_micros, .. } = self.timing;
         // Rule raft.timeout.old-sync: An old sync does not count.
-        let is_recent = !self.has_aged(synced_at);
+        let is_recent = S::ADAPTIVE_TIMING && !self.has_aged(synced_at);
         // The election timeout follows the syncs, but a single slow one does not count.
         let sync_micros = if is_recent { last_sync_micros.min(previous_sync_micros) } else { 0 };
         self.timing.timeout_micros = self.timeout_micros_for(round_trip_micros, sync_micros);
