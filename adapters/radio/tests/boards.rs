@@ -218,6 +218,24 @@ fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
 }
 
 #[test]
+fn former_member_that_was_forgotten_ends_its_claims() {
+    let (mut cluster, _) = started::<Ledger, 4, true>();
+    for old in [3, 4] {
+        cluster.world.run_for(SECOND);
+        cluster.power_off(old as usize - 1);
+        let new = cluster.add(old + 1, Some(Membership::Replaces(old)));
+        cluster.boot(new);
+        cluster.world.run_for(3 * SECOND);
+    }
+    cluster.boot(2);
+    let [earlier, later] = [(); 2].map(|()| {
+        cluster.world.run_for(3 * SECOND);
+        cluster.status(0).expect("it runs").link.dropped.not_admitted
+    });
+    assert_eq!(earlier, later);
+}
+
+#[test]
 fn learner_gets_the_state_and_does_not_vote() {
     let (mut cluster, _) = started::<Ledger, 5, true>();
     cluster.power_off(2);

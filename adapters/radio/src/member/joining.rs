@@ -163,7 +163,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if self.admission.lineage.remembered(board).is_none() {
             let members = self.node.machine.applied_members();
             let is_member = |id| members.iter().any(|member| member.id == id && member.role.is_member());
-            self.admission.forget(|id| !is_member(id) && members.iter().any(|later| later.id > id));
+            self.admission
+                .forget(|id| id != board && !is_member(id) && members.iter().any(|later| later.id > id));
         }
     }
 }
