@@ -308,8 +308,18 @@ impl<const NODES: usize> Admission<NODES> {
                 due: None,
             };
             if let Err(new) = self.peers.push(new) {
-                // The recorded frames of former members keep no place.
-                *self.peers.iter_mut().rfind(|peer| peer.latest.is_none() && !peer.is_founder)? = new;
+                // Former members keep no place, neither as founders nor by recorded frames. A new board needs all founders.
+                let is_new = self.lineage.is_new();
+                let mut place = None::<&mut Peer>;
+                for peer in
+                    self.peers.iter_mut().filter(|peer| peer.latest.is_none() && !(is_new && peer.is_founder))
+                {
+                    // Founders go first, or two members would take the last place from each other.
+                    if place.insert(peer).is_founder {
+                        break;
+                    }
+                }
+                *place? = new;
             }
         }
         self.peers.iter_mut().find(|peer| peer.id == id)
@@ -355,6 +365,16 @@ mod tests {
         let held = greeting(&mut admission);
         assert!(admission.on_greeting(&header(1, 7), &first).is_ok());
         assert_eq!(admission.on_greeting(&header(1, 6), &held), Err(DropReason::Replayed));
+    }
+
+    #[test]
+    fn silent_founders_keep_their_places_only_on_a_new_board() {
+        let (mut admission, members) = (Admission::<3>::default(), [5, 6].map(NodeId::new));
+        admission.meet_founders(NodeId::new(1), &[1, 2, 3, 4]);
+        assert!(admission.peer(members[0]).is_none());
+        admission.lineage.confirm([]);
+        assert!(members.iter().all(|&id| admission.peer(id).is_some()));
+        assert!(members.iter().all(|&id| admission.knows(id)));
     }
 
     #[test]
