@@ -552,6 +552,22 @@ fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
 }
 
 #[test]
+fn sleeping_relay_stays_awake_for_the_response() {
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| {
+        config.sleep_interval = Some(SECOND / 5)
+    });
+    let client = cluster.add(31, None);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.world.set_cut(client, leader, true);
+    cluster.world.set_cut(leader, client, true);
+    cluster.world.run_for(5 * SECOND);
+    // The first request has to meet a follower that listens.
+    assert!((0..20).any(|_| count(&mut cluster, client).is_ok()));
+    assert!((0..20).all(|_| count(&mut cluster, client).is_ok()));
+}
+
+#[test]
 fn full_lock_table_stays_within_its_bounds() {
     let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
     let mut apply = |command: Command<16>| {

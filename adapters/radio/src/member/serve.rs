@@ -96,6 +96,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 // Rule radio.serve.relay: A member relays a request to its leader, unless another has done so.
                 if let Some(leader) = self.leader.filter(|_| is_direct) {
                     self.send(now, leader, MessageKind::Request, packet);
+                    if via != self.id {
+                        // A command may wait for the next heartbeat, and the client may have another.
+                        self.sleep.listen(now, 2 * self.timing.heartbeat);
+                    }
                 }
             }
             // Rule radio.upgrade.command: A command enters the log only under a version that knows it.

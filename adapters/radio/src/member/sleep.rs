@@ -31,11 +31,13 @@ pub(super) struct Sleep {
     beacon_at: Option<u64>,
     /// The arrival of the last frame for any board. A heartbeat for this follower may be right behind it.
     overheard_at: u64,
+    /// The end of the wait for an answer, which no beacon cuts short.
+    listens_until: u64,
 }
 
 impl Sleep {
     pub(super) const fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, beacon_at: None, overheard_at: 0 }
+        Self { is_enabled, beacon_at: None, overheard_at: 0, listens_until: 0 }
     }
 
     pub(super) const fn on_frame(&mut self, now: Instant) {
@@ -50,9 +52,16 @@ impl Sleep {
         self.beacon_at = None;
     }
 
+    pub(super) const fn listen(&mut self, now: Instant, micros: u64) {
+        self.listens_until = now.as_micros() + micros;
+    }
+
     pub(super) fn receiver(&self, now: Instant, timing: &Timing) -> Receiver {
         let until = |is_on, micros| Receiver { is_on, until: Some(Instant::from_micros(micros)) };
         let (now, mut expected, mut margin) = (now.as_micros(), self.beacon_at, timing.slot);
+        if self.is_enabled && now < self.listens_until {
+            return until(true, self.listens_until);
+        }
         for _ in 0..MAX_MISSED {
             let Some(expected) = &mut expected else { break };
             *expected += timing.heartbeat;
