@@ -26,11 +26,9 @@ impl<'c, A: Application> Client<'c, A> {
     /// and asks `members` only if it cannot reach that.
     ///
     /// # Errors
-    /// The ID is too great, or the settings contradict each other.
+    /// An ID is too great, or the settings contradict each other.
     pub fn new(config: &Config, incarnation: u32, phy: Phy, members: &'c [u64]) -> Result<Self, ConfigError> {
-        if config.id.get() >= u32::MAX.into() {
-            return Err(ConfigError("the ID of a board is below 2^32 - 1"));
-        }
+        config.check_ids(members)?;
         let (mut link, mut rng) = (config.link(incarnation, phy), config.rng(incarnation));
         let timing = config.timing(&mut link, members.len());
 

@@ -1,7 +1,7 @@
 //! The settings of a board, and the sizes and times that follow from its application and its radio.
 
 use crate::link::to_micros;
-use crate::{DutyCycle, FlashOptions, Link, LinkConfig, Machine, Phy};
+use crate::{ConfigError, DutyCycle, FlashOptions, Link, LinkConfig, Machine, Phy};
 use core::ops::Range;
 use core::time::Duration;
 use embedded_storage::nor_flash::NorFlash;
@@ -31,7 +31,8 @@ pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 pub struct Config {
     /// The cluster. Frames of others are dropped.
     pub cluster: ClusterId,
-    /// The board. IDs from 1 to 64 share frames, and so save airtime. An erased member needs a new one.
+    /// The board, below `u32::MAX`. IDs from 1 to 64 share frames, and so save airtime. An erased member needs a
+    /// new one.
     pub id: NodeId,
     /// Random bits that differ at each boot, from the chip's generator. They tell an erased board from its
     /// former self.
@@ -100,6 +101,16 @@ impl Config {
             link.second_key.clone_from(&self.second_key);
         }
         link
+    }
+
+    /// Checks the IDs of this board and of `others`. With `--cfg quorate_narrow`, greater ones become `u32::MAX`.
+    pub(crate) fn check_ids(&self, others: &[u64]) -> Result<(), ConfigError> {
+        let fits = |id: &u64| *id < u32::MAX.into();
+        if fits(&self.id.get()) && others.iter().all(fits) {
+            Ok(())
+        } else {
+            Err(ConfigError("an ID has 32 bits, and is below `u32::MAX`"))
+        }
     }
 
     /// The timing for a cluster of up to `nodes` members. The timeouts of the link follow from it.

@@ -259,6 +259,8 @@ fn board_that_cannot_join_says_why() {
         (10, Membership::Replaces(3), "full"),
         (7, Membership::Replaces(1), "greater ID"),
         (1 << 32, Membership::Replaces(1), "32 bits"),
+        (u32::MAX.into(), Membership::Replaces(1), "32 bits"),
+        (13, Membership::Founder(&[1, 13, 1 << 32]), "32 bits"),
         (11, Membership::Founder(&[1, 2, 3]), "not among"),
         (12, Membership::Founder(&[1, 2, 3, 12]), "one more"),
     ] {

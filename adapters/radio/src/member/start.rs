@@ -100,6 +100,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         flash: F,
         region: Range<u32>,
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
+        config.check_ids(if let Membership::Founder(founders) = membership { founders } else { &[] })?;
         membership.check::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
         let mut flash =
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
@@ -153,7 +154,6 @@ impl Membership<'_> {
     /// Returns the reason why the board `id` cannot begin in this way.
     fn check<const NODES: usize, const CHANGES: bool>(self, id: u64) -> Result<(), &'static str> {
         match self {
-            _ if CHANGES && id > u32::MAX.into() => Err("with `CHANGES`, an ID has at most 32 bits"),
             Self::Founder(ids) if !ids.contains(&id) => Err("the ID of this board is not among the founders"),
             Self::Founder(ids) if ids.len() + usize::from(CHANGES) > NODES => {
                 Err("raise `NODES` to the number of founders, and one more with `CHANGES`")
