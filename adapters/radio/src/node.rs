@@ -21,8 +21,6 @@ pub enum Error<E> {
     InvalidConfig(&'static str),
     /// Records or a snapshot have valid checksums, but make no sense to this firmware.
     InvalidRecords,
-    /// The state or a reply does not decode after it was encoded. The log is kept.
-    InvalidEncoding,
     /// Another board remembers more of this one than its flash holds. It must not vote under its ID again.
     DataLost,
     /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this flash.
@@ -63,9 +61,6 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             Self::Flash(error) => return error.fmt(f),
             Self::InvalidConfig(why) => why,
             Self::InvalidRecords => "the stored state cannot be read: use the firmware that wrote it",
-            Self::InvalidEncoding => {
-                "the state or a reply does not decode again: check its attributes of serde"
-            }
             Self::Outdated => "a later version is in force: install its firmware, and keep the flash",
             Self::DataLost => {
                 "this board has lost data: erase it, and let it replace its old ID under a new one, or set up a new cluster"

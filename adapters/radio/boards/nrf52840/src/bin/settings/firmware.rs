@@ -8,6 +8,7 @@ use core::future::pending;
 use core::time::Duration;
 use embassy_futures::select::{Either3, select3};
 use embassy_time::Timer;
+use quorate::codec::BufferFull;
 use quorate::space::Fixed;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::{self, ByRole, Transaction, participant};
@@ -86,7 +87,7 @@ pub async fn run<R: Radio, F: NorFlash>(
                 Some(Event::Commit(tx, new)) => {
                     // The decision comes again after a reset, until it is acknowledged. So that is the last step.
                     let mut bytes = [0; 16];
-                    let bytes = postcard::to_slice(&new, &mut bytes).map_err(|_| Error::InvalidEncoding)?;
+                    let bytes = postcard::to_slice(&new, &mut bytes).map_err(|_| BufferFull)?;
                     store.checkpoint(bytes, None)?;
                     settings = new;
                     device.apply(settings);
