@@ -13,6 +13,7 @@
 //! A board that has the log to itself takes the index for its next command from the last response.
 
 use crate::config::Timing;
+use crate::frame::FrameHeader;
 use crate::request::{Packet, put_call, put_request};
 use crate::{CommandError, FRAME_BYTES, MessageKind, Request, Response};
 use quorate::codec::{self, Malformed};
@@ -29,7 +30,7 @@ pub(crate) struct Caller<A: Application> {
     call: Call,
     /// The index of the call is recent.
     is_invited: bool,
-    /// The leader has answered another board during this request.
+    /// The last reply on the channel during this request was for another board.
     is_passed_over: bool,
     /// Requests of other boards since the last attempt.
     overheard: u8,
@@ -138,12 +139,15 @@ impl<A: Application> Caller<A> {
     }
 
     /// Takes note of a frame on the channel, for whichever board.
-    pub(crate) fn on_overheard(&mut self, kind: MessageKind, bytes: usize) {
-        self.is_passed_over |= kind == MessageKind::Reply;
+    pub(crate) fn on_overheard(&mut self, header: &FrameHeader, bytes: usize) {
+        if header.kind == MessageKind::Reply {
+            // A board that cannot open its replies has the wrong key, and no busy leader.
+            self.is_passed_over = !header.to.contains(NodeId::new(self.call.client));
+        }
         let is_waiting = self.request.is_some() && !self.is_invited;
         // Rule radio.client.crowd: Each request postpones the waiting clients by about a round trip, so that
         // a crowd sends no more than one in that time.
-        if kind == MessageKind::Request && is_waiting && self.overheard < MAX_OVERHEARD {
+        if header.kind == MessageKind::Request && is_waiting && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
             self.retry_at +=
                 self.rng.below(self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES)));

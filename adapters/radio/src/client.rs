@@ -48,9 +48,9 @@ impl<'c, A: Application> Client<'c, A> {
 
     /// Takes in a frame.
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
-        let Some(kind) = self.link.overhear(now, frame) else { return };
-        self.caller.on_overheard(kind, frame.len());
-        if kind == MessageKind::Reply
+        let Some(heard) = self.link.overhear(now, frame) else { return };
+        self.caller.on_overheard(&heard, frame.len());
+        if heard.kind == MessageKind::Reply
             && let Some((header, payload)) = self.link.open(frame)
             && let Some(mut packet) = self.link.deliver(now, &header, payload, Sender::Guest)
         {

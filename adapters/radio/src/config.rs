@@ -41,8 +41,8 @@ pub struct Config {
     /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14. The
     /// default is `None`.
     pub sleep_interval: Option<Duration>,
-    /// The longest time without a write while the application has a deadline. If all voters lose power,
-    /// deadlines are late by up to this. The default is two minutes.
+    /// The longest time without a write while the application has a deadline. Each time that all voters have
+    /// restarted, also one after the other, deadlines are late by up to this. The default is two minutes.
     pub tick_interval: Duration,
     /// The share of the time in which a board may send. Heartbeats take at most half of it. The default is no
     /// limit.

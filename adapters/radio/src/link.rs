@@ -280,13 +280,13 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Some(Received { from, is_broadcast: to == Receivers::ALL, kind, message })
     }
 
-    /// Keeps off the channel while others reply to a frame of this cluster, and returns its kind. The header is
+    /// Keeps off the channel while others reply to a frame of this cluster, and returns its header. That is
     /// not verified, so its effect is bounded.
-    pub(crate) fn overhear(&mut self, now: Instant, mut frame: &[u8]) -> Option<MessageKind> {
+    pub(crate) fn overhear(&mut self, now: Instant, mut frame: &[u8]) -> Option<FrameHeader> {
         let header =
             FrameHeader::take(&mut frame).ok().filter(|header| header.cluster == self.config.cluster)?;
         self.channel.on_overheard(now.as_micros(), header.to.slots(), !self.queue.is_empty());
-        Some(header.kind)
+        Some(header)
     }
 
     /// Returns the header and the payload of a frame that is intact and for this node. It may be a duplicate.

@@ -72,6 +72,17 @@ fn fifty_busy_clients_do_not_delay_an_election() {
 }
 
 #[test]
+fn client_that_lacks_the_new_key_is_not_told_of_a_busy_leader() {
+    let keys = |config: &mut Config| *config = config.clone().with_keys([2; 32], Some([1; 32]));
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, keys);
+    let client = cluster.add(20, None);
+    let config = &mut cluster.boards[client].config;
+    config.key = config.second_key.take();
+    cluster.boot_all();
+    assert_eq!(count(&mut cluster, client), Err(CommandError::TimedOut));
+}
+
+#[test]
 fn run_repeats() {
     let run = || format!("{:?}", faults::run::<4>(0.3, 1));
     assert_eq!(run(), run());
