@@ -8,6 +8,7 @@ mod journal;
 mod load;
 
 use crate::{Cluster, Conditions, World};
+use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use journal::{Commands, Journal};
 use quorate::Rng;
@@ -18,24 +19,29 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
-const KEY: Key = Key::new([7; 32]);
+const KEY: Key = Key::new([8; 32]);
 
 /// The invariant that did not hold, if any.
 type Checked<T = ()> = Result<T, String>;
 type Scene = fn(&mut Site) -> Checked;
 
-const SCENES: [(&str, Scene); 12] = [
+const SCENES: [(&str, Scene); 17] = [
     ("all boards are busy", Site::rush),
     ("the leader fails", |site| site.fail_over().map(drop)),
+    ("a former leader leads again", Site::lead_again),
     ("all boards lose power", Site::power_cut),
     ("a client cannot reach the leader", Site::relay),
     ("a client returns after a pause", Site::pause),
     ("the key is replaced", Site::replace_key),
     ("clients come and go", Site::churn),
     ("commands are held back", Site::hold_commands),
+    ("commands arrive in reverse order", Site::reverse_commands),
+    ("commands are cancelled", Site::cancel),
+    ("commands are cancelled as they time out", Site::cancel_at_timeout),
     ("an idle cluster hears recordings", Site::replay_to_idle),
     ("a lone voter hears recordings", Site::replay_to_lone),
     ("heartbeats are held back", Site::hold_heartbeats),
+    ("the last heartbeats are repeated", Site::repeat_heartbeats),
     ("a request to join is held back", Site::hold_join),
 ];
 
@@ -130,6 +136,21 @@ impl Site {
                 commands.borrow_mut().results.push((command, result));
                 if !busy.borrow().contains(&at) {
                     break;
+                }
+            }
+        });
+    }
+
+    /// Starts one command after the other on a board, and cancels each after its time in microseconds.
+    fn cancel_after(&mut self, at: usize, times: Vec<u64>) {
+        let commands = self.commands.clone();
+        self.cluster.spawn(at, async move |handle| {
+            for micros in times {
+                let command = commands.borrow_mut().next(at);
+                if let Either::First(result) =
+                    select(handle.command(command), Timer::after_micros(micros)).await
+                {
+                    commands.borrow_mut().results.push((command, result));
                 }
             }
         });

@@ -16,12 +16,7 @@ impl Site {
     pub(super) fn hold_commands(&mut self) -> Checked {
         let (client, others) = (self.clients[0], self.clients[1..].to_vec());
         let mut frames = self.record(|site| {
-            site.command(client);
-            let (air, id) = (site.cluster.world.air.clone(), site.cluster.boards[client].config.id.get());
-            air.borrow_mut().last_frame.clear();
-            let is_command =
-                || header(&air.borrow().last_frame).is_some_and(|(_, from, to)| from == id && to != 0);
-            site.cluster.world.run_until(SECOND, is_command);
+            site.send_command(client);
             site.set_deaf(client, true);
             site.wait(SECOND / 5);
         });
@@ -43,6 +38,23 @@ impl Site {
         }
         self.replay(frames);
         self.wait(SECOND / 2);
+        Ok(())
+    }
+
+    /// Two commands of a client are jammed. The leader gets the earlier one while the later one is not committed.
+    pub(super) fn reverse_commands(&mut self) -> Checked {
+        let (client, mut frames) = (self.any_client(), Vec::new());
+        for _ in 0..2 {
+            frames.insert(0, self.send_command(client));
+            self.cluster.world.set_jammed(client, true);
+            self.boot(&[client]);
+            self.cluster.world.set_jammed(client, false);
+        }
+        let [leader, ..] = self.roles()?;
+        self.set_deaf(leader, true);
+        self.replay(frames);
+        self.wait(SECOND / 10);
+        self.set_deaf(leader, false);
         Ok(())
     }
 
@@ -112,6 +124,21 @@ impl Site {
         Ok(())
     }
 
+    /// Not even the last frame that a follower has accepted keeps its leader alive.
+    pub(super) fn repeat_heartbeats(&mut self) -> Checked {
+        let [leader, lone, other] = self.roles()?;
+        let mut frames = self.record(|site| site.wait(SECOND / 2));
+        let id = self.cluster.boards[leader].config.id.get();
+        frames.retain(|frame| header(frame).is_some_and(|(_, from, _)| from == id));
+        [leader, other].into_iter().for_each(|at| self.cluster.power_off(at));
+        self.replay(frames);
+        // A frame that the follower has lost is merely late.
+        self.wait(SECOND);
+        self.expect_no_leader(lone)?;
+        self.boot(&[leader, other]);
+        Ok(())
+    }
+
     /// A spare board asks to replace a voter, is jammed and taken away. Its requests change nothing at a
     /// new leader, nor after another board has replaced a voter among busy clients.
     pub(super) fn hold_join(&mut self) -> Checked {
@@ -140,6 +167,17 @@ impl Site {
         })?;
         self.wait(2 * SECOND);
         self.expect_no_entry(frames)
+    }
+
+    /// Starts a command on a client, and returns its frame while that is on the air.
+    fn send_command(&mut self, client: usize) -> Vec<u8> {
+        self.command(client);
+        let (air, id) = (self.cluster.world.air.clone(), self.cluster.boards[client].config.id.get());
+        air.borrow_mut().last_frame.clear();
+        let is_command =
+            || header(&air.borrow().last_frame).is_some_and(|(_, from, to)| from == id && to != 0);
+        self.cluster.world.run_until(SECOND, is_command);
+        air.borrow().last_frame.clone()
     }
 
     fn expect_no_entry(&mut self, frames: Vec<Vec<u8>>) -> Checked {

@@ -4,6 +4,10 @@ use super::{Checked, KEY, SECOND, Site, ensure};
 use quorate_embassy::{CommandError, Key};
 use std::time::Duration;
 
+/// Its frames have the same hint as those of [`KEY`], so only their tags differ.
+const SIMILAR_KEY: Key = Key::new([222; 32]);
+const COMMAND_TIMEOUT_MICROS: u64 = 5_000_000;
+
 impl Site {
     /// Each board is served with one write, a voter more often than a client, and few commands stay in doubt.
     pub(super) fn rush(&mut self) -> Checked {
@@ -37,6 +41,25 @@ impl Site {
         let took = self.elect()?;
         self.boot(&[leader]);
         Ok(took)
+    }
+
+    /// A leader loses its term and a command, which nobody repeats. Without a reset, it serves in a later term.
+    pub(super) fn lead_again(&mut self) -> Checked {
+        let ([former, ..], client) = (self.roles()?, self.clients[0]);
+        [former, client].into_iter().for_each(|at| self.cluster.world.set_partition(at, 1));
+        self.command(client);
+        self.wait(2 * SECOND);
+        self.boot(&[client]);
+        [former, client].into_iter().for_each(|at| self.cluster.world.set_partition(at, 0));
+        for _ in 0..6 {
+            self.wait(SECOND);
+            let [leader, ..] = self.roles()?;
+            if leader == former {
+                break;
+            }
+            self.boot(&[leader]);
+        }
+        self.serve(&self.clients.clone()[1..6])
     }
 
     pub(super) fn power_cut(&mut self) -> Checked {
@@ -73,6 +96,32 @@ impl Site {
         self.wait_until(10 * SECOND, "the client has a second reply", |site| site.replies(client, first) == 2)
     }
 
+    /// The next command follows at once, and gets its own reply.
+    pub(super) fn cancel(&mut self) -> Checked {
+        let [leader, follower, _] = self.roles()?;
+        for at in [leader, follower, self.any_client()] {
+            let times = (0..20).map(|_| self.cluster.world.rng.below(40_000)).collect();
+            self.cancel_after(at, times);
+            self.wait(SECOND);
+        }
+        self.serve(&self.voters.clone())
+    }
+
+    /// No client is heard. Some are sending at that moment, so their tasks see the timeout before the next command.
+    pub(super) fn cancel_at_timeout(&mut self) -> Checked {
+        const COMMANDS: usize = 4;
+        let first = self.commands.borrow().results.len();
+        for at in self.clients.clone() {
+            self.cluster.world.set_partition(at, at as u8);
+            self.cancel_after(at, vec![COMMAND_TIMEOUT_MICROS - 10; COMMANDS]);
+        }
+        self.wait(Duration::from_micros(COMMAND_TIMEOUT_MICROS) * (COMMANDS as u32 - 1) + SECOND);
+        self.clients.iter().for_each(|&at| self.cluster.world.set_partition(at, 0));
+        let results = &self.commands.borrow().results[first..];
+        let has_ended = results.iter().any(|((board, _), _)| self.clients.contains(&usize::from(*board)));
+        ensure(!has_ended, "a command has ended before its timeout")
+    }
+
     /// Lets clients other than the first take all sessions.
     pub(super) fn take_sessions(&mut self) -> Checked {
         for at in self.clients.clone().into_iter().skip(1).take(14) {
@@ -87,7 +136,8 @@ impl Site {
         if self.cluster.boards[0].config.key.is_none() {
             return Ok(());
         }
-        let (new, witness, missed) = (Key::new([8; 32]), self.clients[0], self.clients[1]);
+        let (is_similar, witness, missed) = (self.below(2) == 0, self.clients[0], self.clients[1]);
+        let new = if is_similar { SIMILAR_KEY } else { Key::new([9; 32]) };
         for keys in [(KEY, Some(new.clone())), (new.clone(), Some(KEY)), (new.clone(), None)] {
             let mut boards = [&self.voters[..], &[witness]].concat();
             while !boards.is_empty() {
@@ -98,7 +148,11 @@ impl Site {
                 self.serve(&[witness, at])?;
             }
         }
-        let dropped = |site: &Self| site.total(|status| status.link.dropped.other_key.into());
+        let dropped = |site: &Self| {
+            site.total(|it| {
+                if is_similar { it.link.dropped.forged } else { it.link.dropped.other_key }.into()
+            })
+        };
         let (first, before) = (self.commands.borrow().results.len(), dropped(self));
         self.command(missed);
         self.wait(SECOND);
