@@ -6,6 +6,7 @@ mod tasks;
 mod update;
 
 pub(crate) use site::Site;
+pub(crate) use update::replay_early_command;
 
 use observed::Observed;
 use quorate::{Bounded, EntryMeta, Rng, codec};

@@ -2,7 +2,7 @@
 //!
 //! The second release has a longer state, command and reply than the first, and a larger `BUFFER`.
 
-use crate::firmware::Site;
+use crate::firmware::{Site, replay_early_command};
 use crate::{Firmware, Violation};
 use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
@@ -18,6 +18,8 @@ const MAX_TEXT_BYTES: usize = 8_000;
 const LARGE: u8 = 220;
 /// The entries of such a timer alone would fill the log during a transfer.
 const PERIOD: Duration = Duration::from_millis(200);
+/// Only a command that was refused sets the text to this length.
+const REFUSED_BYTES: u16 = 77;
 
 #[derive(Debug, Default, MaxSize, Serialize, Deserialize)]
 struct First {
@@ -135,7 +137,9 @@ fn later<const VOTERS: usize, const VERSION: u8>(bytes: Option<u16>) -> Firmware
         None => LaterMessage::Number(rng.next() as u8),
     };
     let voter = Voter::<Later<VERSION>, VOTERS, false, { Sizes::of::<Later<2>, 7>().buffer_bytes }>::new();
-    Firmware::new(&voter, REGION, commands, |state| !state.is_confused)
+    Firmware::new(&voter, REGION, commands, |state| {
+        !state.is_confused && state.text.len() != usize::from(REFUSED_BYTES)
+    })
 }
 
 /// Runs `VOTERS` voters with a share of lost frames. The seed chooses an update from version 1 to 2, from 2 to 3
@@ -144,6 +148,13 @@ fn later<const VOTERS: usize, const VERSION: u8>(bytes: Option<u16>) -> Firmware
 /// # Errors
 /// A check has failed.
 pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
+    if seed.is_multiple_of(4) {
+        let old = first::<VOTERS>().loss(loss);
+        replay_early_command(
+            &[old, later::<VOTERS, 2>(None), later::<VOTERS, 2>(Some(REFUSED_BYTES))],
+            seed,
+        )?;
+    }
     let releases = match seed % 4 {
         0 => [first::<VOTERS>(), later::<VOTERS, 2>(None)],
         1 => [later::<VOTERS, 2>(None), later::<VOTERS, 3>(None)],

@@ -226,7 +226,8 @@ impl Radio for ProbedRadio {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
-        if self.1.seen.borrow().boards[self.1.at].is_finishing {
+        let Boot { is_finishing, is_recorded, .. } = self.1.seen.borrow().boards[self.1.at];
+        if is_finishing || is_recorded {
             self.1.seen.borrow_mut().recorded.push(frame.to_vec());
         }
         self.0.send(frame).await

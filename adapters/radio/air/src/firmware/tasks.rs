@@ -25,7 +25,7 @@ pub(crate) struct Seen {
     /// The greatest one that may be.
     pub(super) allowed_version: u8,
     pub(super) violation: Option<String>,
-    /// The frames of boards that have called `finish_upgrade`.
+    /// The frames of boards that have called `finish_upgrade`, or are [recorded](Boot::is_recorded).
     pub(super) recorded: Vec<Vec<u8>>,
     pub(super) update: Option<Update>,
     /// The last entry after which the state had a deadline, and that state.
@@ -71,6 +71,8 @@ pub(crate) struct Boot {
     /// After so many long frames it hears only short ones: heartbeats, but no chunk of a snapshot.
     pub(crate) long_frames: Option<u32>,
     pub(crate) applied: u64,
+    /// The attacker records all of its frames.
+    pub(super) is_recorded: bool,
     pub(super) is_served: bool,
     /// It calls `finish_upgrade` in the place of its next command.
     pub(super) is_finishing: bool,

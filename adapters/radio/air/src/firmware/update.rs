@@ -52,10 +52,31 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
     site.idle()
 }
 
+/// A client with the `early` firmware has a command refused, and is switched off. Its frames come back after the
+/// upgrade. The invariant of the `new` firmware has to notice that command.
+pub(crate) fn replay_early_command([old, new, early]: &[Firmware; 3], seed: u64) -> Result<(), Violation> {
+    let mut site = Site::new(old, seed);
+    site.settle()?;
+    (0..=site.clients.start).for_each(|at| site.install(at, new));
+    site.settle()?;
+    let at = site.clients.end - 1;
+    site.install(at, early);
+    site.seen.borrow_mut().boards[at].is_recorded = true;
+    site.expect("the command is refused", |seen| seen.boards[at].is_served)?;
+    site.power_off(at);
+    upgrade(&mut site, new)?;
+    replay(&mut site)
+}
+
 /// A voter that is off or old prevents the upgrade. Then all go back, and forth again.
 fn go_back<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Result<(), Violation> {
     site.settle()?;
     let absent = site.any_voter();
+    // The leader has just heard of its new firmware.
+    site.install(absent, old);
+    expect_answer(site, Err(CommandError::Outdated))?;
+    site.install(absent, new);
+    site.settle()?;
     // Fewer than three voters have no majority without one.
     if site.voters.len() > 2 {
         site.note(&format!("board {} is off", absent + 1));
@@ -77,7 +98,7 @@ fn go_back<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Res
     Ok(())
 }
 
-/// The requests that were refused do not finish the upgrade now.
+/// The requests that were refused have no effect now.
 fn replay(site: &mut Site<'_>) -> Result<(), Violation> {
     site.note("the refused requests are replayed");
     let (mut radio, frames) = (site.world.antenna(World::INTERFERENCE), site.seen.borrow().recorded.clone());
@@ -99,15 +120,7 @@ fn finish<'f>(
     new: &'f Firmware,
     misses_it: bool,
 ) -> Result<(), Violation> {
-    site.seen.borrow_mut().allowed_version = new.version;
-    for _ in 0..ATTEMPTS {
-        let caller = site.world.rng.below(site.clients.start as u64 + 1) as usize;
-        call(site, caller)?;
-        if site.seen.borrow().version == new.version {
-            break;
-        }
-    }
-    site.expect("the upgrade is finished", |seen| seen.version == new.version)?;
+    upgrade(site, new)?;
     if site.voters.len() > 2 && misses_it {
         let at = site.voters.clone().min_by_key(|&at| site.seen.borrow().boards[at].applied).unwrap_or(0);
         site.power_off(at);
@@ -125,6 +138,19 @@ fn finish<'f>(
     }
     expect_answer(site, Ok(()))?;
     site.settle()
+}
+
+/// Lets boards call `finish_upgrade` until one voter has applied the upgrade.
+fn upgrade(site: &mut Site<'_>, new: &Firmware) -> Result<(), Violation> {
+    site.seen.borrow_mut().allowed_version = new.version;
+    for _ in 0..ATTEMPTS {
+        let caller = site.world.rng.below(site.clients.start as u64 + 1) as usize;
+        call(site, caller)?;
+        if site.seen.borrow().version == new.version {
+            break;
+        }
+    }
+    site.expect("the upgrade is finished", |seen| seen.version == new.version).map(drop)
 }
 
 /// Lets a board call `finish_upgrade`, and waits until that returns or takes effect.
