@@ -4,6 +4,7 @@
 //! decides whether followers sleep, whether frames are authenticated, and whether the flash has error
 //! correction.
 
+mod lease;
 pub mod register;
 
 use crate::{Cluster, Conditions, Ledger, NorError, World};
@@ -122,7 +123,9 @@ impl Workload for Ledger {
 #[must_use]
 pub fn run<const NODES: usize>(loss: f64, seed: u64) -> History {
     if seed.is_multiple_of(2) {
-        Run::<Locks, NODES>::new(loss, seed).run()
+        let mut history = Run::<Locks, NODES>::new(loss, seed).run();
+        history.violation = history.violation.or_else(|| lease::run::<NODES>(seed).err().map(Into::into));
+        history
     } else {
         Run::<Ledger, NODES>::new(loss, seed).run()
     }
