@@ -128,6 +128,13 @@ fn decision_on_an_orphan_outlasts_later_transactions() {
 }
 
 #[test]
+fn resource_prepares_in_the_order_of_the_log() {
+    let mut world = World::new();
+    assert_eq!(world.apply(begin(0, "later", None)), Ok(Some(tx(0))));
+    assert_eq!(world.turn(), [1, 0].map(|number| Call::Prepare(tx(number), "+".into())));
+}
+
+#[test]
 fn copy_that_goes_back_repeats_no_prepare() {
     let mut world = World::new();
     assert_eq!(world.turn(), [Call::Prepare(tx(1), "+".into())]);
