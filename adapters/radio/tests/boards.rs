@@ -581,6 +581,7 @@ fn sleeping_relay_stays_awake_for_the_response() {
 }
 
 #[test]
+#[cfg_attr(quorate_narrow, ignore = "it reaches the bounds with indexes of 64 bits")]
 fn full_lock_table_stays_within_its_bounds() {
     let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
     let mut apply = |command: Command<16>| {

@@ -64,7 +64,8 @@ struct Model {
 
 impl Model {
     fn next_write(&self, rng: &mut Rng, needs_checkpoint: bool) -> Write {
-        let (fresh, byte) = (snapshot(rng.next() >> 8, 1 + rng.below(300)), rng.next() as u8);
+        let (fresh, byte) =
+            (snapshot(rng.next() >> 8 & Index::new(u64::MAX).get(), 1 + rng.below(300)), rng.next() as u8);
         let received = self.incoming.filter(|(id, bytes)| id.size_bytes == *bytes).map(|(id, _)| id);
         match (rng.below(12), self.incoming) {
             (choice, _) if choice == 0 || needs_checkpoint => {

@@ -384,6 +384,7 @@ fn exhausted_duty_cycle_sets_the_deadline() {
 #[test]
 fn invalid_config_is_refused() {
     let refused = |change: fn(&mut LinkConfig)| TestLink::new(config_with(change), 1).is_err();
+    #[cfg(not(quorate_narrow))] // The longest ID then fits.
     assert!(Link::<1, 99, 64, 41>::new(config_with(|config| config.id = NodeId::new(u64::MAX)), 1).is_err());
     assert!(Link::<1, 99, 64, 41>::new(config(1, 1), 1).is_ok());
     assert!(refused(|config| config.duty_cycle.permille = 0));
