@@ -48,7 +48,7 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
     shared: Shared,
 }
 
-/// What the task that runs a lock shares with the one that has its turn.
+/// State shared between the task that runs a lock and the task that has its turn.
 struct Shared {
     /// The holder of the latest request.
     holder: CriticalSectionMutex<RefCell<Option<LeaseHolder>>>,

@@ -44,7 +44,7 @@ impl Change for WithoutLock {
     }
 }
 
-/// What a board with a register knows of its radio.
+/// The counters of a register's radio.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]

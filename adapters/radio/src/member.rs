@@ -60,7 +60,7 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     leader: Option<NodeId>,
     /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
     wakeful_until: Instant,
-    /// Those of the [`MEETINGS`] that are left.
+    /// Remaining heartbeats at which open claims are repeated, up to [`MEETINGS`].
     meetings: u8,
     malformed: u32,
     caller: Caller<A>,

@@ -46,7 +46,7 @@ enum Mistake {
     Timer(Tick),
 }
 
-/// What happens an hour after the last command.
+/// The behaviour of the timer, an hour after the last command.
 #[derive(Clone, Copy, Debug, MaxSize, Serialize, Deserialize)]
 enum Tick {
     Repeats,

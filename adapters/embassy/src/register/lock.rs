@@ -44,7 +44,7 @@ pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
     shared: Shared,
 }
 
-/// What the task that runs a lock shares with the one that has its turn.
+/// State shared between the task that runs a lock and the task that has its turn.
 struct Shared {
     state: CriticalSectionMutex<Cell<State>>,
     runner: AtomicWaker,

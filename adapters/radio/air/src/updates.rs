@@ -176,7 +176,7 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
 /// then hears no more chunks, and then catches up. Returns the time that this takes, and the entries meanwhile.
 ///
 /// # Errors
-/// It does not catch up, or has slowed the others for too long.
+/// The voter does not catch up, or has slowed the others for too long.
 pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result<(Duration, u64), Violation> {
     const ENTRIES: u64 = 80;
     const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ pub(crate) struct ChannelAccess {
     max_exponent: u8,
     /// The exponent of the next backoff.
     exponent: u8,
-    /// Those of the [`MAX_DEFERRALS`] that the next frame has had.
+    /// Deferrals of the next frame so far, up to [`MAX_DEFERRALS`].
     deferrals: u8,
     /// The earliest time of the next frame.
     next_attempt: u64,

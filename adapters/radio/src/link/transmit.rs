@@ -32,7 +32,7 @@ const MAX_OVERTAKING_REPLIES: u8 = 2;
 pub struct Transmission<'l, const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
 {
     link: &'l mut Link<PEERS, QUEUE, MESSAGE, FRAME>,
-    /// It is started if the frame is a fragment, and not the last.
+    /// The message counts as started if the frame is a fragment, and not the last.
     message: QueuedMessage,
     /// The progress once the frame is sent.
     progress: FragmentProgress,

@@ -15,7 +15,7 @@ use quorate::{Bounded, Instant, NodeId};
 
 /// Commands that a leader works on at a time.
 pub(super) const MAX_SERVED: usize = 4;
-/// Those of them that may be from clients.
+/// Commands of clients that a leader works on at a time.
 const MAX_GUESTS: usize = 3;
 /// With this many, the leader invites no further client: others may be invited already.
 const INVITED_GUESTS: usize = 2;

@@ -16,7 +16,7 @@ use std::rc::Rc;
 /// The most deadlines that a state idles through: a periodic timer has no last one.
 const DEADLINES: usize = 100;
 
-/// What the boards of a run share with its script.
+/// State shared between the boards of a run and its script.
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) boards: Vec<Boot>,
@@ -66,7 +66,7 @@ impl Seen {
 /// A board since its last boot.
 #[derive(Clone, Default)]
 pub(crate) struct Boot {
-    /// It sends commands without a pause.
+    /// The board sends commands without a pause.
     pub(crate) is_busy: bool,
     /// After so many long frames it hears only short ones: heartbeats, but no chunk of a snapshot.
     pub(crate) long_frames: Option<u32>,
@@ -74,7 +74,7 @@ pub(crate) struct Boot {
     /// The attacker records all of its frames.
     pub(super) is_recorded: bool,
     pub(super) is_served: bool,
-    /// It calls `finish_upgrade` in the place of its next command.
+    /// The board calls `finish_upgrade` in the place of its next command.
     pub(super) is_finishing: bool,
     pub(super) finished: Option<Result<(), CommandError>>,
     pub(super) error: Option<Error<NorError>>,

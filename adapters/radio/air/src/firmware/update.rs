@@ -10,7 +10,7 @@ const ATTEMPTS: usize = 10;
 /// A board that misses so many entries needs a snapshot.
 const MANY_ENTRIES: u64 = 20;
 
-/// What each of two releases has to read of the other.
+/// The encodings of one release that another has to decode.
 #[derive(Clone, Copy)]
 pub(super) struct Update {
     pub(super) old_version: u8,

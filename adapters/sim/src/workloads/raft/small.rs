@@ -58,7 +58,7 @@ struct Client {
     call: Call,
     /// The node that answers it after its next step.
     asks: Option<NodeId>,
-    /// It has had a reply since the faults have ended, and stops.
+    /// The client has had a reply since the faults have ended, and stops.
     is_done: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What the boards do with their register and its lock, and the checks of each result.
+//! The operations of boards on their register and its lock, and the checks of each result.
 
 use super::super::{Holding, Shared};
 use embassy_futures::select::select;
@@ -26,7 +26,7 @@ impl Value {
     }
 }
 
-/// What all boards have seen of the value.
+/// The observations of the value by all boards.
 #[derive(Default)]
 pub(super) struct Versions {
     tags: BTreeMap<u32, u64>,
