@@ -33,8 +33,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.accepts_command(size_bytes) {
             return Err((command, self.refusal()));
         }
+        let copy = if S::ENCODING_CHECKS { checked_copy(&command) } else { Ok(None) };
         // Rule raft.command.decodes: The log holds a command as other nodes decode it, or not at all.
-        match if S::ENCODING_CHECKS { checked_copy(&command) } else { Ok(None) } {
+        match copy {
             Ok(Some(copy)) => command = copy,
             Ok(None) => {}
             Err(error) => return Err((command, Reason::Encoding(error))),
