@@ -574,7 +574,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                     self.raft.probe_disk();
                 }
                 self.raft.handle(now, Input::Wake);
-                self.repeat_chunks();
             }
         }
         self.assert_invariants();

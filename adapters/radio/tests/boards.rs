@@ -229,6 +229,34 @@ fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
 }
 
 #[test]
+fn replacement_votes_soon_among_seven_members_that_compete_for_a_lock() {
+    let start = |cluster: &mut Cluster<Locks, 8, true>, at| {
+        cluster.boot(at);
+        cluster.spawn(at, async |handle| {
+            let lock = Lock::new(handle, "pump", 5 * SECOND);
+            let pump = async {
+                loop {
+                    let _guard = lock.acquire().await;
+                    Timer::after_millis(300).await;
+                }
+            };
+            select(lock.run(), pump).await;
+        });
+    };
+    for seed in 0..6 {
+        let conditions = Conditions { loss: 0.2, ..Conditions::default() };
+        let mut cluster = Cluster::new(conditions, seed, |config| config.key = Some(Key::new([7; 32])));
+        (0..7).for_each(|at| start(&mut cluster, at));
+        cluster.world.run_for(10 * SECOND);
+        cluster.power_off(6);
+        let new = cluster.add(8, Some(Membership::Replaces(7)));
+        start(&mut cluster, new);
+        cluster.world.run_for(10 * SECOND);
+        assert!(cluster.status(new).expect("it runs").is_voter, "seed {seed}");
+    }
+}
+
+#[test]
 fn former_member_that_was_forgotten_ends_its_claims() {
     let (mut cluster, _) = started::<Ledger, 4, true>();
     for old in [3, 4] {

@@ -107,8 +107,9 @@ pub mod parts {
     /// The log and the snapshots hold the version of the application, which [`upgrade`](crate::Replicated::upgrade)
     /// raises. On the heap, a `Replica` does that.
     pub const UPGRADES: u8 = 1 << 6;
-    /// A leader slows commands while a follower receives a snapshot, so that a short log lasts until the transfer
-    /// ends. The heap has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
+    /// For a short log on a slow, lossy channel. With each heartbeat, a leader repeats what is not acknowledged. It
+    /// slows commands while a follower receives a snapshot, so that the log lasts until the transfer ends. The heap
+    /// has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
     pub const PACING: u8 = 1 << 7;
     /// The parts of the heap, and the default.
     pub const STANDARD: u8 = !(UPGRADES | PACING);

@@ -24,6 +24,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Rule raft.append.lost: An empty append follows the messages that a follower has not acknowledged. The
             // follower rejects it if they were lost.
             progress.append_due |= !is_caught_up && active.contains(at);
+            if S::PACING && progress.append_due {
+                progress.assume_loss(self.log.base().index);
+            }
+        }
+        if S::PACING {
+            self.retry_chunk_reads();
         }
         self.peers_due = self.other_peers();
         self.count_waits();
@@ -41,6 +47,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         progress.heartbeat_due = false;
         // Rule raft.heartbeat.matched: A heartbeat does not refer to entries that it may overtake.
         let index = progress.matched;
+        // Followers that are behind get equal heartbeats, and so one frame. Their entries bring the commit index.
+        let index = if S::PACING && index < self.log.last().index { Index::default() } else { index };
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
         let (round, own_micros) = (leader.round, progress.round_trip_micros);

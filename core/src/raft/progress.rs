@@ -142,6 +142,18 @@ impl Progress {
         advanced
     }
 
+    /// Sends all unacknowledged entries again (go-back-N), if the log after `base` has them. To ask first takes two
+    /// more messages, which a lossy channel loses as often.
+    pub(super) fn assume_loss(&mut self, base: Index) {
+        match &mut self.state {
+            // The current chunk is sent again anyway.
+            ProgressState::Snapshot { .. } => self.append_due = false,
+            _ if self.matched < base || self.matched == Index::default() => {}
+            ProgressState::Probe { sent } => (*sent, self.next) = (false, self.matched.next()),
+            ProgressState::Replicate => self.next = self.matched.next(),
+        }
+    }
+
     /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives nothing else.
     pub(super) fn on_silence(&mut self) {
         self.backlog.heartbeats = 0;

@@ -571,7 +571,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Repeats the requests for the chunks that followers still miss, unless a follower is silent.
-    pub(crate) fn retry_chunk_reads(&mut self) {
+    pub(super) fn retry_chunk_reads(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let active = leader.active_peers();
         for (peer_index, progress) in leader.progress.iter().enumerate() {

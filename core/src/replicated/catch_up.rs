@@ -13,14 +13,6 @@ use crate::{Application, Space};
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Sends the current chunks again when a timer fires, as for a heartbeat. Raft alone would first ask whether
-    /// they were lost, and commands would wait for two more messages that can be lost too.
-    pub(super) fn repeat_chunks(&mut self) {
-        if S::PACING {
-            self.raft.retry_chunk_reads();
-        }
-    }
-
     /// Returns true if the next command has to wait. The next chunk or heartbeat causes another call.
     pub(super) fn is_waiting_for_transfer(&self) -> bool {
         self.is_paced(0)

@@ -118,7 +118,9 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
         }
-        let caller = Caller::new(config.id, incarnation, &self.timing, rng.next());
+        // All members may have a request at once, and their retries must leave airtime to the leader.
+        let timing = Timing { round_trip: self.timing.round_trip * NODES.div_ceil(4) as u64, ..self.timing };
+        let caller = Caller::new(config.id, incarnation, &timing, rng.next());
         let joining = if CHANGES { membership.joining(caller.spare_call()) } else { Joining::Done };
         Ok(Member {
             id: config.id,
