@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -14,7 +14,7 @@ use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{coop, spawn_blocking, yield_now};
+use tokio::task::{JoinSet, coop, spawn_blocking, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Real time for which a paused clock waits for the threads of a node. A sync on a busy disk takes seconds.
@@ -68,21 +68,30 @@ impl Spawn for Tokio {
 }
 
 async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
-    let mut held_since = None;
+    let mut hold = None;
     poll_fn(|context| {
         let began = Instant::now();
         let polled = driver.poll(context);
         // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has work
         // for them.
         if !driver.is_busy() || !began.elapsed().is_zero() {
-            held_since = None;
-        } else if held_since.get_or_insert_with(std::time::Instant::now).elapsed() < MAX_HOLD {
-            std::thread::yield_now();
-            driver.io_mut().yield_turn(context);
+            hold = None;
+        } else if hold.is_none() {
+            hold = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
         }
         polled
     })
     .await;
+}
+
+/// Keeps the runtime and a node awake. The node cannot do that itself: it is in no queue while a thread wakes it.
+async fn hold_clock(node: Waker) {
+    let began = std::time::Instant::now();
+    while began.elapsed() < MAX_HOLD {
+        std::thread::yield_now();
+        yield_now().await;
+        node.wake_by_ref();
+    }
 }
 
 struct TokioIo {
