@@ -81,3 +81,15 @@ fn call_follows_one_that_its_client_has_given_up() {
     commit(&mut node, now);
     assert_eq!(node.application().0[0], 2);
 }
+
+#[test]
+fn old_call_is_stale_although_its_client_now_has_a_lower_number() {
+    let (mut node, now) = leader();
+    let [old, _] = [(1, 11), (2, 10)].map(|(step, number)| {
+        let call = Call { client: 0, number, since: node.applied() };
+        node.propose_call(now, &call, Some((0, step))).unwrap();
+        commit(&mut node, now);
+        call
+    });
+    assert_eq!(node.call_status(&old), CallStatus::Stale);
+}

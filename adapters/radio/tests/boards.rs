@@ -32,6 +32,11 @@ fn count<const NODES: usize, const CHANGES: bool>(
     cluster.call(at, async |handle| handle.command((1, 0)).await).expect("a command ends").0
 }
 
+fn lone_client() -> quorate_radio::Client<'static, Ledger> {
+    let config = Config::new(common::CLUSTER.get(), 20, 1);
+    quorate_radio::Client::new(&config, 1, Phy::IEEE_802_15_4, &[1]).expect("the settings are valid")
+}
+
 /// The frame of a request from board 31 to a founder.
 fn request_frame(at: usize, packet: &[u8]) -> Vec<u8> {
     let mut link = common::link(31, 1);
@@ -80,6 +85,46 @@ fn client_that_lacks_the_new_key_is_not_told_of_a_busy_leader() {
     config.key = config.second_key.take();
     cluster.boot_all();
     assert_eq!(count(&mut cluster, client), Err(CommandError::TimedOut));
+}
+
+#[test]
+fn forged_headers_do_not_keep_a_client_off_the_channel() {
+    let mut forger = common::link(1, 1);
+    (2..10).for_each(|to| assert!(common::enqueue(&mut forger, to, &[0])));
+    let frame = common::transmit_all(&mut forger, 127).0.remove(0);
+    let mut client = lone_client();
+    client.request(common::instant(0), Request::Command((1, 0)));
+    client.poll(common::instant(0));
+    assert!((0..100).map(|step| common::instant(step * 5_000)).any(|now| {
+        client.receive(now, &mut frame.clone());
+        client.link().transmit(now, 127).is_some()
+    }));
+}
+
+#[test]
+fn client_that_shares_the_log_waits_for_its_next_turn() {
+    for (entries_of_others, may_go_on) in [(0, true), (1, false)] {
+        let (mut client, mut leader, mut now) = (lone_client(), common::link(1, 1), common::instant(0));
+        client.request(now, Request::Command((1, 0)));
+        let index = 6 + entries_of_others;
+        for (since, response) in [(5, None), (index, Some(Response::Applied(Index::new(index), 1_u32)))] {
+            client.poll(now);
+            now = client.link().deadline().expect("a request");
+            let sent = client.link().transmit(now, 127).expect("it is due");
+            let (.., request) = common::receive(&mut leader, sent.frame()).expect("a request");
+            sent.sent(now);
+            // The ID has one byte, and the number of the call five.
+            let mut packet = request[..6].to_vec();
+            common::put_number(&mut packet, since);
+            response.iter().for_each(|response| codec::encode(response, &mut packet).expect("it fits"));
+            common::enqueue_at(&mut leader, 0, 20, MessageKind::Reply, &packet);
+            client.receive(now, &mut common::transmit_all(&mut leader, 127).0[0]);
+        }
+        assert!(client.take_response().is_some());
+        client.request(now, Request::Command((1, 0)));
+        client.poll(now);
+        assert_eq!(client.link().deadline().is_some(), may_go_on);
+    }
 }
 
 #[test]
@@ -223,6 +268,8 @@ fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
         let (leader @ 1.., _) = cluster.wait_for_leader().expect("a leader") else { break };
         cluster.boot(leader);
     }
+    // These remember it.
+    (1..4).for_each(|at| cluster.world.set_cut(at, new, true));
     cluster.boot(new);
     cluster.world.run_for(2 * SECOND);
     assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
