@@ -2,13 +2,13 @@
 //! that it has stopped.
 //!
 //! ```text
-//! cargo run -p quorate-sim --example mutex
+//! cargo run -p quorate-workloads --example mutex
 //! ```
 
 use quorate::NodeId;
 use quorate::mutex::Request;
 use quorate_sim::Script;
-use quorate_sim::workloads::mutex::{Clients, Machine};
+use quorate_workloads::mutex::{Clients, Machine};
 use std::time::Duration;
 
 fn main() {

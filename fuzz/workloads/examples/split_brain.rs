@@ -1,15 +1,15 @@
 //! Three protocols from textbooks, and for each of them the schedule that splits it.
 //!
 //! ```text
-//! cargo run -p quorate-sim --example split_brain
+//! cargo run -p quorate-workloads --example split_brain
 //! ```
 
 use quorate::NodeId;
 use quorate::election::{Algorithm, Bully, Elect, Ring};
 use quorate::three_phase::{Body, Request, State};
 use quorate_sim::Script;
-use quorate_sim::workloads::election::{self, Observers};
-use quorate_sim::workloads::three_phase::{self, Transactions};
+use quorate_workloads::election::{self, Observers};
+use quorate_workloads::three_phase::{self, Transactions};
 use std::time::Duration;
 
 /// Three nodes commit a transaction. The last one is cut off between its vote and the second phase. The

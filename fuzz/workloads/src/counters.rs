@@ -6,13 +6,12 @@ mod stock;
 pub use stock::{Command, Stock};
 
 use crate::checks::timeouts::check_deadline;
-use crate::paths;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure, paths,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use stock::{OnlineSet, SHARED};
@@ -390,9 +389,9 @@ impl Workload<Machine> for Clients {
         context.submit(node, self.last_tag, Command::Count(1));
     }
 
-    fn view(&self, _: NodeId, machine: &Machine) -> crate::NodeView {
+    fn view(&self, _: NodeId, machine: &Machine) -> quorate_sim::NodeView {
         let Stock { count, quota, .. } = machine.document();
-        let view = crate::NodeView::labelled(format!("{} counted", count.value()));
+        let view = quorate_sim::NodeView::labelled(format!("{} counted", count.value()));
         view.field("count", &count.value()).field("quota", &quota.value()).parts("node", machine)
     }
 }

@@ -7,19 +7,17 @@ mod mutex;
 mod registers;
 mod runtime;
 
-use super::network::address_of;
-use super::{MAX_STEPS, SECOND, Scratch, Site};
-use crate::world::panics;
-use crate::{BrokenInvariant, Check, Coverage, Fault, Happening, Outcome, Simulation, ensure};
 use quorate_driver::MemoryDisk;
 use quorate_driver::doors::Builder;
 use quorate_driver::replica::Error;
+use quorate_sim::internals::{SECOND, Scratch, Site, address_of, panics};
+use quorate_sim::{BrokenInvariant, Check, Coverage, Fault, Happening, Outcome, Simulation, ensure};
 use runtime::{Call, Simulated};
 use std::cell::RefCell;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-crate::paths! {
+quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
     enum Path {
         Emptied = "a node went on with an empty disk",
@@ -52,23 +50,21 @@ struct World<E: Engine> {
 }
 
 pub(crate) fn run(simulation: Simulation) -> Outcome {
-    match simulation.seed % 5 {
+    let nodes = simulation.nodes();
+    match simulation.seed() % 5 {
         0 => World::<registers::Clients>::run(simulation),
         1 => World::<mutex::Clients>::run(simulation),
         2 => World::<counters::Counting>::run(simulation),
         3 => World::<counters::Spending>::run(simulation),
-        _ => World::<fleet::Observers>::run(Simulation {
-            nodes: simulation.nodes + fleet::MORE_NODES,
-            ..simulation
-        }),
+        _ => World::<fleet::Observers>::run(simulation.with_nodes(nodes + fleet::MORE_NODES)),
     }
 }
 
 impl<E: Engine> World<E> {
     fn run(simulation: Simulation) -> Outcome {
-        let Simulation { rng, seed, nodes, faults, forks, max_steps, is_recorded, .. } = simulation;
+        let nodes = simulation.nodes();
         let world = Rc::new(Self {
-            site: Site::new(rng, faults, nodes, &Scratch::new(), is_recorded),
+            site: Site::new(simulation, &Scratch::new()),
             engine: E::default(),
             doors: (0..nodes).map(|_| RefCell::default()).collect(),
             disks: (0..nodes).map(|_| RefCell::default()).collect(),
@@ -84,7 +80,7 @@ impl<E: Engine> World<E> {
             this.end.borrow_mut().get_or_insert(Ok(()));
             Ok(())
         });
-        let result = panics::catch(|| world.site.run(&forks, max_steps.min(MAX_STEPS)));
+        let result = panics::catch(|| world.site.run());
         // Tasks and sockets refer to the site.
         let _ = panics::catch(|| {
             world.tasks.abort(|_| true);
@@ -92,7 +88,7 @@ impl<E: Engine> World<E> {
             Ok(())
         });
         world.paths.swap(&world.reached);
-        world.outcome(seed, result)
+        world.outcome(result)
     }
 
     async fn cause_faults(self: &Rc<Self>) -> Check {

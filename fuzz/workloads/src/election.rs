@@ -1,12 +1,11 @@
 //! Simulation of elections: two leaders at a time, and a single one after the faults.
 
-use crate::NodeView;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, TraceItem, Workload, WorkloadContext, ensure};
 use quorate::election::{Algorithm, Elect, Election};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, TraceItem, Workload, WorkloadContext, ensure,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ pub type Machine<A> = Election<A, Heap<9, 1>>;
 /// The invariant that elections without a quorum violate.
 pub const ONE_LEADER: &str = "at most one node leads";
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A node followed another leader than before.

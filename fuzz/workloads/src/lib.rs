@@ -14,14 +14,20 @@ pub mod swim;
 pub mod three_phase;
 pub mod transaction;
 pub mod two_phase;
+pub mod views;
 
+mod checks;
+#[cfg(not(target_family = "wasm"))]
+mod doors;
 mod machine;
 #[cfg(not(target_family = "wasm"))]
 mod replica;
+#[cfg(not(target_family = "wasm"))]
+mod xa;
 
 pub use machine::SimulatedMachine;
 
-use crate::{Fault, Simulation, explore};
+use quorate_sim::{Fault, Simulation, explore};
 
 use quorate::election::{Bully, Ring};
 
@@ -75,20 +81,12 @@ pub const MACHINES: &[SimulatedMachine] = &[
         .prepared(Simulation::for_replicas)
         .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
-    SimulatedMachine::new(
-        "xa",
-        "Whole nodes that commit to several databases",
-        crate::checks::replicas::transactions::run,
-    )
-    .prepared(Simulation::for_replicas)
-    .without(replica::NOT_OF_REPLICAS),
+    SimulatedMachine::new("xa", "Whole nodes that commit to several databases", xa::run)
+        .prepared(Simulation::for_replicas)
+        .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
-    SimulatedMachine::new(
-        "doors",
-        "Whole nodes of registers, a mutex, a fleet or a counter",
-        crate::checks::replicas::doors::run,
-    )
-    .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
+    SimulatedMachine::new("doors", "Whole nodes of registers, a mutex, a fleet or a counter", doors::run)
+        .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)
     })

@@ -1,15 +1,15 @@
 //! An entry of the list of machines: it runs a machine in a world without naming the types of the machine.
 
-use crate::explore::{Bounds, RequestKind, SearchReport};
-use crate::report::Page;
-use crate::{Fault, Outcome, Simulation};
+use quorate_sim::explore::{Bounds, RequestKind, SearchReport};
+use quorate_sim::report::Page;
+use quorate_sim::{Fault, Outcome, Simulation};
 use std::fmt;
 
 /// A machine with its workload, by name.
 ///
 /// ```
 /// use quorate_sim::Simulation;
-/// use quorate_sim::workloads::MACHINES;
+/// use quorate_workloads::MACHINES;
 ///
 /// for machine in MACHINES {
 ///     let outcome = machine.run(Simulation::random(7, 3));
@@ -32,8 +32,8 @@ pub struct SimulatedMachine {
     path: Option<&'static str>,
     prepare: fn(Simulation) -> Simulation,
     run: fn(Simulation) -> Outcome,
-    /// Searches the schedules of the machine: [`explore::search`](crate::explore::search) with its types.
-    /// `None` if its workload is not an [`ExploredWorkload`](crate::explore::ExploredWorkload).
+    /// Searches the schedules of the machine: [`explore::search`](quorate_sim::explore::search) with its types.
+    /// `None` if its workload is not an [`ExploredWorkload`](quorate_sim::explore::ExploredWorkload).
     pub search: Option<Search>,
 }
 
@@ -57,7 +57,7 @@ impl SimulatedMachine {
     }
 
     /// The same machine, which is the item with this path, outside of
-    /// [`MACHINES`](crate::workloads::MACHINES). The test for a failed run names it.
+    /// [`MACHINES`](crate::MACHINES). The test for a failed run names it.
     #[must_use]
     pub const fn defined_as(self, path: &'static str) -> Self {
         Self { path: Some(path), ..self }
@@ -72,10 +72,10 @@ impl SimulatedMachine {
         Self { known_violation: Some(invariant), ..self }
     }
 
-    /// The entry of [`MACHINES`](crate::workloads::MACHINES) with this name.
+    /// The entry of [`MACHINES`](crate::MACHINES) with this name.
     #[must_use]
     pub fn by_name(name: &str) -> Option<&'static Self> {
-        crate::workloads::MACHINES.iter().find(|machine| machine.name == name)
+        crate::MACHINES.iter().find(|machine| machine.name == name)
     }
 
     /// The same machine, of which these faults are not expected.
@@ -119,7 +119,7 @@ impl SimulatedMachine {
     /// The page of what [`run`](Self::run) does, with a shrunk run if it violates an invariant.
     #[must_use]
     pub fn investigate(&self, simulation: Simulation) -> Page {
-        let listed = format!("workloads::SimulatedMachine::by_name({:?}).unwrap()", self.name);
+        let listed = format!("quorate_workloads::SimulatedMachine::by_name({:?}).unwrap()", self.name);
         let check = format!(
             "let machine = {};\nassert_eq!(machine.run_exactly(simulation).violation, None);",
             self.path.unwrap_or(&listed)

@@ -1,20 +1,19 @@
 //! Simulation of mutual exclusion: one resource, which each node wants again and again.
 
-use crate::NodeView;
 use crate::checks::timeouts::check_deadline;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::mutex::{Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The simulated machine.
 pub type Machine = RicartAgrawala<Heap<9, 1>>;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A node crashed while it held the resource.

@@ -1,9 +1,9 @@
 //! Replicas as programs run them, with a state in memory or on disk.
 
-use crate::{Fault, Outcome, Simulation, check};
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, Index, Rng, State, Timestamp, codec};
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use quorate_sim::{Fault, Outcome, Simulation, check};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::Read;

@@ -1,16 +1,15 @@
 //! Simulation of a counter and a quota whose nodes lose their stores, and sometimes find them again.
 
-use crate::world::coverage::Coverage;
-use crate::world::disk_store::Disk;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
-use crate::{Outcome, Simulation, paths};
 use quorate::crdt::{
     Actor, BoundedCounter, Counter, Document, Event, Full, Message, PnCounter, Record, Replica, Standing,
     Versions,
 };
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Disk, Outcome, SimRng, Simulation, SubmitResult, Workload,
+    WorkloadContext, ensure, paths,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +36,7 @@ paths! {
 
 /// Runs with a quota if the seed is odd.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    match simulation.seed % 2 {
+    match simulation.seed() % 2 {
         0 => simulation.workload(Operator::<false>::new),
         _ => simulation.workload(Operator::<true>::new),
     }
@@ -429,8 +428,8 @@ impl<const QUOTA: bool> Workload<Machine<QUOTA>> for Operator<QUOTA> {
         self.coverage.clone()
     }
 
-    fn view(&self, _: NodeId, machine: &Machine<QUOTA>) -> crate::NodeView {
-        let view = crate::NodeView::labelled(format!("{} counted", machine.document().count.value()));
+    fn view(&self, _: NodeId, machine: &Machine<QUOTA>) -> quorate_sim::NodeView {
+        let view = quorate_sim::NodeView::labelled(format!("{} counted", machine.document().count.value()));
         view.field("standing", &Standing::of(machine.actor())).parts("node", machine)
     }
 }

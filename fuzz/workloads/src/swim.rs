@@ -2,15 +2,12 @@
 
 mod view;
 
-use crate::NodeView;
-use crate::paths;
-use crate::world::coverage::Coverage;
-use crate::world::disk_store::Disk;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Status, Swim, Update};
 use quorate::{ClusterId, DurableMachine, Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Disk, NodeView, SimRng, Workload, WorkloadContext, ensure, paths,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use view::View;
@@ -286,7 +283,7 @@ impl Workload<Machine> for Observer {
     }
 
     /// Without the name of the probe, an arrow is named after the kind of its message.
-    fn describe(&self, item: crate::TraceItem<'_, '_, Machine>) -> String {
+    fn describe(&self, item: quorate_sim::TraceItem<'_, '_, Machine>) -> String {
         format!("{item:?}").replace("(Probe {", "({")
     }
 }

@@ -1,13 +1,12 @@
 //! Simulation of three-phase commit: transactions that some nodes commit while others abort.
 
-use crate::NodeView;
-use crate::explore::{ExploredWorkload, RequestKind};
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
 use quorate::{ClusterConfig, Instant, NodeId, TxId};
+use quorate_sim::explore::{ExploredWorkload, RequestKind};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
@@ -24,7 +23,7 @@ const SAFE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Tag of the transaction that must commit after the faults. Other requests have the tag 0.
 const PROBE: u64 = 1;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A node voted no.

@@ -17,10 +17,10 @@ pub use path::Path;
 pub use workload::{Machine, Transfers};
 
 /// What a report shows of a node.
-fn view(machine: &Machine) -> crate::NodeView {
+fn view(machine: &Machine) -> quorate_sim::NodeView {
     let in_doubt: Vec<_> = machine.participant().in_doubt().map(|one| one.tx).collect();
     let label = if in_doubt.is_empty() { String::new() } else { format!("in doubt ×{}", in_doubt.len()) };
     let coordinated: Vec<_> = machine.coordinator().transactions().collect();
-    let view = crate::NodeView::labelled(label).field("in doubt", &in_doubt);
+    let view = quorate_sim::NodeView::labelled(label).field("in doubt", &in_doubt);
     view.field("coordinates", &coordinated).parts("node", machine)
 }

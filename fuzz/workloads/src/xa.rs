@@ -9,13 +9,6 @@ mod database;
 mod faults;
 mod trials;
 
-use super::network::{Listener, address_of};
-use super::runtime::{self, Simulated, SimulatedIo};
-use super::{MAX_STEPS, SECOND, Site};
-use crate::checks::state::directory::Scratch;
-use crate::world::clock::SkewedClock;
-use crate::world::panics;
-use crate::{Check, Coverage, Fault, Happening, NodeView, Outcome, Simulation, ensure};
 use callers::Order;
 use database::{Connection, Database, Fate};
 use futures_util::future::BoxFuture;
@@ -24,8 +17,11 @@ use quorate::xa::Coordinator;
 use quorate::{TxId, WallTime};
 use quorate_disk::Options;
 use quorate_driver::replica::{Error, StateService};
-use quorate_driver::transactions::{Spawn, Transactions};
+use quorate_driver::transactions::Transactions;
 use quorate_driver::{Clock, DiskStorage, Driver, Limits, StopReason};
+use quorate_sim::internals::runtime::{self, Simulated, SimulatedIo};
+use quorate_sim::internals::{Listener, SECOND, Scratch, Site, SkewedClock, address_of, panics};
+use quorate_sim::{Check, Coverage, Fault, Happening, NodeView, Outcome, Simulation, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -42,7 +38,7 @@ const FEW_OUTCOMES: u32 = 24;
 type Node = Transactions<Connection, Simulated>;
 type NodeDriver = Driver<quorate_driver::Node<StateService<Coordinator>>, SimulatedIo>;
 
-crate::paths! {
+quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
     enum Path {
         Committed = "a transaction was committed",
@@ -87,25 +83,23 @@ fn bank() -> Rc<Bank> {
     BANK.with_borrow(Clone::clone).expect("a run is in progress")
 }
 
-impl Spawn for Simulated {
-    fn spawn_call(call: BoxFuture<'static, ()>) {
-        let bank = bank();
-        if bank.now() >= bank.host(bank.running.get()).short_until {
-            bank.tasks.spawn(Some(bank.running.get()), call);
-        }
+fn spawn_call(call: BoxFuture<'static, ()>) {
+    let bank = bank();
+    if bank.now() >= bank.host(bank.running.get()).short_until {
+        bank.tasks.spawn(Some(bank.running.get()), call);
     }
 }
 
 /// A third of the runs for three nodes have two.
-pub(crate) fn run(simulation: Simulation) -> Outcome {
-    let Simulation { mut rng, seed, nodes, faults, forks, max_steps, is_recorded, .. } = simulation;
+pub(crate) fn run(mut simulation: Simulation) -> Outcome {
+    let (nodes, rng) = (simulation.nodes(), simulation.rng());
     let (scratch, nodes) = (Scratch::new(), if nodes == 3 { rng.choose(&[2, 3, 3]) } else { nodes });
     let bank = Rc::new(Bank {
         timeout_micros: rng.choose(&[SECOND / 2, SECOND]),
         max_transactions: rng.choose(&[4, 100]),
         outcomes: rng.choose(&[FEW_OUTCOMES, 1 << 16, 1 << 16]),
         snapshot_entries: rng.choose(&[48, 400]),
-        site: Site::new(rng, faults, nodes, &scratch, is_recorded),
+        site: Site::new(simulation.with_nodes(nodes), &scratch),
         nodes: (0..nodes).map(|_| RefCell::default()).collect(),
         databases: (0..nodes).map(|_| RefCell::default()).collect(),
         orders: RefCell::default(),
@@ -114,12 +108,13 @@ pub(crate) fn run(simulation: Simulation) -> Outcome {
         is_changing: Cell::new(false),
         paths: Coverage::of(Path::NAMES).into(),
     });
+    runtime::SPAWN_CALL.set(spawn_call);
     BANK.set(Some(Rc::clone(&bank)));
     bank.all().for_each(|at| bank.spawn(Rc::clone(&bank).supervise(at)));
     bank.spawn(Rc::clone(&bank).send_orders());
     bank.spawn(Rc::clone(&bank).cause_faults());
     bank.spawn(Rc::clone(&bank).try_calm_cluster());
-    let result = panics::catch(|| bank.run(&forks, max_steps.min(MAX_STEPS)));
+    let result = panics::catch(|| bank.run());
     // Tasks and sockets refer to the site.
     let _ = panics::catch(|| {
         bank.tasks.abort(|_| true);
@@ -128,7 +123,7 @@ pub(crate) fn run(simulation: Simulation) -> Outcome {
     });
     BANK.take();
     bank.site.paths.swap(&bank.paths);
-    bank.outcome(seed, result)
+    bank.outcome(result)
 }
 
 impl Bank {

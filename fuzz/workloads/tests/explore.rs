@@ -2,9 +2,9 @@
 
 use quorate::{DurableMachine, NodeId, Position};
 use quorate_sim::explore::{Bounds, ExploredWorkload, RequestKind, SearchReport, search};
-use quorate_sim::workloads::raft::{Machine, Proposals};
-use quorate_sim::workloads::{SimulatedMachine, three_phase};
 use quorate_sim::{At, Check, Workload, WorkloadContext, ensure};
+use quorate_workloads::raft::{Machine, Proposals};
+use quorate_workloads::{SimulatedMachine, three_phase};
 use std::panic::{UnwindSafe, catch_unwind};
 
 const BOUNDS: Bounds<'_> = Bounds {

@@ -1,7 +1,7 @@
 //! Reads by leases are linearizable while the clocks keep their bound, and stale beyond it.
 
-use quorate_sim::workloads::SimulatedMachine;
 use quorate_sim::{Faults, MicrosRange, ProcessFault, Simulation};
+use quorate_workloads::SimulatedMachine;
 use std::time::Duration;
 
 /// The invariant that a seed violates, if clocks drift by up to `drift_percent` and the nodes assume `bound_percent`.

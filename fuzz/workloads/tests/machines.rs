@@ -1,7 +1,7 @@
 //! Claims that hold for each machine of the simulator.
 
-use quorate_sim::workloads::{MACHINES, SimulatedMachine};
 use quorate_sim::{Fault, Faults, Outcome, SimRng, Simulation};
+use quorate_workloads::{MACHINES, SimulatedMachine};
 use std::thread;
 
 fn random_faults(seed: u64) -> Faults {

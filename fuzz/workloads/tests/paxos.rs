@@ -5,8 +5,8 @@ use quorate::paxos::{MultiPaxos, Update};
 use quorate::raft::{self, Raft};
 use quorate::space::Heap;
 use quorate::{DurableMachine, NodeId};
-use quorate_sim::workloads::paxos::log::{self, ReplicatedLog};
 use quorate_sim::{At, Check, Script, Workload, WorkloadContext, World};
+use quorate_workloads::paxos::log::{self, ReplicatedLog};
 use std::time::Duration;
 
 /// Runs the clients of a log with the faults of a seed. Returns the number of applied entries.

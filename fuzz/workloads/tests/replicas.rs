@@ -1,7 +1,7 @@
 //! Seeds of whole replicas that have shown a defect. `.ci/mutants` tells when one no longer does.
 
 use quorate_sim::Simulation;
-use quorate_sim::workloads::SimulatedMachine;
+use quorate_workloads::SimulatedMachine;
 
 fn passes(seed: u64) {
     let replica = SimulatedMachine::by_name("replica").expect("a machine");

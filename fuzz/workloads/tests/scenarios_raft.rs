@@ -4,7 +4,7 @@
 use quorate::raft::{Message, Request, Role};
 use quorate::{Index, NodeId};
 use quorate_sim::Script;
-use quorate_sim::workloads::raft::{Machine, Proposals};
+use quorate_workloads::raft::{Machine, Proposals};
 use std::time::Duration;
 
 type RaftScript = Script<Machine, Proposals>;

@@ -13,10 +13,10 @@ use quorate::two_phase::{self, ByRole, Transaction, coordinator, participant};
 use quorate::{
     ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Rng, StoredState, TxId, mutex,
 };
-use quorate_sim::workloads::election::Observers;
-use quorate_sim::workloads::mutex::Clients;
-use quorate_sim::workloads::three_phase::Transactions;
 use quorate_sim::{At, Check, Faults, MicrosRange, ProcessFault, Script, Workload, WorkloadContext, World};
+use quorate_workloads::election::Observers;
+use quorate_workloads::mutex::Clients;
+use quorate_workloads::three_phase::Transactions;
 use split_brain::{leaders, split_election, split_transaction};
 use std::cell::Cell;
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn crashes_alone_do_not_split_a_transaction() {
 /// takes over, decides, and crashes before it can tell anyone.
 #[test]
 fn second_phase_is_finished_by_the_nodes_that_are_left() {
-    type Machine = quorate_sim::workloads::three_phase::Machine;
+    type Machine = quorate_workloads::three_phase::Machine;
     let mut script = Script::<Machine, _>::new(3, Transactions::allowing_split(0));
     let state = |script: &Script<Machine, _>, node| script.machine(node).latest(A).map(|(_, state)| state);
     script.hold(|from, to, message| {
@@ -91,8 +91,7 @@ fn partition_elects_two_leaders() {
 fn greatest_node_leads_after_the_faults() {
     fn run<A: Algorithm>(seed: u64, nodes: usize) {
         let workload = Observers::allowing_two_leaders(seed);
-        let mut world =
-            World::<quorate_sim::workloads::election::Machine<A>, _>::random(seed, nodes, workload);
+        let mut world = World::<quorate_workloads::election::Machine<A>, _>::random(seed, nodes, workload);
         world.run().unwrap_or_else(|violation| panic!("{nodes} nodes: {violation}"));
     }
     for (seed, nodes) in (0..60).zip([1, 2, 3, 5, 7].into_iter().cycle()) {
@@ -112,7 +111,7 @@ fn election_succeeds_after_one_that_failed() {
         script.request(A, 0, Elect);
         script.run_for(5 * SECOND);
         let leader =
-            |node| Script::<quorate_sim::workloads::election::Machine<A>, _>::machine(&script, node).leader();
+            |node| Script::<quorate_workloads::election::Machine<A>, _>::machine(&script, node).leader();
         assert_eq!([A, B, C].map(leader), [Some(C); 3]);
     }
     run::<Bully>();
@@ -142,7 +141,7 @@ fn silent_node_blocks_the_others_until_it_is_reported_gone() {
 #[test]
 fn node_does_not_overtake_a_request_that_it_has_agreed_to() {
     for restarts in [false, true] {
-        let mut script = Script::<quorate_sim::workloads::mutex::Machine, _>::new(3, Clients::new(0));
+        let mut script = Script::<quorate_workloads::mutex::Machine, _>::new(3, Clients::new(0));
         for _ in 0..3 {
             script.request(A, 0, mutex::Request::Acquire);
             script.run_for(SECOND);
@@ -170,7 +169,7 @@ fn node_does_not_overtake_a_request_that_it_has_agreed_to() {
 /// holds the resource.
 #[test]
 fn late_reply_is_no_agreement_to_the_next_request() {
-    let mut script = Script::<quorate_sim::workloads::mutex::Machine, _>::new(3, Clients::new(0));
+    let mut script = Script::<quorate_workloads::mutex::Machine, _>::new(3, Clients::new(0));
     script.run_for(SECOND);
     script.hold(|from, to, _| (from, to) == (C, A));
     script.request(A, 0, mutex::Request::Acquire);

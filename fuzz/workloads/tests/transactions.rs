@@ -1,7 +1,7 @@
 //! Seeds of whole nodes with databases. `.ci/mutants` tells if they miss a rule.
 
 use quorate_sim::Simulation;
-use quorate_sim::workloads::SimulatedMachine;
+use quorate_workloads::SimulatedMachine;
 
 #[test]
 fn seeds_with_two_and_three_nodes_pass() {

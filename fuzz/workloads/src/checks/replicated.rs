@@ -5,16 +5,16 @@ mod reference;
 mod sessions;
 mod time;
 
-pub(crate) use base::{Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
+pub(crate) use base::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
 pub(crate) use reference::{Model, Reference, agree};
 
-use crate::checks::cluster::vary_snapshots;
 use crate::checks::raft::History;
-use crate::world::workload::{At, BrokenInvariant, Check};
+use crate::cluster::vary_snapshots;
 use quorate::multi_raft::WithGroup;
 use quorate::raft::{CommitPropagation, Config, Message, Record, Status};
 use quorate::replicated::Settings;
 use quorate::{GroupId, NodeId, Rng, Space};
+use quorate_sim::{At, BrokenInvariant, Check};
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Checks that requests end in time, and do not time out early.
 
-use crate::world::driver::node_index;
-use crate::world::workload::{At, Check, ensure};
 use quorate::{Instant, NodeId};
+use quorate_sim::{At, Check, ensure, node_index};
 use std::fmt::Debug;
 use std::time::Duration;
 

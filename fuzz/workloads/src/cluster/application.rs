@@ -1,8 +1,6 @@
 //! The machine inside the cluster: one group or several, each with a chain of hashes.
 
-use crate::checks::views;
-use crate::trace::NodeView;
-use crate::world::rng::SimRng;
+use crate::views;
 use quorate::cluster::Configure;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::multi_raft::{self, MultiRaft};
@@ -11,6 +9,7 @@ use quorate::{
     Application, DurableMachine, EntryMeta, GroupId, Index, NodeId, Replicated, Rng, Space, Timestamp,
     replicated,
 };
+use quorate_sim::{NodeView, SimRng};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 

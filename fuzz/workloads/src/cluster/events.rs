@@ -5,13 +5,11 @@ use super::host::{Heard, Host, RESTART_STEPS};
 use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::workload::{Context, Site};
-use crate::Disk;
-use crate::world::driver::node_index;
-use crate::world::workload::{At, Check};
 use quorate::cluster::{
     DiskState, Identity, IdentityFile, Incarnation, Loss, Rejection, Removal, Role, Status, Stop,
 };
 use quorate::{ClusterId, NodeId};
+use quorate_sim::{At, Check, Disk, node_index};
 use std::time::Duration;
 
 impl<M: Shape> Site<M> {

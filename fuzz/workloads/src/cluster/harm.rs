@@ -3,12 +3,11 @@
 use super::application::Shape;
 use super::host::Host;
 use super::workload::Site;
-use crate::world::driver::{node_id, node_index};
-use crate::world::workload::{At, Check};
 use quorate::cluster::{Command, NodeState, Proposal, Removal, Role, Status};
 use quorate::raft::{Content, Entry, Member, MemberRole, Message};
 use quorate::replicated::{LogOperation, StampedOperation};
 use quorate::{Batch, Index, Instant, NodeId, Term};
+use quorate_sim::{At, Check, node_id, node_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

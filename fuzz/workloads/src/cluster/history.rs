@@ -3,9 +3,9 @@
 use super::application::{GroupEvent, Link, Shape};
 use super::trial::Trial;
 use super::workload::{Context, Site};
-use crate::world::workload::{At, Check};
 use quorate::cluster::{Digest, Fact, Request};
 use quorate::{GroupId, replicated};
+use quorate_sim::{At, Check};
 use std::collections::BTreeMap;
 
 /// Replicas compare their states after every so many commands.

@@ -1,10 +1,10 @@
 //! A computer: its command line, its data directory, and the driver of its process.
 
 use super::operator::Mishap;
-use crate::Disk;
 use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, address_id};
 use quorate::raft::Member;
 use quorate::{ClusterId, Index, Instant, NodeId, Term};
+use quorate_sim::Disk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of steps that a driver takes after a `Stop::Restart`.

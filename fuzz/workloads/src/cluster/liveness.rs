@@ -4,10 +4,10 @@ use super::application::Shape;
 use super::host::Host;
 use super::path::Path;
 use super::workload::{Context, Site};
-use crate::world::driver::{node_id, node_index};
 use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start, Status};
 use quorate::raft::MemberRole;
 use quorate::{GroupId, NodeId};
+use quorate_sim::{node_id, node_index};
 use std::time::Duration;
 
 /// The time after which a problem ends a run that is beyond the limit.

@@ -5,8 +5,6 @@ use super::host::{Directory, Host};
 use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
-use crate::world::driver::{node_id, node_index};
-use crate::{Disk, Faults, World};
 use quorate::cluster::{
     Cluster, Command, Config, Founder, Identity, IdentityFile, Proposal, Record, Removal, Settings, Start,
     address_id,
@@ -14,6 +12,7 @@ use quorate::cluster::{
 use quorate::raft::{self, Content, Entry};
 use quorate::replicated::{LogOperation, Sequence, SessionId, StampedOperation};
 use quorate::{Batch, ClusterId, DurableMachine, Index, Instant, Machine, NodeId, Output, StoredState, Term};
+use quorate_sim::{Disk, Faults, World, node_id, node_index};
 use std::time::Duration;
 
 /// The removed nodes and the lists that fill the table.
@@ -50,8 +49,8 @@ pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk
     let entries: Vec<_> =
         [LogOperation::OpenSession { client_id: 1 }].into_iter().chain(operations).map(entry).collect();
     let (after, entries) = (Index::default(), Batch::from_slice(&entries));
-    disk.0.add_record::<Cluster<M>>(&Record::Table(raft::Record::HardState { term, vote: None }));
-    disk.0.add_record::<Cluster<M>>(&Record::Table(raft::Record::Append { after, commit: after, entries }));
+    disk.add_record::<Cluster<M>>(&Record::Table(raft::Record::HardState { term, vote: None }));
+    disk.add_record::<Cluster<M>>(&Record::Table(raft::Record::Append { after, commit: after, entries }));
 
     let nothing = StoredState { records: std::iter::empty(), snapshots: &[] };
     let mut node =
@@ -62,7 +61,7 @@ pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk
         {
             let mut record = (*record).clone();
             (0..starts).for_each(|start| record.lineage.begin(start as u32));
-            return disk.0.add_record::<Cluster<M>>(&Record::Node(&record));
+            return disk.add_record::<Cluster<M>>(&Record::Node(&record));
         }
     }
 }
@@ -126,14 +125,14 @@ impl<M: Shape> Site<M> {
         let mut world = World::new(self.submitted, originals.len(), Faults::none(), site);
         world.run().ok()?;
         let records: Vec<_> =
-            world.workload.hosts.iter().filter_map(|host| host.directory.record.as_ref()).collect();
+            world.workload().hosts.iter().filter_map(|host| host.directory.record.as_ref()).collect();
         let have_met = records.iter().all(|one| {
             let mut others = records.iter().filter(|other| other.identity.id != one.identity.id);
             others.all(|other| one.lineage.remembered(other.identity.id) == Some(other.lineage.incarnation()))
         });
-        let copies = originals.into_iter().zip(&world.workload.hosts).zip(&world.nodes);
+        let copies = originals.into_iter().zip(&world.workload().hosts).zip((0..).map(node_id));
         let foreign = |host: &Host| Directory { is_foreign: true, logs: [].into(), ..host.directory.clone() };
-        have_met.then(|| copies.map(|((node, host), it)| (node, foreign(host), it.store.copy())).collect())
+        have_met.then(|| copies.map(|((node, host), it)| (node, foreign(host), world.disk(it))).collect())
     }
 
     fn copy_config(&self, node: NodeId) -> Config {
@@ -192,7 +191,7 @@ impl<M: Shape> Site<M> {
             let mut config =
                 Config { start: Start::Wait, seeds: self.addresses(), ..original.config.clone() };
             config.node.address = format!("duplicate{}", self.submitted);
-            let (directory, disk) = (Directory { is_foreign: true, ..directory.clone() }, disk.0.copy());
+            let (directory, disk) = (Directory { is_foreign: true, ..directory.clone() }, disk.copy());
             if let Some(duplicate) = self.start_visitor(config, directory, disk, context) {
                 self.host(duplicate).is_duplicate = true;
                 self.hit(Path::Duplicate);

@@ -1,6 +1,6 @@
 //! The rare paths of a cluster.
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
         /// Listed nodes met empty, and began a cluster.

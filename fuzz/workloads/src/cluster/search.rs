@@ -11,16 +11,14 @@
 //! A [`World`] goes on from there: for each combination of directories, it starts all hosts without further faults, and
 //! checks the invariants of the simulator until all vote in one cluster.
 
-use crate::explore::fingerprint::fingerprint;
-use crate::explore::visited::{MAX_NODES, Numbered};
-use crate::explore::{Bounds, Counterexample, RequestKind, SearchReport, hash_of};
-use crate::workloads::cluster::{OneGroup, Site};
-use crate::world::driver::node_id;
-use crate::{BrokenInvariant, Check, Faults, World, ensure};
+use crate::cluster::{OneGroup, Site};
 use quorate::cluster::{
     Cluster, Config, Event, Identity, IdentityFile, NodeInfo, Settings, Start, Stop, address_id,
 };
 use quorate::{ClusterId, DurableMachine, Input, Instant, Machine, Output, StoredState, codec, replicated};
+use quorate_sim::explore::{Bounds, Counterexample, RequestKind, SearchReport, hash_of};
+use quorate_sim::internals::{MAX_NODES, Numbered, fingerprint};
+use quorate_sim::{BrokenInvariant, Check, Faults, World, ensure, node_id};
 use std::collections::{HashMap, HashSet};
 
 type Node = Cluster<OneGroup>;

@@ -4,12 +4,10 @@ use super::application::Shape;
 use super::harm::votes;
 use super::host::{Host, Process};
 use super::workload::{Context, Site};
-use crate::Availability;
-use crate::world::driver::node_index;
-use crate::world::workload::{At, Check, ensure};
 use quorate::cluster::Problem;
 use quorate::raft::{Member, MemberRole};
 use quorate::{GroupId, Instant, NodeId};
+use quorate_sim::{At, Availability, Check, ensure, node_index};
 use std::time::Duration;
 
 /// The time between two checks. A group without a write for twice as long gets one through each host.

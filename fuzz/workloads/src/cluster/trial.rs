@@ -6,10 +6,9 @@ use super::host::Host;
 use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
-use crate::world::driver::node_index;
-use crate::world::workload::{At, BrokenInvariant, ensure};
 use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Operation, Problem, Removal, Request, Role, Start};
 use quorate::{Instant, NodeId};
+use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::time::Duration;
 
 /// The time in which empty nodes would have begun a cluster.

@@ -10,14 +10,15 @@ use super::past::{self, Drill};
 use super::path::Path;
 use super::service::{PROBE_INTERVAL, Service};
 use super::trial::{Cut, Trial};
-use crate::world::driver::{node_id, node_index};
-use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
-use crate::{Coverage, Disk, Health, NodeView, SimRng};
 use quorate::cluster::{
     Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
     NodeRecord, Problem, Record, Request, Role, Settings, Start, Status,
 };
 use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, Workload, WorkloadContext, ensure,
+    node_id, node_index,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! A counter and a quota through crashes, and then through empty disks and old copies.
 
 use super::{Call, Engine, Path, SECOND, Simulated, World, address_of, succeeds};
-use crate::{BrokenInvariant, Check, ensure};
 use quorate_driver::MemoryDisk;
 use quorate_driver::doors::{Quota, SharedCounter};
 use quorate_driver::replica::Error;
+use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::cell::Cell;
 use std::rc::Rc;
 

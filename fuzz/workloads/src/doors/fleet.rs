@@ -1,11 +1,11 @@
 //! A fleet that grows from one contact. Members leave, and their hosts go to others.
 
 use super::{Call, Engine, SECOND, Simulated, World, address_of, runtime, succeeds};
-use crate::{Check, ensure};
 use quorate::swim::Status;
 use quorate_driver::MemoryDisk;
 use quorate_driver::doors::{Builder, Fleet, FleetMember};
 use quorate_driver::replica::Error;
+use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

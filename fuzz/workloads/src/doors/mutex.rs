@@ -1,10 +1,10 @@
 //! Callers that take turns, and give up their wait at any moment.
 
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
-use crate::{Check, ensure};
 use futures_util::future::try_join_all;
 use quorate_driver::doors::Mutex;
 use quorate_driver::replica::Error;
+use quorate_sim::{Check, ensure};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Clients that count in a register, and compete for its lock.
 
-use super::super::host::Delay;
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
-use crate::{Check, ensure};
 use quorate_driver::doors::{RegisterGuard, Registers};
 use quorate_driver::replica::Error;
+use quorate_sim::internals::Delay;
+use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,11 +1,10 @@
 //! A runtime for nodes whose types are private to their doors.
 
-use super::super::network::{Listener, Socket, address_of};
 use super::Site;
-use crate::world::clock::SkewedClock;
 use futures_util::FutureExt;
 use quorate_driver::replica::{self, StateMachine};
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
+use quorate_sim::internals::{Listener, SkewedClock, Socket, address_of};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;

@@ -2,12 +2,12 @@
 
 use super::client::{Connection, Pending};
 use super::workload::{Clients, KEYS, Path, Table};
-use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext, ensure};
 use quorate::lock_service::lease_holder::{Input, Reason, Status};
 use quorate::lock_service::{Notification, Reply, SessionId};
 use quorate::replicated::{Failure, Outcome};
 use quorate::{EntryMeta, Index, Instant};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::{At, BrokenInvariant, Check, WorkloadContext, ensure};
 use serde_json::json;
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! A client of the lock service: a [`LeaseHolder`] for each request, and its connection to the cluster. The
 //! connection has one request at a time, and repeats it on other nodes until it gets a reply.
 
-use crate::world::rng::SimRng;
 use quorate::lock_service::lease_holder::{Call, Input, LeaseHolder, Status};
 use quorate::lock_service::{LockOptions, Name, SessionId, Token, Ttl, Value, Wait};
 use quorate::{Instant, replicated};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::SimRng;
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
 use std::time::Duration;

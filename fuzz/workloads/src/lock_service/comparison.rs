@@ -3,14 +3,14 @@
 use super::model::{Model, Request};
 use super::workload::{LIMITS, Table, lock_names};
 use crate::checks::replicated::{self, agree};
-use crate::trace::Trace;
-use crate::world::workload::{Check, ensure};
 use quorate::lock_service::{
     HeldLock, Lease, LockOptions, LockStatus, Name, Notification, Owner, PAGE_LEN, Query, QueryReply, Reply,
     Revision, SessionId, Token, Totals,
 };
 use quorate::{Application, EntryMeta};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::internals::Trace;
+use quorate_sim::{Check, ensure};
 use std::collections::BTreeSet;
 
 /// The holders of a lock, as an observer sees them.

@@ -4,10 +4,10 @@
 use super::client::random_options;
 use super::model::Model;
 use super::workload::{LockReference, Table};
-use crate::world::rng::SimRng;
 use quorate::lock_service::{Name, Query, SessionId, Token, Ttl, Wait};
 use quorate::replicated::{self, Request, Sequence};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::SimRng;
 use std::time::Duration;
 
 /// The client opens its sessions with numbers from this one on.

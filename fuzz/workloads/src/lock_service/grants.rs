@@ -1,8 +1,8 @@
 //! Checks tokens, owners and wait queues in all replies and in the states of all replicas.
 
-use crate::world::workload::{Check, ensure};
 use quorate::Index;
 use quorate::lock_service::{Holder, LockOptions, SessionId, Token, Value};
+use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session that holds a lock in the state of a replica.

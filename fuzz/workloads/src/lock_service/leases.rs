@@ -1,7 +1,7 @@
 //! Checks that sessions do not expire before their lease.
 
-use crate::world::workload::{Check, ensure};
 use quorate::lock_service::SessionId;
+use quorate_sim::{Check, ensure};
 use std::collections::BTreeMap;
 
 /// The part of a lease, in thousandths, that remains valid if the clocks drift by up to 0.2 %.

@@ -5,16 +5,17 @@ use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
 use super::leases::LeaseChecker;
-use crate::checks::replicated::{Milestone, Node, NodeSpace, Reference, Replicas, ReplicatedClients};
-use crate::trace::hash_snapshot;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext};
+use crate::checks::replicated::{
+    Checked, Milestone, Node, NodeSpace, Reference, Replicas, ReplicatedClients,
+};
 use quorate::lock_service::lease_holder::{Input, Reason, Status};
 use quorate::lock_service::{self, LockOptions, Name, Query, Reply};
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Sequence};
 use quorate::{Application, EntryMeta, Index, Instant, NodeId};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::internals::hash_snapshot;
+use quorate_sim::{At, BrokenInvariant, Check, SimRng, WorkloadContext};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ const LONGEST_STEP: Duration = Duration::from_millis(61);
 /// Maximum number of completed requests that the workload keeps, to compare repeated replies.
 const MAX_REMEMBERED: usize = 512;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader changed.
@@ -127,13 +128,13 @@ pub struct Clients {
 impl Clients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Checked<Self> {
         let mut rng = SimRng::seeded(seed ^ 0x10CC);
         let erratic = (rng.below(4) > 0).then(ErraticClient::default);
         let count = if erratic.is_some() { 1 + rng.below(4) } else { 2 + rng.below(10) };
         let name_count = rng.choose(&[1, 2, 3, 3, KEYS.len()]);
         let client = |number| LockClient::new(Instant::default(), number, name_count, &mut rng);
-        Self {
+        Checked(Self {
             replicas: Replicas::new(seed, Comparison::new(), Path::NAMES),
             names: lock_names(),
             name_count,
@@ -149,7 +150,7 @@ impl Clients {
             last_number: count,
             final_client_is_done: false,
             history_lines: Vec::new(),
-        }
+        })
     }
 
     pub(super) fn hit(&mut self, path: Path) {

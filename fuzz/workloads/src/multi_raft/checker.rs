@@ -2,8 +2,8 @@
 //! that another client received before the request. For a counter that only grows, these two conditions are
 //! enough.
 
-use crate::world::workload::{Check, ensure};
 use quorate::GroupId;
+use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The requests to one counter, and their replies.

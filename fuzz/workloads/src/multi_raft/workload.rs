@@ -6,18 +6,17 @@ use super::counter::{CounterApplication, CounterCommand};
 use crate::checks::raft::{History, Observation, TimingChecker};
 use crate::checks::replicated::{GroupHistories, random_settings};
 use crate::checks::timeouts::{Timeouts, check_deadline};
-use crate::checks::views;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::simulation::Leases;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
-use crate::{Health, NodeView};
+use crate::views;
 use quorate::codec::ByteCounter;
 use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
 use quorate::replicated::{self, Event, Outcome, Reason, StampedOperation};
 use quorate::space::Heap;
 use quorate::{DurableMachine, GroupId, Instant, NodeId, Replicated, Rng, raft};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SimRng, SubmitResult, Workload,
+    WorkloadContext, ensure,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ const MESSAGE_BYTES: usize = APPEND_BYTES + 100;
 /// The time without messages that ends the liveness phase.
 const QUIET_MICROS: u64 = 1_500_000;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
         /// A node requested entries that are only on its disk.

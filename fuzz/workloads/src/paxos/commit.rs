@@ -4,13 +4,13 @@
 //! The application is part of the workload: it sends the operations, and remembers durably what it has
 //! prepared.
 
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::commit::{Transactions, Vote};
 use quorate::paxos::register::{Config, Event, Outcome, Registers, Request, Ticket};
 use quorate::space::Heap;
 use quorate::{Instant, NodeId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const COORDINATORS: u64 = 3;
 /// Timers up to this one are IDs of nodes, and let them act. The others deliver operations.
 const MAX_NODE: u64 = 100;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A transaction committed.

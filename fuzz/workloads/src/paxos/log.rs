@@ -1,14 +1,13 @@
 //! Simulation of replicated logs: the same clients and the same checker for [`MultiPaxos`] and [`Raft`].
 
-use crate::NodeView;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::MultiPaxos;
 use quorate::paxos::multi_paxos;
 use quorate::raft::{self, Content, Raft};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, DurableMachine, Index, Instant, NodeId, Position, Term};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -35,7 +34,7 @@ pub trait ReplicatedLog: DurableMachine {
     /// Changes [`stored`](Self::stored) as the record does.
     fn store(record: &Self::Record<'_>, stored: &mut Position);
     /// The state that the sender of a message claims to have stored. Unknown for Raft, which has
-    /// [its own workload](crate::workloads::raft) for that.
+    /// [its own workload](crate::raft) for that.
     fn claimed(_message: &Self::Message<'_>) -> Position {
         Position::ORIGIN
     }
@@ -130,7 +129,7 @@ impl ReplicatedLog for Raft<u64, Space> {
     }
 }
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// Another node led.

@@ -8,9 +8,6 @@ mod explored;
 pub use explored::{Changes, ExploredMachine};
 
 use crate::checks::timeouts::Timeouts;
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::Change;
 use quorate::paxos::register::{
     AcceptorRequest, Answer, Config, Event, Message, Outcome, Reason, Record, Registers, Request, Ticket,
@@ -18,6 +15,9 @@ use quorate::paxos::register::{
 use quorate::paxos::synod::Ballot;
 use quorate::space::Heap;
 use quorate::{DurableMachine, Instant, NodeId, RecordKind};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub struct Link {
 
 impl Link {
     fn hash(self) -> u64 {
-        let mut hash = crate::trace::Trace::default();
+        let mut hash = quorate_sim::internals::Trace::default();
         [self.length, self.change, self.previous].into_iter().for_each(|number| hash.mix(number));
         hash.digest()
     }
@@ -61,7 +61,7 @@ impl Change for Append {
     }
 }
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// An acceptor refused a ballot.

@@ -1,10 +1,10 @@
 //! The state that the workload replicates: a chain of hashes over the applied entries.
 
 use super::workload::node_index;
-use crate::trace::Trace;
-use crate::world::workload::{BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Entry};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
+use quorate_sim::internals::Trace;
+use quorate_sim::{BrokenInvariant, Check, ensure};
 
 /// The applied entry at an index, and a hash of all entries up to it.
 #[derive(Clone, Copy, Debug, Hash)]

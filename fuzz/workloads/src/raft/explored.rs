@@ -1,10 +1,10 @@
 //! Searches of the schedules of Raft.
 
 use super::workload::{Machine, Proposals};
-use crate::explore::{ExploredWorkload, RequestKind};
-use crate::world::workload::WorkloadContext;
 use quorate::raft::{CommitPropagation, Config, Message, Request, Role, Status};
 use quorate::{NodeId, Space};
+use quorate_sim::WorkloadContext;
+use quorate_sim::explore::{ExploredWorkload, RequestKind};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The liveness phase of Raft.
 
 use super::workload::{Machine, Proposals};
-use crate::world::workload::{BrokenInvariant, WorkloadContext, ensure};
 use quorate::raft::{Request, Role};
 use quorate::{Instant, NodeId, Term};
+use quorate_sim::{BrokenInvariant, WorkloadContext, ensure};
 use std::time::Duration;
 
 /// Twenty election timeouts. All nodes must follow the same leader for this long.

@@ -6,14 +6,8 @@
 use super::explored::{explored_config, is_obsolete};
 use crate::checks::raft::{Configuration, History, Observation, TimingChecker};
 use crate::checks::replicated::random_settings;
-use crate::explore::{ExploredWorkload, RequestKind};
-use crate::workloads::multi_raft::checker::CounterChecker;
-use crate::workloads::multi_raft::{CounterApplication, CounterCommand};
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::simulation::Leases;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
-use crate::{Health, NodeView};
+use crate::multi_raft::checker::CounterChecker;
+use crate::multi_raft::{CounterApplication, CounterCommand};
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Record, Role,
@@ -22,6 +16,11 @@ use quorate::raft::{
 use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
 use quorate::{GroupId, Instant, NodeId, Replicated, Rng};
+use quorate_sim::explore::{ExploredWorkload, RequestKind};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SimRng, SubmitResult, Workload,
+    WorkloadContext, ensure,
+};
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
@@ -43,7 +42,7 @@ const CLIENT_TIMER: u64 = 0;
 /// Timer for membership changes.
 const MEMBERS_TIMER: u64 = 1;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A node requested entries that are only on its disk.

@@ -1,9 +1,9 @@
 //! Checks the results of proposals and reads.
 
 use super::workload::{COMPACTION_TIMER, Machine, Path, Proposals, node_index};
-use crate::world::workload::{At, Check, WorkloadContext, ensure};
 use quorate::raft::{Content, Event, ReadTicket, Role};
 use quorate::{Index, NodeId, Position};
+use quorate_sim::{At, Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 impl Proposals {

@@ -2,9 +2,9 @@
 //!
 //! A broken promise makes a read stale only in rare schedules. The messages show it in all.
 
-use crate::world::workload::{At, Check, ensure};
 use quorate::raft::{Campaign, Message};
 use quorate::{Instant, NodeId, Term};
+use quorate_sim::{At, Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -4,9 +4,9 @@
 //! A lease may replace the confirmation, but only while no later term has a leader.
 
 use super::workload::node_index;
-use crate::world::workload::{At, BrokenInvariant, ensure};
 use quorate::raft::{Message, ReadTicket, Round};
 use quorate::{NodeId, Term};
+use quorate_sim::{At, BrokenInvariant, ensure};
 use std::collections::VecDeque;
 
 /// Orders the heartbeat rounds of all leaders.

@@ -3,12 +3,11 @@
 
 use crate::checks::raft::History;
 use crate::checks::replicated::random_elections;
-use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
-use crate::{Coverage, NodeView};
 use quorate::raft::{Config, Record, Role};
 use quorate::replicated::{Call, CallStatus, Event, Message, Settings, StampedOperation};
 use quorate::space::{Fixed, parts};
 use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng, State};
+use quorate_sim::{At, BrokenInvariant, Check, Coverage, NodeView, Workload, WorkloadContext, ensure};
 use std::time::Duration;
 
 const CLIENTS: usize = 5;
@@ -41,7 +40,7 @@ impl State for Latest {
     }
 }
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A client gave up a call whose session may have been removed.

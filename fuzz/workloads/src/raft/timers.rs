@@ -3,9 +3,9 @@
 
 use super::workload::{Machine, node_index};
 use crate::checks::timeouts::{RunningTime, check_deadline};
-use crate::world::workload::{At, Check, ensure};
 use quorate::raft::{Campaign, Message, Role};
 use quorate::{Index, Instant, Machine as _, NodeId, Term};
+use quorate_sim::{At, Check, ensure};
 use std::time::Duration;
 
 /// Time that late wake-ups and pauses may add to the running time of a leader.

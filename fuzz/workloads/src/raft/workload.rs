@@ -9,22 +9,22 @@ use super::rounds::ReadRounds;
 use super::timers::Timers;
 use crate::checks::raft::{Observation, TimingChecker};
 use crate::checks::replicated::random_elections;
-use crate::world::coverage::Coverage;
-use crate::world::simulation::Leases;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
-use crate::{Health, NodeView};
 use quorate::raft::{
     CommitPropagation, Config, Event, Message, ReadTicket, Reason, Record, Request, Role, Ticket,
 };
 use quorate::space::Heap;
 use quorate::{DurableMachine, Index, Instant, NodeId, Position, Raft, Rng, SnapshotId};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SubmitResult, Workload, WorkloadContext,
+    ensure,
+};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Raft with a small window, so that runs reach its limits. Its members are fixed, as on a chip.
 pub type Machine = Raft<u64, Heap<16, 64, 48, 64, false>>;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader changed.

@@ -1,7 +1,7 @@
 //! Checks tokens and leases of the attempts that workers have received.
 
-use crate::world::workload::{Check, ensure};
 use quorate::lock_service::{Name, Token};
+use quorate_sim::{Check, ensure};
 use std::collections::BTreeMap;
 
 /// The part of a lease, in thousandths, that remains valid if the clocks drift by up to 0.2 %.

@@ -1,9 +1,9 @@
 //! Customers and workers. Each has one command at a time.
 
 use super::workload::{LENGTH, QUEUES, SagaCommand};
-use crate::world::rng::SimRng;
 use quorate::lock_service::{Name, Ttl};
 use quorate::saga::{Answer, Command, Step, Task, Work};
+use quorate_sim::SimRng;
 use std::time::Duration;
 
 /// Time for which a saga stays in the table after its end. Longer than a command can be in flight: otherwise a late

@@ -3,10 +3,10 @@
 
 use super::model::SagaModel;
 use super::workload::{LENGTH, Table};
-use crate::world::rng::SimRng;
 use quorate::lock_service::{Name, Token, Ttl};
 use quorate::replicated::Request;
 use quorate::saga::{Answer, Command, Query, Step, Work};
+use quorate_sim::SimRng;
 use std::time::Duration;
 
 /// The saga that hardly ever gets an answer other than a retry.

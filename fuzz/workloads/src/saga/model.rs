@@ -2,13 +2,13 @@
 
 use super::workload::{LENGTH, STEPS, SagaCommand, Table};
 use crate::checks::replicated::{Model, agree};
-use crate::world::workload::Check;
 use quorate::lock_service::{Name, Token};
 use quorate::saga::{
     Answer, Command, Notification, Operation, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary,
     StepState, StepStatus, Task, Work,
 };
 use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate_sim::Check;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The services at which workers perform steps. They recognise repeated and late operations by the table that
 //! `docs/protocols/saga.md` describes.
 
-use crate::world::workload::{Check, ensure};
 use quorate::lock_service::Name;
 use quorate::saga::Operation;
+use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A step of a saga.

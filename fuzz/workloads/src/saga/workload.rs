@@ -5,14 +5,13 @@ use super::clients::{Client, Job, PendingCommand, Role, random_saga};
 use super::erratic::random_request;
 use super::model::SagaModel;
 use super::services::{Effect, Services};
-use crate::checks::replicated::{Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, WorkloadContext};
+use crate::checks::replicated::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
 use quorate::NodeId;
 use quorate::lock_service::Name;
 use quorate::raft::Role as RaftRole;
 use quorate::replicated::{Outcome, Request};
 use quorate::saga::{Answer, Command, Operation, Reply, SagaStatus, SagaTable, Task};
+use quorate_sim::{At, BrokenInvariant, Check, SimRng, WorkloadContext};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ pub type Table = SagaTable<NodeSpace, Name, STEPS, LENGTH>;
 pub type Machine = Node<Table, 16>;
 pub(super) type SagaCommand = Command<Name, LENGTH>;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader changed.
@@ -90,11 +89,11 @@ pub struct Clients {
 impl Clients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Checked<Self> {
         let mut rng = SimRng::seeded(seed ^ 0x5A6A);
         let has_erratic_client = rng.below(2) == 0;
         let count = if has_erratic_client { QUEUES + 1 } else { 2 * QUEUES + rng.below(2 * QUEUES + 1) };
-        Self {
+        Checked(Self {
             replicas: Replicas::new(seed, SagaModel::default(), Path::NAMES),
             has_erratic_client,
             clients: (0..count as usize).map(|number| Client::new(number, &mut rng)).collect(),
@@ -103,7 +102,7 @@ impl Clients {
             services: Services::default(),
             last_number: 0,
             is_finished: false,
-        }
+        })
     }
 
     fn hit(&mut self, path: Path) {

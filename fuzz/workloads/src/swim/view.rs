@@ -2,9 +2,9 @@
 //! forget it.
 
 use crate::checks::timeouts::{RunningTime, check_deadline};
-use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::swim::{Event, Incarnation, Message, MessageKind, Probe, Status};
 use quorate::{Instant, Machine as _, NodeId};
+use quorate_sim::{At, BrokenInvariant, Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

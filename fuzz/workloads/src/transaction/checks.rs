@@ -4,9 +4,9 @@ use super::accounts::{AccountRead, Bank};
 use super::operation::{OperationKind, OperationResult};
 use super::serializability;
 use super::workload::{Clients, Path};
-use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::GroupId;
 use quorate::transaction::{Failure, Outcome};
+use quorate_sim::{At, BrokenInvariant, Check, ensure};
 use std::collections::BTreeMap;
 
 impl Clients {

@@ -2,9 +2,8 @@
 
 use super::operation::Operation;
 use super::write_history::WriteHistory;
-use crate::world::rng::SimRng;
-use crate::world::workload::{Check, ensure};
 use quorate::{GroupId, NodeId, TxId};
+use quorate_sim::{Check, SimRng, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of in-doubt transactions that the operator keeps.
@@ -74,7 +73,7 @@ impl HeuristicDecisions {
         &mut self,
         number: u64,
         settled: Option<bool>,
-    ) -> Result<bool, crate::BrokenInvariant> {
+    ) -> Result<bool, quorate_sim::BrokenInvariant> {
         let Some((in_doubt, commit)) = self.requested.get(&number) else { return Ok(false) };
         ensure(
             settled.is_none_or(|settled| settled == *commit),

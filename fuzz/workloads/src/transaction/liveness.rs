@@ -3,10 +3,10 @@
 use super::accounts::BankWriteSet;
 use super::operation::{OperationKind, OperationResult};
 use super::workload::{Clients, Machine};
-use crate::trace::hash_snapshot;
-use crate::world::workload::{BrokenInvariant, Check, WorkloadContext, ensure};
 use quorate::raft::Role;
 use quorate::{GroupId, Instant, NodeId};
+use quorate_sim::internals::hash_snapshot;
+use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 /// Maximum duration of a transaction when there are no faults but a slow node.

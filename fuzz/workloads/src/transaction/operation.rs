@@ -1,9 +1,9 @@
 //! The operations of the clients, with their results.
 
 use super::accounts::{AccountRead, Bank, BankWriteSet};
-use crate::world::rng::SimRng;
 use quorate::transaction::Request;
 use quorate::{GroupId, Instant};
+use quorate_sim::SimRng;
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@
 
 use super::operation::{Operation, OperationKind, OperationResult};
 use super::write_history::WriteHistory;
-use crate::world::workload::{BrokenInvariant, Check};
 use quorate::{GroupId, Instant};
+use quorate_sim::{BrokenInvariant, Check};
 use std::collections::BTreeMap;
 
 /// The precedence graph. It has a node for each operation, then one for each completion time.

@@ -6,16 +6,10 @@ use super::liveness::LivenessPhase;
 use super::operation::{BankLayout, Operation, OperationKind, OperationResult};
 use super::transactions::TransactionTracker;
 use super::write_history::WriteHistory;
-use crate::NodeView;
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
 use crate::checks::timeouts::Timeouts;
-use crate::checks::views;
-use crate::trace::hash_snapshot;
-use crate::world::coverage::Coverage;
-use crate::world::driver::node_index;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
+use crate::views;
 use quorate::multi_raft::{Message, WithGroup};
 use quorate::raft::{CommitPropagation, Config, Content, Record};
 use quorate::replicated::{self, StampedOperation};
@@ -24,6 +18,11 @@ use quorate::transaction::{
     self, Command, Counters, Event, Failure, Outcome, Request, Ticket, TransactionManager,
 };
 use quorate::{GroupId, Index, Instant, NodeId, Rng, Snapshot};
+use quorate_sim::internals::hash_snapshot;
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+    node_index,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ const QUEUED_GRANT_TIMEOUT: Duration = Duration::from_millis(990);
 /// A request is queued for 5 s at most, and its node looks at that twice a second. Pauses add to the running time.
 const LONGEST_WAIT: Duration = Duration::from_secs(6);
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader of a group changed.

@@ -1,8 +1,8 @@
 //! The writers of each account in order, read from the states of the nodes.
 
 use super::accounts::{Account, INITIAL_BALANCE};
-use crate::world::workload::{Check, ensure};
 use quorate::GroupId;
+use quorate_sim::{Check, ensure};
 use std::collections::BTreeMap;
 
 /// The writers of each account, from version 0 on.

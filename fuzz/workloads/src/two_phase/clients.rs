@@ -2,10 +2,10 @@
 
 use super::accounts::{AccountStep, AccountSteps, CLIENT_ACCOUNTS};
 use super::workload::{BEGIN_TIMER, IssuedRequest, Machine, OPERATOR_TIMER, Transfers};
-use crate::world::workload::WorkloadContext;
 use quorate::two_phase::participant::Request;
 use quorate::two_phase::{ByRole, Transaction, coordinator};
 use quorate::{Instant, NodeId, TxTimestamp};
+use quorate_sim::WorkloadContext;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

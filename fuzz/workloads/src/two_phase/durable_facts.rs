@@ -1,10 +1,10 @@
 //! The facts in the records of each node, and which of them are durable.
 
-use crate::explore::hash_of;
-use crate::trace::Value;
-use crate::world::workload::{At, Check, ensure};
 use quorate::two_phase::{ByRole, Message, PrepareId, Record, Vote};
 use quorate::{NodeId, TxId};
+use quorate_sim::explore::hash_of;
+use quorate_sim::internals::Value;
+use quorate_sim::{At, Check, ensure};
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Debug;
 use std::hash::{Hash, Hasher};

@@ -4,11 +4,11 @@ use super::accounts::AccountSteps;
 use super::path::Path;
 use super::transactions::{check_recovered, start_transaction};
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers, node_index};
-use crate::world::workload::{At, Check, WorkloadContext, ensure};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::participant::{self, Request};
 use quorate::{TxId, TxTimestamp};
+use quorate_sim::{At, Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 impl Transfers {

@@ -3,10 +3,10 @@
 use super::accounts::AccountRead;
 use super::path::Path;
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers};
-use crate::world::workload::{Check, WorkloadContext};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::participant::Request;
 use quorate::{NodeId, TxId};
+use quorate_sim::{Check, WorkloadContext};
 use std::time::Duration;
 
 impl Transfers {

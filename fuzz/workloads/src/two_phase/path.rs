@@ -1,6 +1,6 @@
 //! The rare paths of two-phase commit.
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// A transaction committed.

@@ -1,9 +1,9 @@
 //! The history of each transaction on all nodes, and its invariants.
 
 use super::accounts::{AccountRead, AccountSteps, CLIENT_ACCOUNTS, INITIAL_BALANCE, NodeAccounts};
-use crate::world::workload::{BrokenInvariant, Check, ensure};
 use quorate::two_phase::coordinator::Outcome;
 use quorate::{NodeId, TxId};
+use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of a transaction.

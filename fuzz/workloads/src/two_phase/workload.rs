@@ -6,16 +6,15 @@ use super::accounts::{
 use super::durable_facts::DurableFacts;
 use super::path::Path;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
-use crate::NodeView;
 use crate::checks::timeouts::{Timeouts, check_deadline};
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
 use quorate::two_phase::{ByRole, Config, Message, Node, Record, Vote};
 use quorate::{DurableMachine, Instant, NodeId, TxId, TxTimestamp};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use super::database::Write;
 use super::{Bank, FEW_OUTCOMES, Node, Path};
-use crate::{BrokenInvariant, Check, ensure};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome, Status};
 use quorate_driver::replica::{Error, ErrorKind};
+use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 

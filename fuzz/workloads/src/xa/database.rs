@@ -1,11 +1,11 @@
 //! A database that outlives its node, and the invariants about its calls.
 
 use super::{Bank, Path, bank};
-use crate::{Check, MicrosRange, ensure};
 use quorate::TxId;
 use quorate::xa::Decision;
 use quorate_driver::sync::Monitor;
 use quorate_driver::transactions::{Refusal, Resource, ResourceError};
+use quorate_sim::{Check, MicrosRange, ensure};
 use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

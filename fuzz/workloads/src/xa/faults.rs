@@ -1,9 +1,9 @@
 //! The faults of databases, of logs and of members, beside those of the hosts.
 
 use super::{Bank, Path, SECOND};
-use crate::{Check, ProcessFault, ensure};
 use futures_util::future::join;
 use quorate_disk::memory::MemoryDisk;
+use quorate_sim::{Check, ProcessFault, ensure};
 use std::rc::Rc;
 use std::sync::Arc;
 

@@ -2,12 +2,12 @@
 
 use super::database::{END, LIST, PREPARE};
 use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
-use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{join, try_join_all};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome, Status};
 use quorate_disk::memory::MemoryDisk;
 use quorate_driver::replica::{Change, Error, ErrorKind};
+use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::fmt::Debug;
 use std::rc::Rc;
 

@@ -2,8 +2,8 @@
 //! majority.
 
 use super::history::{History, log_offset, node_index};
-use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::{Index, Position, Term};
+use quorate_sim::{At, BrokenInvariant, Check, ensure};
 
 impl History {
     /// A node in `term` reports that its log is committed up to `commit`.

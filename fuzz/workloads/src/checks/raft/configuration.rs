@@ -2,9 +2,9 @@
 
 use super::history::{History, node_index};
 use super::replayed_log::ReplayedDisk;
-use crate::world::workload::{At, Check, ensure};
 use quorate::raft::{Content, Member, MemberRole, MembershipChange, Role, Status};
 use quorate::{Index, NodeId, Position};
+use quorate_sim::{At, Check, ensure};
 
 /// The members after an entry, with one bit for each node. The simulator derives them with rules of its own, and
 /// compares them with what the machines believe.

@@ -1,8 +1,8 @@
 //! A leader whose log is on the disk ends each transfer that it has begun, or reports that it gives it up.
 
-use crate::world::workload::{At, Check, ensure};
 use quorate::raft::AbandonedFill;
 use quorate::{Application, Instant, NodeId, Replicated, SnapshotId, Space, Term};
+use quorate_sim::{At, Check, ensure};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -6,9 +6,9 @@
 
 use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
-use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
 use quorate::{Batch, Index, NodeId, Position, Term};
+use quorate_sim::{At, BrokenInvariant, Check, ensure};
 use serde::Serialize;
 use std::hash::{Hash, Hasher};
 
@@ -136,13 +136,13 @@ impl History {
     }
 
     /// What a report shows of a node: its status, its vote, and the end of the log that it has written.
-    pub(crate) fn view(&self, node: NodeId, status: &Status) -> crate::NodeView {
+    pub(crate) fn view(&self, node: NodeId, status: &Status) -> quorate_sim::NodeView {
         let log = &self.disks[node_index(node)].written;
         let indexes =
             (log.last().index.get().saturating_sub(7).max(1)..=log.last().index.get()).map(Index::new);
         let entries: Vec<_> =
             indexes.filter_map(|index| Some(Position { term: log.term_at(index)?, index })).collect();
-        crate::checks::views::raft(status).field("vote", &log.vote).field("log", &entries)
+        crate::views::raft(status).field("vote", &log.vote).field("log", &entries)
     }
 
     pub(super) fn term_history(&self, term: Term) -> Option<&TermHistory> {

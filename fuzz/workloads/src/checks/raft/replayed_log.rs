@@ -1,9 +1,9 @@
 //! The log of a node, reconstructed from its records: once as written, and once as durable.
 
-use crate::trace::Trace;
 use quorate::codec;
 use quorate::raft::{Entry, Record};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
+use quorate_sim::internals::Trace;
 use serde::Serialize;
 use std::collections::VecDeque;
 

@@ -2,9 +2,9 @@
 
 use super::history::node_index;
 use crate::checks::timeouts::RunningTime;
-use crate::{At, Availability, Check, Health, ensure};
 use quorate::raft::{Config, FollowerStatus, Role, Stall, Status};
 use quorate::{Application, Index, Instant, NodeId, Replicated, Space, Term};
+use quorate_sim::{At, Availability, Check, Health, ensure};
 use std::time::Duration;
 
 /// After this time no sample of an earlier fault counts: the longest election timeout, and the decay of the

@@ -3,14 +3,14 @@
 
 use super::{Model, Reference, random_elections, random_limits, random_settings};
 use crate::checks::raft::{History, Observation, TimingChecker};
-use crate::{
-    At, BrokenInvariant, Check, Coverage, Health, NodeView, SubmitResult, Workload, WorkloadContext,
-};
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{Config, Record};
 use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
 use quorate::{Application, Instant, NodeId, Replicated, Rng};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Health, NodeView, SubmitResult, Workload, WorkloadContext,
+};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl<A> Comparable for A where
 {
 }
 
-/// What clients do with the nodes of an application. Whatever implements this is a [`Workload`].
+/// What clients do with the nodes of an application. [`Checked`] makes a [`Workload`] of it.
 pub(crate) trait ReplicatedClients<const REPLIES: usize> {
     type Application: Comparable;
     type Model: Model<Self::Application>;
@@ -154,50 +154,54 @@ impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
     }
 }
 
-impl<A, C, const REPLIES: usize> Workload<Node<A, REPLIES>> for C
+/// The workload of these clients.
+#[derive(Debug)]
+pub struct Checked<C>(pub(crate) C);
+
+impl<A, C, const REPLIES: usize> Workload<Node<A, REPLIES>> for Checked<C>
 where
     A: Comparable,
     C: ReplicatedClients<REPLIES, Application = A>,
 {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<NodeSpace> {
-        let mut rng = Rng::new(self.replicas().seed ^ 0x5E77);
+        let mut rng = Rng::new(self.0.replicas().seed ^ 0x5E77);
         let config = random_elections(Config::new(node, nodes), &mut rng);
         random_settings(random_limits(config, &mut rng), &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        let (settings, replicas) = (self.settings(nodes[0], nodes), self.replicas_mut());
+        let (settings, replicas) = (self.settings(nodes[0], nodes), self.0.replicas_mut());
         (replicas.nodes, replicas.history) = (nodes.to_vec(), History::of(nodes));
         replicas.reference.on_start(nodes.len(), &settings);
     }
 
     fn on_clients_start(&mut self, context: &mut Context<A, REPLIES>) {
-        for timer in (0..self.client_count() as u64).chain([ERRATIC_TIMER]) {
+        for timer in (0..self.0.client_count() as u64).chain([ERRATIC_TIMER]) {
             context.set_timer(Duration::from_millis(100), timer);
         }
         if context.rng.below(3) == 0 {
             context.set_timer(Duration::from_millis(100), TRANSFER_TIMER);
         }
-        let nodes = self.replicas().nodes.clone();
+        let nodes = self.0.replicas().nodes.clone();
         let configs: Vec<_> = nodes.iter().map(|&node| self.settings(node, &nodes).raft).collect();
-        self.replicas_mut().timing.start(&configs, &nodes, C::LONGEST_PAUSE);
+        self.0.replicas_mut().timing.start(&configs, &nodes, C::LONGEST_PAUSE);
     }
 
     fn on_health(&mut self, health: &Health) {
-        self.replicas_mut().timing.on_health(health);
+        self.0.replicas_mut().timing.on_health(health);
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<A, REPLIES>) -> Check {
         if timer == TRANSFER_TIMER {
-            self.replicas_mut().transfer(now, context);
+            self.0.replicas_mut().transfer(now, context);
         } else if timer != ERRATIC_TIMER {
             let next = Duration::from_micros(1_000 + context.rng.below(60_000));
             context.set_timer(next, timer);
-            self.step(timer as usize, now.as_micros(), context);
-        } else if self.has_erratic_client() && !self.replicas().is_healed {
+            self.0.step(timer as usize, now.as_micros(), context);
+        } else if self.0.has_erratic_client() && !self.0.replicas().is_healed {
             let next = Duration::from_micros(context.rng.below(30_000));
             context.set_timer(next, timer);
-            self.step_erratic_client(context);
+            self.0.step_erratic_client(context);
         }
         Ok(())
     }
@@ -210,7 +214,7 @@ where
         answer: SubmitResult<Node<A, REPLIES>>,
         _: &mut Context<A, REPLIES>,
     ) -> Check {
-        let (ticket, replicas) = (answer.ticket(), self.replicas_mut());
+        let (ticket, replicas) = (answer.ticket(), self.0.replicas_mut());
         replicas.tags.extend(ticket.map(|ticket| ((at.node, ticket), tag)));
         replicas.reference.on_submitted(at, tag, ticket);
         Ok(())
@@ -218,28 +222,28 @@ where
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, A::Command>) -> Check {
         let Message::Raft(message) = message else { return Ok(()) };
-        let history = &mut self.replicas_mut().history;
+        let history = &mut self.0.replicas_mut().history;
         let leaders = history.leader_count();
         history.on_sent(at, to, message)?;
         if history.leader_count() > leaders.max(1) {
-            self.on_milestone(Milestone::LeaderChanged);
+            self.0.on_milestone(Milestone::LeaderChanged);
         }
         Ok(())
     }
 
     fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_, A::Command>) -> Check {
-        self.replicas_mut().reference.on_delivered(at, message);
+        self.0.replicas_mut().reference.on_delivered(at, message);
         Ok(())
     }
 
     fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<A::Command>>) -> Check {
-        let Replicas { history, reference, .. } = self.replicas_mut();
+        let Replicas { history, reference, .. } = self.0.replicas_mut();
         history.on_record(at, record)?;
         reference.on_record(at, record)
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.replicas_mut().history.on_durable(at, count)
+        self.0.replicas_mut().history.on_durable(at, count)
     }
 
     fn on_event(
@@ -248,16 +252,16 @@ where
         event: Event<'_, A, NodeSpace, 10, REPLIES>,
         context: &mut Context<A, REPLIES>,
     ) -> Check {
-        self.replicas_mut().reference.on_event(at, &event)?;
+        self.0.replicas_mut().reference.on_event(at, &event)?;
         match event {
             Event::RequestCompleted { ticket, outcome } => {
-                if let Some(tag) = self.replicas_mut().tags.remove(&(at.node, ticket)) {
-                    self.on_outcome(at, tag, outcome, context)?;
+                if let Some(tag) = self.0.replicas_mut().tags.remove(&(at.node, ticket)) {
+                    self.0.on_outcome(at, tag, outcome, context)?;
                 }
             }
-            Event::Notification(notification) => self.on_notification(at, &notification)?,
-            Event::WriteSnapshot { .. } => self.on_milestone(Milestone::SnapshotWritten),
-            Event::SnapshotLoaded { .. } => self.on_milestone(Milestone::SnapshotLoaded),
+            Event::Notification(notification) => self.0.on_notification(at, &notification)?,
+            Event::WriteSnapshot { .. } => self.0.on_milestone(Milestone::SnapshotWritten),
+            Event::SnapshotLoaded { .. } => self.0.on_milestone(Milestone::SnapshotLoaded),
             Event::SnapshotRefused(refused) => {
                 return Err(BrokenInvariant::new("a valid state is not refused", refused));
             }
@@ -271,7 +275,7 @@ where
     }
 
     fn on_crash(&mut self, at: At, _: &mut Context<A, REPLIES>) -> Check {
-        let Replicas { history, timing, reference, tags, .. } = self.replicas_mut();
+        let Replicas { history, timing, reference, tags, .. } = self.0.replicas_mut();
         timing.on_crash(at);
         history.on_crash(at);
         reference.on_crash(at);
@@ -280,11 +284,11 @@ where
     }
 
     fn on_restored(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
-        self.replicas_mut().history.on_restored(at, &machine.status())
+        self.0.replicas_mut().history.on_restored(at, &machine.status())
     }
 
     fn after_step(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
-        let Replicas { history, timing, reference, .. } = self.replicas_mut();
+        let Replicas { history, timing, reference, .. } = self.0.replicas_mut();
         History::check_one_history(at, machine.has_diverged())?;
         history.after_step(at, &machine.status())?;
         timing.on_writes(at.now, machine.applied().get());
@@ -293,18 +297,18 @@ where
     }
 
     fn preferred_victim(&self) -> Option<NodeId> {
-        self.replicas().history.leader()
+        self.0.replicas().history.leader()
     }
 
     fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.replicas_mut().history.take_critical_node()
+        self.0.replicas_mut().history.take_critical_node()
     }
 
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], context: &mut Context<A, REPLIES>) {
-        let replicas = self.replicas_mut();
+        let replicas = self.0.replicas_mut();
         (replicas.is_healed, replicas.nodes) = (true, healthy.to_vec());
         replicas.timing.on_clients_stopped();
-        self.on_faults_stopped(context);
+        self.0.on_faults_stopped(context);
     }
 
     fn check_liveness(
@@ -313,7 +317,7 @@ where
         machines: &[(NodeId, &Node<A, REPLIES>)],
         _: &mut Context<A, REPLIES>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        self.unfinished(machines)
+        self.0.unfinished(machines)
     }
 
     fn liveness_timeout(&self) -> Duration {
@@ -321,18 +325,18 @@ where
     }
 
     fn history(&self) -> Option<&[String]> {
-        self.lines()
+        self.0.lines()
     }
 
     fn coverage(&self) -> Coverage {
-        self.replicas().coverage.clone()
+        self.0.replicas().coverage.clone()
     }
 
     fn view(&self, node: NodeId, machine: &Node<A, REPLIES>) -> NodeView {
-        self.replicas().history.view(node, &machine.status()).parts("state", machine.application())
+        self.0.replicas().history.view(node, &machine.status()).parts("state", machine.application())
     }
 
     fn actors(&self) -> Vec<(String, String)> {
-        self.labels()
+        self.0.labels()
     }
 }

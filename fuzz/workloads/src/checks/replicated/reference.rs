@@ -8,15 +8,14 @@ use super::sessions::SessionModel;
 use super::time::{ClusterTime, StampInterval};
 use crate::checks::raft::History;
 use crate::checks::timeouts::{Timeouts, check_deadline};
-use crate::trace::{Trace, Value, hash_snapshot};
-use crate::world::driver::node_index;
-use crate::world::workload::{At, BrokenInvariant, Check, ensure};
 use quorate::raft::{Content, Record, Role, Status};
 use quorate::replicated::{
     Event, Failure, LogOperation, Outcome, Request, Sequence, SessionId, Settings, StampedOperation, Ticket,
 };
 use quorate::{Application, EntryMeta, Index, Machine, NodeId, Replicated, Space, Term, Timestamp};
 use quorate::{raft, replicated};
+use quorate_sim::internals::{Trace, Value, hash_snapshot};
+use quorate_sim::{At, BrokenInvariant, Check, ensure, node_index};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;

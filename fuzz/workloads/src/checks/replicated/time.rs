@@ -1,10 +1,9 @@
 //! Checks cluster time: it is never faster than real time, it is as fast as the clock of a leader, and a new
 //! leader keeps the time of its predecessor. `docs/decisions/0001-cluster-time.md` states all three.
 
-use crate::world::driver::node_index;
-use crate::world::workload::{At, Check, ensure};
 use quorate::raft::{Role, Status};
 use quorate::{Instant, Term, Timestamp};
+use quorate_sim::{At, Check, ensure, node_index};
 
 /// The rate of the fastest clock, in thousandths. Clocks drift by up to 0.2 %.
 const FASTEST_PERMILLE: i64 = 1_003;
@@ -90,7 +89,7 @@ impl ClusterTime {
         at: At,
         term: Term,
         stamp: Timestamp,
-    ) -> Result<StampInterval, crate::BrokenInvariant> {
+    ) -> Result<StampInterval, quorate_sim::BrokenInvariant> {
         let leader = self.leaders[node_index(at.node)].filter(|leader| leader.term == term);
         if let Some(Leader { anchor: Some((time, since)), at: At { clock: Some(clock), .. }, .. }) = leader
             && at.clock.is_some()

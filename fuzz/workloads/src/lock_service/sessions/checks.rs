@@ -3,10 +3,10 @@
 use super::client::PendingCommand;
 use super::operation::{Work, WorkResult, group_of};
 use super::workload::{Clients, Path};
-use crate::world::workload::{Check, ensure};
 use quorate::GroupId;
 use quorate::lock_service::{Name, Reply, SessionId, Token};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::{Check, ensure};
 
 impl Clients {
     /// A client got the reply to its request.

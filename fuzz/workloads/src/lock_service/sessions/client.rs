@@ -1,9 +1,9 @@
 //! A client whose session spans groups.
 
 use super::operation::Work;
-use crate::world::rng::SimRng;
 use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::SimRng;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

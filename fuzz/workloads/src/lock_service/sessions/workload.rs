@@ -2,14 +2,10 @@
 
 use super::client::{Connection, LockClient, PendingCommand};
 use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
-use crate::NodeView;
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
-use crate::checks::views;
-use crate::workloads::lock_service::{GrantChecker, Held, LeaseChecker};
-use crate::world::coverage::Coverage;
-use crate::world::rng::SimRng;
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext};
+use crate::lock_service::{GrantChecker, Held, LeaseChecker};
+use crate::views;
 use quorate::lock_service::{self, LockOptions, Name, Notification, Reply, SessionId};
 use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{Config, Record, Role};
@@ -18,6 +14,9 @@ use quorate::space::Heap;
 use quorate::{GroupId, Index, Instant, NodeId, Replicated, Rng};
 use quorate_kv::lock_sessions::SubsessionCache;
 use quorate_kv::service::LockCommand as Command;
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext,
+};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -35,7 +34,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(50);
 /// Timers from this number on belong to steps of operations, the others to clients.
 const STEP_TIMERS: u64 = 1 << 32;
 
-crate::paths! {
+quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader of a group changed.

@@ -1,12 +1,12 @@
 //! The workload for searches: one register, whose value is the list of all changes.
 
 use super::Space;
-use crate::explore::{ExploredWorkload, RequestKind};
-use crate::world::workload::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::paxos::Change;
 use quorate::paxos::register::{Config, Event, Message, Outcome, Record, Registers, Request, Ticket};
 use quorate::paxos::synod::Ballot;
 use quorate::{DurableMachine, NodeId};
+use quorate_sim::explore::{ExploredWorkload, RequestKind};
+use quorate_sim::{At, BrokenInvariant, Check, SubmitResult, Workload, WorkloadContext, ensure};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -178,8 +178,8 @@ impl Workload<ExploredMachine> for Changes {
         );
     }
 
-    fn view(&self, _: NodeId, machine: &ExploredMachine) -> crate::NodeView {
-        let Some(acceptor) = machine.acceptor(0) else { return crate::NodeView::default() };
+    fn view(&self, _: NodeId, machine: &ExploredMachine) -> quorate_sim::NodeView {
+        let Some(acceptor) = machine.acceptor(0) else { return quorate_sim::NodeView::default() };
         let (promised, accepted, value) =
             (acceptor.promised(), acceptor.accepted(), acceptor.value().value());
         let label = match promised {
@@ -189,13 +189,13 @@ impl Workload<ExploredMachine> for Changes {
             }
             _ => format!("promised {promised}"),
         };
-        crate::NodeView::labelled(label)
+        quorate_sim::NodeView::labelled(label)
             .field("promised", &promised)
             .field("accepted", &accepted)
             .field("value", value)
     }
 
-    fn describe(&self, item: crate::TraceItem<'_, '_, ExploredMachine>) -> String {
+    fn describe(&self, item: quorate_sim::TraceItem<'_, '_, ExploredMachine>) -> String {
         format!("{item:?}").replace("answer: Contents(", "answer: Promise(")
     }
 }

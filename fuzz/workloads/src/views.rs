@@ -1,10 +1,11 @@
 //! What a report shows of Raft, in one group or in several.
 
-use crate::NodeView;
 use quorate::GroupId;
 use quorate::raft::{Role, Status};
+use quorate_sim::NodeView;
 
-pub(crate) fn raft(status: &Status) -> NodeView {
+/// The label has the role and the term.
+pub fn raft(status: &Status) -> NodeView {
     let Status { role, term, leader, commit, applied, last, .. } = status;
     let view = NodeView::labelled(format!("{role:?} t{}", term.get()));
     view.field("leader", leader).field("last", last).field("commit", commit).field("applied", applied)
