@@ -1,17 +1,10 @@
-//! Invariants that several workloads share, and the check of any application that is built from them.
+//! The checks of an application, and an invariant that any workload can use.
 
 pub(crate) mod availability;
-pub(crate) mod cluster;
-#[cfg(feature = "workloads")]
-pub(crate) mod raft;
 #[cfg(not(target_family = "wasm"))]
+#[doc(hidden)]
 pub(crate) mod replicas;
-#[cfg(feature = "workloads")]
-pub(crate) mod replicated;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod schema;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod state;
-#[cfg(feature = "workloads")]
-pub(crate) mod timeouts;
-pub(crate) mod views;

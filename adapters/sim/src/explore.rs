@@ -175,7 +175,8 @@ fn workload<M: DurableMachine, S: ExploredWorkload<M>>(pre_vote: bool) -> S {
     if pre_vote { S::explored().with_pre_vote() } else { S::explored() }
 }
 
-pub(crate) fn hash_of(item: &impl Hash) -> u64 {
+/// A hash that is the same in each run, for what a workload adds to a state.
+pub fn hash_of(item: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     item.hash(&mut hasher);
     hasher.finish()

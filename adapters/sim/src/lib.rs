@@ -32,21 +32,10 @@
 //!
 //! **A failure explains itself.** It is shrunk, printed as a test, and drawn on a [page](report::Page) below
 //! `target/`.
-//!
-//! With the feature `workloads`, the module of that name has a workload for each engine of `quorate`, and
-//! `playground` has what the page of that name runs.
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    any(not(feature = "workloads"), target_family = "wasm"),
-    allow(dead_code, unused_imports, reason = "the workloads and `check` each use more of the world")
-)]
 
 pub mod explore;
-#[cfg(feature = "workloads")]
-pub mod playground;
 pub mod report;
-#[cfg(feature = "workloads")]
-pub mod workloads;
 
 mod checks;
 mod trace;
@@ -61,15 +50,33 @@ pub use report::simulate;
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::coverage::{Coverage, Fault};
 pub use world::disk_store::Disk;
+pub use world::driver::{node_id, node_index};
 pub use world::faults::{DiskFaults, Faults, MicrosRange, NetworkFaults, PartsPerMillion, ProcessFault};
 pub use world::health::Health;
 pub use world::rng::SimRng;
 pub use world::script::Script;
-pub use world::simulation::{Outcome, Simulation};
+pub use world::simulation::{Leases, Outcome, Simulation};
 pub use world::workload::{
     At, BrokenInvariant, Check, SubmitResult, TraceItem, Workload, WorkloadContext, ensure,
 };
 pub use world::{Report, Violation, World};
+
+/// What the workloads and the playground of this repository need besides. It may change in any release.
+#[doc(hidden)]
+pub mod internals {
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::checks::{
+        replicas::host::Delay,
+        replicas::network::{Listener, Socket, address_of},
+        replicas::{SECOND, Site, runtime},
+        state::directory::Scratch,
+    };
+    pub use crate::explore::fingerprint::fingerprint;
+    pub use crate::explore::visited::{MAX_NODES, Numbered};
+    pub use crate::report::{page::html, source::as_test};
+    pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
+    pub use crate::world::{clock::SkewedClock, panics};
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/checking.md")]

@@ -1,11 +1,10 @@
 //! Explains a run to a person: shrinks it, finds the moment of its cause, and draws it.
 
-mod page;
+pub(crate) mod page;
 mod picture;
 mod shrink;
-mod source;
+pub(crate) mod source;
 
-pub(crate) use page::html;
 pub use page::{Page, Run};
 pub use picture::Picture;
 pub(crate) use source::as_test;

@@ -6,8 +6,8 @@ mod recorder;
 mod value;
 mod view;
 
-pub(crate) use digest::{Trace, hash_snapshot};
+pub use digest::{Trace, hash_snapshot};
 pub use event::{Happening, TRACE_VERSION, TraceEvent, read_trace, write_trace};
-pub(crate) use recorder::Recorder;
-pub(crate) use value::Value;
+pub use recorder::Recorder;
+pub use value::Value;
 pub use view::NodeView;

@@ -7,7 +7,7 @@ pub(crate) mod driver;
 pub(crate) mod faults;
 pub(crate) mod health;
 pub(crate) mod nemesis;
-pub(crate) mod panics;
+pub mod panics;
 pub(crate) mod rng;
 pub(crate) mod script;
 pub(crate) mod simulation;
@@ -22,7 +22,7 @@ mod process;
 use crate::trace::{Happening, Recorder, Trace, TraceEvent};
 use crate::world::clock::SkewedClock;
 use crate::world::coverage::{Coverage, Fault};
-use crate::world::disk_store::SnapshotJob;
+use crate::world::disk_store::{Disk, SnapshotJob};
 use crate::world::driver::node_index;
 use crate::world::event_queue::{EventQueue, SimEvent};
 use crate::world::faults::Faults;
@@ -292,6 +292,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// The workload, for inspection after a run.
     pub const fn workload(&self) -> &S {
         &self.workload
+    }
+
+    /// A copy of what is durable on the disk of a node.
+    #[must_use]
+    pub fn disk(&self, node: NodeId) -> Disk {
+        self.nodes[node_index(node)].store.copy()
     }
 
     pub(crate) fn violation(&mut self, broken: BrokenInvariant) -> Violation {

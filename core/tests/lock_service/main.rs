@@ -5,7 +5,7 @@ mod attempts;
 mod bytes;
 mod deadlocks;
 mod lease_holder;
-#[path = "../../../adapters/sim/src/workloads/lock_service/model.rs"]
+#[path = "../../../fuzz/workloads/src/lock_service/model.rs"]
 mod model;
 mod options;
 mod properties;

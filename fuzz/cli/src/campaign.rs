@@ -3,8 +3,8 @@
 use crate::options::{Options, OutputFormat};
 use crate::{pages, say};
 use indicatif::{ProgressBar, ProgressStyle};
-use quorate_sim::workloads::SimulatedMachine;
 use quorate_sim::{Coverage, Fault, Outcome, Simulation, Violation, write_trace};
+use quorate_workloads::SimulatedMachine;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};

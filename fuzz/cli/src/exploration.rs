@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use quorate_sim::explore::{Bounds, RequestKind};
 use quorate_sim::report::{Page, Run};
-use quorate_sim::workloads::SimulatedMachine;
+use quorate_workloads::SimulatedMachine;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@ use crate::pages::{Playground, View};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_server_sim::machines;
-use quorate_sim::workloads::SimulatedMachine;
+use quorate_workloads::SimulatedMachine;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::str::FromStr;

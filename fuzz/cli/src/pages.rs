@@ -1,8 +1,8 @@
 //! The commands that make pages and pictures.
 
 use clap::Args;
+use quorate_sim::read_trace;
 use quorate_sim::report::{Page, Run};
-use quorate_sim::{playground, read_trace};
 use std::fs::{self, File};
 use std::io::{self, BufReader, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ impl View {
 impl Playground {
     pub(crate) fn run(&self) -> io::Result<()> {
         if let Some(link) = &self.play {
-            crate::say(playground::answer(link));
+            crate::say(quorate_playground::answer(link));
             return Ok(());
         }
         let target = repository().join("target");
@@ -53,7 +53,7 @@ impl Playground {
             .args(["build", "--release", "--locked", "--target", WASM, "--target-dir"])
             .arg(target.join("wasm"));
         if !cargo
-            .current_dir(repository().join("adapters/sim/wasm"))
+            .current_dir(repository().join("fuzz/playground/wasm"))
             .status()
             .map_err(about("cargo".as_ref()))?
             .success()
@@ -64,7 +64,7 @@ impl Playground {
         }
         let module = fs::read(target.join(format!("wasm/{WASM}/release/quorate_wasm.wasm")))?;
         let path = self.output.clone().unwrap_or_else(|| target.join("playground.html"));
-        write(&path, playground::page(&module))?;
+        write(&path, quorate_playground::page(&module))?;
         if io::stdout().is_terminal() && open::that_detached(&path).is_err() {
             eprintln!("open it in a browser");
         }
@@ -75,7 +75,7 @@ impl Playground {
 pub(crate) fn draw_pictures() -> io::Result<()> {
     let folder = repository().join("docs/pictures");
     fs::create_dir_all(&folder)?;
-    playground::pictures()
+    quorate_playground::pictures()
         .into_iter()
         .try_for_each(|(name, svg)| write(&folder.join(format!("{name}.svg")), svg))
 }
@@ -94,5 +94,5 @@ pub(crate) fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 /// The checkout that this program was built from.
 fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).expect("it is in adapters/sim/cli")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("it is in fuzz/cli")
 }

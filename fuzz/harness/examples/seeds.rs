@@ -7,8 +7,8 @@
 
 use quorate::codec::{self, FrameHeader};
 use quorate::{ClusterId, DurableMachine, NodeId};
-use quorate_sim::workloads::{lock_service as lock, raft};
 use quorate_sim::{At, Check, Faults, Workload, WorkloadContext, World};
+use quorate_workloads::{lock_service as lock, raft};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{env, fs};

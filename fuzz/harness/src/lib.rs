@@ -33,7 +33,7 @@ pub mod two_phase;
 pub use tape::Tape;
 
 use quorate_sim::Simulation;
-use quorate_sim::workloads::SimulatedMachine;
+use quorate_workloads::SimulatedMachine;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;

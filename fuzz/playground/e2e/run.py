@@ -2,7 +2,7 @@
 """Opens reports and the playground as files in headless Chromium, and uses them.
 
     cargo build --release -p quorate-sim-cli -p quorate-sim --bins --examples
-    adapters/sim/e2e/run.py target/release [--screenshots FOLDER]
+    fuzz/playground/e2e/run.py target/release [--screenshots FOLDER]
 """
 
 import argparse

@@ -1,7 +1,7 @@
 //! What the playground runs: a machine, and a list of actions with their steps.
 //!
 //! The page keeps no state but this list, which is in its address. It repeats the list after each action, in
-//! the same code as WebAssembly, and draws the events as a [report](crate::report) does.
+//! the same code as WebAssembly, and draws the events as a [report](quorate_sim::report) does.
 
 mod pictures;
 mod services;
@@ -15,10 +15,10 @@ pub use session::{Played, Session};
 pub use stories::stories;
 pub use story::Story;
 
-use crate::explore::ExploredWorkload;
-use crate::trace::Trace;
-use crate::workloads::*;
 use quorate::election::{Bully, Ring};
+use quorate_sim::explore::ExploredWorkload;
+use quorate_sim::internals::Trace;
+use quorate_workloads::*;
 use serde_json::json;
 
 /// A machine with one of its workloads.
@@ -95,8 +95,8 @@ pub fn page(module: &[u8]) -> String {
         "machines": Vec::from_iter(machines),
         "stories": stories(),
     });
-    crate::report::html(
+    quorate_sim::internals::html(
         &[("index", index.to_string().as_bytes()), ("module", module)],
-        include_str!("playground/playground.js"),
+        include_str!("playground.js"),
     )
 }

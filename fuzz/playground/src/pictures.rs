@@ -1,13 +1,13 @@
 //! The pictures of the documents, each drawn from a script.
 
 use super::{Jobs, Service, ServiceMachine, Story, stories};
-use crate::report::Picture;
-use crate::trace::Recorder;
-use crate::workloads::{cluster, counters, multi_raft, swim, transaction};
-use crate::{Script, TraceEvent, Workload};
 use quorate::cluster::Cluster;
 use quorate::placement::Ring;
 use quorate::{DurableMachine, NodeId};
+use quorate_sim::internals::Recorder;
+use quorate_sim::report::Picture;
+use quorate_sim::{Script, TraceEvent, Workload};
+use quorate_workloads::{cluster, counters, multi_raft, swim, transaction};
 use std::time::Duration;
 
 /// The names of the files in `docs/pictures`, each with its SVG.

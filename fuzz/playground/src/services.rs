@@ -1,12 +1,12 @@
 //! Replicated applications whose clients do only what a person tells them.
 
-use crate::checks::views;
-use crate::{At, Check, NodeView, SubmitResult, Workload, WorkloadContext, ensure};
 use quorate::lock_service::{self, LockTable, Name, SessionId, Token, Ttl, Wait};
 use quorate::replicated::{Event, Outcome, Request, Settings, Ticket};
 use quorate::saga::{self, Answer, Operation, SagaTable, Step, Task, Work};
 use quorate::space::Heap;
 use quorate::{Application, EntryMeta, Instant, NodeId, Replicated, State};
+use quorate_sim::{At, Check, NodeView, SubmitResult, Workload, WorkloadContext, ensure};
+use quorate_workloads::views;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! A list of actions: as the address of the page, as a run, and as the source of a test.
 
 use super::{CALM, Playable, SEEDED};
-use crate::{Script, TraceEvent, Workload, World};
 use quorate::{DurableMachine, NodeId};
+use quorate_sim::{Script, TraceEvent, Workload};
 use serde::Serialize;
 use std::fmt::{self, Write};
 use std::str::FromStr;
@@ -57,16 +57,13 @@ impl Session {
         M: DurableMachine + 'static,
         W: Workload<M>,
     {
-        let world = match self.seed {
-            Some(seed) => World::random(seed, self.nodes, workload(seed)),
-            None => World::new(0, self.nodes, crate::Faults::none(), workload(0)),
-        };
-        let mut script = Script::unstarted(world).tolerant().started(self.seed.is_some());
+        let mut script = Script::tolerant_from_start(self.seed, self.nodes, workload(self.seed.unwrap_or(0)));
         let (machine, workload) = self.playable.source;
         let (constructor, seed) =
             self.seed.map_or(("new(".into(), 0), |seed| (format!("random({seed}, "), seed));
         let mut test = format!(
-            "use quorate::{{NodeId, election::*}};\nuse quorate_sim::{{Script, explore::*, playground::*, workloads::*}};\n\
+            "use quorate::{{NodeId, election::*}};\nuse quorate_sim::{{Script, explore::*}};\n\
+             use {{quorate_playground::*, quorate_workloads::*}};\n\
              let workload = {workload};\nlet mut script = Script::<{machine}, _>::{constructor}{}, workload({seed}));\n",
             self.nodes
         );
@@ -79,7 +76,7 @@ impl Session {
         }
         script.run_to_step(until);
         let report = script.report();
-        let test = crate::report::as_test(&format!("{test}script.run_to_step({});", report.events));
+        let test = quorate_sim::internals::as_test(&format!("{test}script.run_to_step({});", report.events));
         let (events, requests) = (script.events().to_vec(), script.workload().requests());
         Played { events, steps: report.events, digest: format!("{:016x}", report.digest), requests, test }
     }

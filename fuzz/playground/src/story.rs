@@ -1,7 +1,7 @@
 //! A run with captions, and how one is told.
 
 use super::Session;
-use crate::{Happening, TraceEvent};
+use quorate_sim::{Happening, TraceEvent};
 use serde::{Serialize, Serializer};
 
 /// The steps within which an awaited event has to happen.

@@ -11,7 +11,7 @@ mod workload;
 
 pub use standalone::{Socket, Standalone};
 
-use quorate_sim::workloads::{MACHINES, SimulatedMachine};
+use quorate_workloads::{MACHINES, SimulatedMachine};
 
 /// A cluster of servers, and its clients.
 pub const SERVER: SimulatedMachine =

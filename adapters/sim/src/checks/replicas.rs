@@ -13,22 +13,18 @@
 
 mod aimed;
 mod clients;
-#[cfg(feature = "workloads")]
-pub(crate) mod doors;
 mod executor;
-mod host;
+pub(crate) mod host;
 mod laggards;
 mod locks;
 mod nemesis;
-mod network;
+pub(crate) mod network;
 mod path;
 mod probe;
 mod process;
 mod programs;
-mod runtime;
+pub mod runtime;
 mod storage;
-#[cfg(feature = "workloads")]
-pub(crate) mod transactions;
 mod trials;
 mod upgrades;
 
@@ -53,27 +49,30 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Deref;
 use std::rc::Rc;
 
-const SECOND: u64 = 1_000_000;
+pub const SECOND: u64 = 1_000_000;
 /// No correct run has more steps.
 const MAX_STEPS: u64 = 3_000_000;
 
 /// Hosts and their network, whatever they run.
-struct Site {
-    tasks: Executor,
-    rng: RefCell<SimRng>,
-    faults: Faults,
+pub struct Site {
+    seed: u64,
+    forks: Vec<(u64, u64)>,
+    max_steps: u64,
+    pub tasks: Executor,
+    pub rng: RefCell<SimRng>,
+    pub faults: Faults,
     /// The time at which all faults end.
-    calm_at: u64,
-    hosts: Vec<RefCell<Host>>,
-    trace: RefCell<Trace>,
+    pub calm_at: u64,
+    pub hosts: Vec<RefCell<Host>>,
+    pub trace: RefCell<Trace>,
     /// The number of segments that were sent.
     segments: Cell<u32>,
     /// So many connections of clients are reset when the answers to their requests arrive.
     lost_answers: Cell<u32>,
     faults_hit: RefCell<Coverage>,
-    paths: RefCell<Coverage>,
+    pub paths: RefCell<Coverage>,
     /// Set at the first violation, or after the last trial.
-    end: RefCell<Option<Check>>,
+    pub end: RefCell<Option<Check>>,
 }
 
 /// The replicas of an application on a site.
@@ -117,12 +116,12 @@ struct Settings {
 
 /// Runs replicas whose clients choose among these commands.
 pub(super) fn run<S: Checkable>(
-    simulation: Simulation,
+    mut simulation: Simulation,
     commands: Rc<[S::Command]>,
     (inspect, earliest_version): (Inspect<S>, u8),
 ) -> Outcome {
-    let (scratch, is_recorded, leases) = (Scratch::new(), simulation.is_recorded, simulation.leases());
-    let Simulation { mut rng, seed, nodes, faults, forks, max_steps, .. } = simulation;
+    let (scratch, nodes, leases) = (Scratch::new(), simulation.nodes, simulation.leases());
+    let rng = simulation.rng();
     let command_bytes = commands.iter().map(encoded_bytes).max().unwrap_or(0);
     let small_bytes = (1 << 10).max(16 * command_bytes);
     let settings = Settings {
@@ -142,7 +141,7 @@ pub(super) fn run<S: Checkable>(
         window_bytes: rng.choose(&[small_bytes, 64 << 20]),
         log_bytes: rng.choose(&[1, small_bytes as u64, 32 * small_bytes as u64, 8 << 30]),
     };
-    let site = Site::new(rng, faults, nodes, &scratch, is_recorded);
+    let site = Site::new(simulation, &scratch);
     let nodes = (0..nodes).map(|_| RefCell::default()).collect();
     let (history, clients) =
         (RefCell::default(), (0..settings.programs).map(|_| RefCell::default()).collect());
@@ -158,7 +157,7 @@ pub(super) fn run<S: Checkable>(
     });
 
     cluster.begin();
-    let result = panics::catch(|| site.run(&forks, max_steps.min(MAX_STEPS)));
+    let result = panics::catch(|| site.run());
     // Tasks and sockets refer to the site.
     let _ = panics::catch(|| {
         site.tasks.abort(|_| true);
@@ -166,7 +165,7 @@ pub(super) fn run<S: Checkable>(
         cluster.clients.iter().for_each(|client| drop(client.take()));
         Ok(())
     });
-    site.outcome(seed, result)
+    site.outcome(result)
 }
 
 impl<S: Checkable> Cluster<S> {
@@ -197,8 +196,12 @@ impl<S: Checkable> Deref for Cluster<S> {
 }
 
 impl Site {
-    fn new(rng: SimRng, faults: Faults, nodes: usize, scratch: &Scratch, is_recorded: bool) -> Rc<Self> {
+    pub fn new(simulation: Simulation, scratch: &Scratch) -> Rc<Self> {
+        let Simulation { rng, seed, nodes, faults, forks, max_steps, is_recorded, .. } = simulation;
         let site = Rc::new(Self {
+            seed,
+            forks,
+            max_steps: max_steps.min(MAX_STEPS),
             tasks: Executor::default(),
             rng: rng.into(),
             calm_at: (faults.duration + faults.outage).as_micros() as u64,
@@ -218,8 +221,9 @@ impl Site {
     }
 
     /// Each step polls one task.
-    fn run(&self, mut forks: &[(u64, u64)], max_steps: u64) -> Check {
-        for step in 1..max_steps {
+    pub fn run(&self) -> Check {
+        let mut forks = &self.forks[..];
+        for step in 1..self.max_steps {
             let task = self.tasks.next().expect("the trials wait for a time");
             self.trace.borrow_mut().step(self.now());
             if let Some((_, seed)) = forks.first().filter(|(at, _)| *at <= step) {
@@ -237,11 +241,11 @@ impl Site {
         ensure(false, "a run ends within the limit of steps", || "too many steps".into())
     }
 
-    fn outcome(&self, seed: u64, result: Check) -> Outcome {
+    pub fn outcome(&self, result: Check) -> Outcome {
         let (mut trace, now) = (self.trace.take(), Instant::from_micros(self.now()));
         let violation = result.err().map(|BrokenInvariant { invariant, detail }| {
             trace.record(|recorder| recorder.violation(invariant, &detail));
-            Violation { invariant, detail, seed, step: trace.steps(), now }
+            Violation { invariant, detail, seed: self.seed, step: trace.steps(), now }
         });
         let report = Report {
             events: trace.steps(),
@@ -255,43 +259,43 @@ impl Site {
     }
 
     /// Runs a task, whose error ends the run.
-    fn spawn(self: &Rc<Self>, task: impl Future<Output = Check> + 'static) {
+    pub fn spawn(self: &Rc<Self>, task: impl Future<Output = Check> + 'static) {
         let site = Rc::clone(self);
         self.tasks.spawn(None, async move { site.expect(task.await) });
     }
 
-    fn expect(&self, check: Check) {
+    pub fn expect(&self, check: Check) {
         if check.is_err() {
             self.end.borrow_mut().get_or_insert(check);
         }
     }
 
-    fn now(&self) -> u64 {
+    pub fn now(&self) -> u64 {
         self.tasks.now()
     }
 
-    fn is_calm(&self) -> bool {
+    pub fn is_calm(&self) -> bool {
         self.now() >= self.calm_at
     }
 
-    fn host(&self, at: usize) -> RefMut<'_, Host> {
+    pub fn host(&self, at: usize) -> RefMut<'_, Host> {
         self.hosts[at].borrow_mut()
     }
 
-    fn below(&self, bound: u64) -> u64 {
+    pub fn below(&self, bound: u64) -> u64 {
         self.rng.borrow_mut().below(bound)
     }
 
-    fn choose<T: Copy>(&self, items: &[T]) -> T {
+    pub fn choose<T: Copy>(&self, items: &[T]) -> T {
         self.rng.borrow_mut().choose(items)
     }
 
-    fn any_host(&self) -> usize {
+    pub fn any_host(&self) -> usize {
         self.below(self.hosts.len() as u64) as usize
     }
 
     /// A delay from this range, or a short one after the faults.
-    fn delay(&self, range: MicrosRange) -> u64 {
+    pub fn delay(&self, range: MicrosRange) -> u64 {
         if self.is_calm() { MicrosRange::new(100, 600) } else { range }.draw(&mut self.rng.borrow_mut())
     }
 
@@ -300,7 +304,7 @@ impl Site {
         parts_per_million > 0 && !self.is_calm() && self.below(1_000_000) < parts_per_million.into()
     }
 
-    fn hit(&self, fault: Fault) {
+    pub fn hit(&self, fault: Fault) {
         self.faults_hit.borrow_mut().hit(fault as usize);
     }
 

@@ -2,7 +2,7 @@
 
 mod commands;
 mod copies;
-pub(super) mod directory;
+pub(crate) mod directory;
 mod failure;
 mod releases;
 mod shrink;

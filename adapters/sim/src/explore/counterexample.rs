@@ -94,7 +94,8 @@ impl Counterexample {
         Self { broken, events: replayed.events().to_vec(), schedule: Schedule::Script(script) }
     }
 
-    pub(crate) fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
+    /// The result of another search than [`search`](super::search), with a sentence for each step.
+    pub fn described(broken: BrokenInvariant, steps: Vec<String>) -> Self {
         let mut recorder = Recorder::default();
         for (step, text) in (1..).zip(steps.clone()) {
             recorder.at(step, 0);

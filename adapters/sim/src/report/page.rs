@@ -101,7 +101,7 @@ impl Page {
 
 /// The viewer with a script that starts it, and with data for that. The data are compressed and in Base64, so
 /// no text in them is ever markup.
-pub(crate) fn html(data: &[(&str, &[u8])], script: &str) -> String {
+pub fn html(data: &[(&str, &[u8])], script: &str) -> String {
     let element = |(id, bytes): &(&str, &[u8])| {
         let text = BASE64_STANDARD.encode(miniz_oxide::deflate::compress_to_vec_zlib(bytes, 9));
         format!("<script type=\"text/plain\" id=\"{id}-data\">{text}</script>\n")

@@ -19,7 +19,8 @@ pub(super) fn test_of(simulation: &Simulation, run: &str) -> String {
     as_test(&body)
 }
 
-pub(crate) fn as_test(body: &str) -> String {
+/// The source of a test with this body.
+pub fn as_test(body: &str) -> String {
     format!("#[test]\nfn regression() {{\n    {}\n}}\n", body.replace('\n', "\n    "))
 }
 

@@ -6,7 +6,7 @@ use quorate::codec::{BufferFull, Sink};
 
 /// Hash and number of the steps, and their events if the run is recorded.
 #[derive(Default)]
-pub(crate) struct Trace {
+pub struct Trace {
     digest: u64,
     steps: u64,
     pub(crate) recorder: Option<Box<Recorder>>,
@@ -25,16 +25,18 @@ impl Trace {
         self.steps
     }
 
-    pub(crate) const fn digest(&self) -> u64 {
+    /// The hash of all so far.
+    pub const fn digest(&self) -> u64 {
         self.digest
     }
 
     /// Adds a number to the hash: the step of FxHash, with a rotation of 23 bits.
-    pub(crate) const fn mix(&mut self, number: u64) {
+    pub const fn mix(&mut self, number: u64) {
         self.digest = (self.digest.rotate_left(23) ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     }
 
-    pub(crate) fn mix_bytes(&mut self, bytes: &[u8]) {
+    /// Adds bytes to the digest.
+    pub fn mix_bytes(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
         words.iter().for_each(|word| self.mix(u64::from_le_bytes(*word)));
         rest.iter().for_each(|&byte| self.mix(byte.into()));
@@ -50,7 +52,7 @@ impl Trace {
 
     /// Calls a function only if the run is recorded.
     #[inline]
-    pub(crate) fn record(&mut self, record: impl FnOnce(&mut Recorder)) {
+    pub fn record(&mut self, record: impl FnOnce(&mut Recorder)) {
         #[cold]
         #[inline(never)]
         fn call(recorder: &mut Recorder, record: impl FnOnce(&mut Recorder)) {
@@ -63,7 +65,7 @@ impl Trace {
 
     /// Records an event of the node at this index.
     #[inline]
-    pub(crate) fn note(&mut self, node: usize, what: impl FnOnce() -> Happening) {
+    pub fn note(&mut self, node: usize, what: impl FnOnce() -> Happening) {
         self.record(|recorder| recorder.push(node as u8 + 1, what()));
     }
 
@@ -83,7 +85,7 @@ impl Sink for Trace {
 }
 
 /// Hash of the state that a snapshot contains.
-pub(crate) fn hash_snapshot(snapshot: &(impl Snapshot + ?Sized)) -> u64 {
+pub fn hash_snapshot(snapshot: &(impl Snapshot + ?Sized)) -> u64 {
     let (mut bytes, mut hash) = (Vec::with_capacity(4_096), Trace::default());
     snapshot.write(&mut bytes).expect("a vector is never full");
     hash.mix_bytes(&bytes);

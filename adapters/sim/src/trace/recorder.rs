@@ -10,9 +10,11 @@ const MAX_TEXT_CHARS: usize = 500;
 /// Requests of a node that wait for an event with their ticket. Older ones are forgotten.
 const MAX_OPEN_REQUESTS: usize = 32;
 
+/// The events of a run that is recorded.
 #[derive(Debug, Default)]
-pub(crate) struct Recorder {
-    pub(crate) events: Vec<TraceEvent>,
+pub struct Recorder {
+    /// In the order in which they have happened.
+    pub events: Vec<TraceEvent>,
     step: u64,
     micros: u64,
     /// The nodes whose state may have changed since it was recorded.
@@ -27,7 +29,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     /// Begins a step.
-    pub(crate) const fn at(&mut self, step: u64, micros: u64) {
+    pub const fn at(&mut self, step: u64, micros: u64) {
         (self.step, self.micros) = (step, micros);
     }
 
@@ -87,7 +89,8 @@ impl Recorder {
         self.push(node, Happening::Violation { invariant: invariant.into(), text: text.into() });
     }
 
-    pub(crate) fn state(&mut self, node: u8, NodeView { label, fields }: NodeView) {
+    /// Records what has changed in the view of a node.
+    pub fn state(&mut self, node: u8, NodeView { label, fields }: NodeView) {
         let (old_label, mut old) = self.states.remove(&node).unwrap_or_default();
         let differs = |(name, text): &&(String, String)| old.remove(name).as_ref() != Some(text);
         let mut changes: Vec<_> =
@@ -99,7 +102,8 @@ impl Recorder {
         self.states.insert(node, (label, fields.into_iter().collect()));
     }
 
-    pub(crate) fn actors(&mut self, actors: Vec<(String, String)>) {
+    /// Records what has changed in the labels of the actors.
+    pub fn actors(&mut self, actors: Vec<(String, String)>) {
         for (name, label) in actors {
             if self.actors.insert(name.clone(), label.clone()).as_ref() != Some(&label) {
                 self.push(0, Happening::Actor { name, label });

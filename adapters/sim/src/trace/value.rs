@@ -17,7 +17,7 @@ const NOISE: [&str; 8] =
 
 /// `name`, `name(a, b)`, `name { key: a }`, `[a, b]`, or `[a] b`, whose bracket is a space.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Value<'t> {
+pub struct Value<'t> {
     name: &'t str,
     bracket: Option<char>,
     items: Vec<(Option<Value<'t>>, Value<'t>)>,
@@ -25,7 +25,7 @@ pub(crate) struct Value<'t> {
 
 impl<'t> Value<'t> {
     /// A text of another form is one name.
-    pub(crate) fn parse(text: &'t str) -> Self {
+    pub fn parse(text: &'t str) -> Self {
         let mut rest = text;
         Self::read(&mut rest, 0).filter(|_| rest.is_empty()).unwrap_or(Self { name: text, ..Self::default() })
     }
@@ -70,7 +70,7 @@ impl<'t> Value<'t> {
     }
 
     /// The path to the first part in which two values differ, and both forms of it.
-    pub(crate) fn difference<'v>(&'v self, other: &'v Self) -> Option<(String, &'v Self, &'v Self)> {
+    pub fn difference<'v>(&'v self, other: &'v Self) -> Option<(String, &'v Self, &'v Self)> {
         let keys = |value: &'v Self| value.items.iter().map(|(key, _)| key);
         if (self.name, self.bracket) != (other.name, other.bracket) || !keys(self).eq(keys(other)) {
             return Some((String::new(), self, other));
@@ -115,7 +115,7 @@ impl<'t> Value<'t> {
     }
 
     /// A text for people: `n1` for a node, `t2` for a term, `i3` for an index, and the end of a long number.
-    pub(crate) fn short(&self) -> String {
+    pub fn short(&self) -> String {
         let mut text = String::new();
         self.write_short("", &mut text).expect("a string has room");
         text

@@ -6,7 +6,7 @@ const MILLION: i64 = 1_000_000;
 
 /// Converts the simulated time to the time that a node reads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SkewedClock {
+pub struct SkewedClock {
     /// Simulated time when the clock was last set.
     set_at_micros: u64,
     /// Reading of the clock at `set_at_micros`.
@@ -19,11 +19,13 @@ pub(crate) struct SkewedClock {
 }
 
 impl SkewedClock {
-    pub(crate) const fn new(now_micros: u64, shown_micros: u64, drift_ppm: i32) -> Self {
+    /// A clock that shows `shown_micros` at the true time `now_micros`.
+    pub const fn new(now_micros: u64, shown_micros: u64, drift_ppm: i32) -> Self {
         Self { set_at_micros: now_micros, shown_micros, drift_ppm, has_jumped: false, behind_until_micros: 0 }
     }
 
-    pub(crate) fn read(&self, now_micros: u64) -> Instant {
+    /// What it shows at this true time.
+    pub fn read(&self, now_micros: u64) -> Instant {
         let passed = now_micros.saturating_sub(self.set_at_micros);
         let drift = (passed as i64 * i64::from(self.drift_ppm)).div_euclid(MILLION);
         Instant::from_micros((self.shown_micros + passed).saturating_add_signed(drift))

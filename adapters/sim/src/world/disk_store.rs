@@ -92,6 +92,27 @@ pub(crate) struct SimDisk {
 #[derive(Debug, Default)]
 pub struct Disk(pub(crate) SimDisk);
 
+impl Disk {
+    /// Appends a durable record.
+    pub fn add_record<M: DurableMachine>(&mut self, record: &M::Record<'_>) {
+        let disk = &mut self.0;
+        let start = disk.log.len();
+        M::encode_record(record, &mut disk.log).expect("a vector is never full");
+        disk.records.push_back(StoredRecord::new(
+            M::record_group(record),
+            M::record_kind(record),
+            start..disk.log.len(),
+        ));
+        disk.durable_records = disk.records.len();
+    }
+
+    /// A disk with the same contents.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        self.0.copy()
+    }
+}
+
 /// Covers the writes that are not durable, and the snapshots.
 impl Hash for SimDisk {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
@@ -119,18 +140,6 @@ impl SimDisk {
         let encode = |log: &mut Vec<u8>| M::encode_record(&record, log).expect("a vector is never full");
         let written = self.write(M::record_group(&record), M::record_kind(&record), pending, encode);
         written.map_err(|gap| BrokenInvariant::new("chunks of a snapshot are written in order", gap))
-    }
-
-    /// Appends a durable record to a disk on which no machine runs.
-    pub(crate) fn add_record<M: DurableMachine>(&mut self, record: &M::Record<'_>) {
-        let start = self.log.len();
-        M::encode_record(record, &mut self.log).expect("a vector is never full");
-        self.records.push_back(StoredRecord::new(
-            M::record_group(record),
-            M::record_kind(record),
-            start..self.log.len(),
-        ));
-        self.durable_records = self.records.len();
     }
 
     /// Writes a record or a snapshot chunk, according to `place`. `encode` appends the bytes of a record.

@@ -416,12 +416,12 @@ impl Environment {
 }
 
 /// The ID of the node at this index.
-pub(crate) const fn node_id(index: usize) -> NodeId {
+pub const fn node_id(index: usize) -> NodeId {
     NodeId::new(index as u64 + 1)
 }
 
 /// The index of a node. For an unknown node, the next access panics, which reveals the bug in the machine
 /// or the workload.
-pub(crate) const fn node_index(id: NodeId) -> usize {
+pub const fn node_index(id: NodeId) -> usize {
     id.get().wrapping_sub(1) as usize
 }

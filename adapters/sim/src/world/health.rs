@@ -67,7 +67,7 @@ impl Health {
 
     /// The earliest time since which `chosen` and some of the `candidates`, `size` nodes in all, are
     /// connected.
-    pub(crate) fn best_since(
+    pub fn best_since(
         &self,
         chosen: &mut Vec<NodeId>,
         candidates: &[NodeId],

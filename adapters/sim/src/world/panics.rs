@@ -15,7 +15,7 @@ thread_local! {
 
 /// Calls a function. Its panic is not printed, because shrinking repeats it thousands of times, and because
 /// the hook of a fuzzer would abort. `RUST_BACKTRACE=full` prints it all the same.
-pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BrokenInvariant>) -> Result<T, BrokenInvariant> {
+pub fn catch<T>(run: impl FnOnce() -> Result<T, BrokenInvariant>) -> Result<T, BrokenInvariant> {
     static HOOK: Once = Once::new();
     if cfg!(panic = "abort") || std::thread::panicking() {
         return run();

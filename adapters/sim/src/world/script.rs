@@ -87,6 +87,16 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         Self::unstarted_by_step(nodes, workload).started(false)
     }
 
+    /// A script that is [tolerant](Self::tolerant) from its start on: [random](Self::random) with a seed, and
+    /// otherwise [without faults](Self::new).
+    pub fn tolerant_from_start(seed: Option<u64>, nodes: usize, workload: S) -> Self {
+        let world = match seed {
+            Some(seed) => World::random(seed, nodes, workload),
+            None => World::new(0, nodes, Faults::none(), workload),
+        };
+        Self::unstarted(world).tolerant().started(seed.is_some())
+    }
+
     pub(crate) fn unstarted_by_step(nodes: usize, workload: S) -> Self {
         let mut script = Self::unstarted(World::new(0, nodes, Faults::none(), workload));
         script.hold(|_, _, _| true);

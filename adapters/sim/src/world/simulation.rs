@@ -65,6 +65,12 @@ impl Simulation {
         Self { is_recorded: true, ..self }
     }
 
+    /// The same run with this number of nodes.
+    #[must_use]
+    pub fn with_nodes(self, nodes: usize) -> Self {
+        Self { nodes, ..self }
+    }
+
     /// The same run with more nodes, up to nine in all.
     #[must_use]
     pub fn with_more_nodes(self, more: usize) -> Self {
@@ -119,8 +125,19 @@ impl Simulation {
         self.seed
     }
 
+    /// Its number of nodes.
+    #[must_use]
+    pub const fn nodes(&self) -> usize {
+        self.nodes
+    }
+
+    /// The source of its decisions, for settings that the seed or the fuzzer should choose.
+    pub const fn rng(&mut self) -> &mut SimRng {
+        &mut self.rng
+    }
+
     /// The settings for leases that its workload gives to the nodes.
-    pub(crate) const fn leases(&self) -> Leases {
+    pub const fn leases(&self) -> Leases {
         Leases { seed: self.seed, drift_percent: self.faults.lease_drift_percent }
     }
 
@@ -147,14 +164,15 @@ impl Simulation {
 
 /// The nodes of a run that read by leases.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Leases {
+pub struct Leases {
     seed: u64,
-    pub(crate) drift_percent: Option<u8>,
+    /// The bound for the drift of clocks, or `None` in a run without leases.
+    pub drift_percent: Option<u8>,
 }
 
 impl Leases {
     /// The setting of a node. One in eight lacks it.
-    pub(crate) fn of(self, node: u64) -> Option<u8> {
+    pub fn of(self, node: u64) -> Option<u8> {
         self.drift_percent.filter(|_| Rng::new(self.seed ^ node << 32).below(8) > 0)
     }
 }

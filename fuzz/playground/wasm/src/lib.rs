@@ -1,4 +1,4 @@
-//! Exports [`quorate_sim::playground::answer`]. The page writes to `input`, calls `answer`, and reads
+//! Exports [`quorate_playground::answer`]. The page writes to `input`, calls `answer`, and reads
 //! `output`.
 
 use std::cell::RefCell;
@@ -20,7 +20,7 @@ pub extern "C" fn input(length: usize) -> *mut u8 {
 pub extern "C" fn answer() {
     std::panic::set_hook(Box::new(|panic| OUTPUT.set(panic.to_string())));
     OUTPUT.take();
-    OUTPUT.set(quorate_sim::playground::answer(&String::from_utf8_lossy(&INPUT.take())));
+    OUTPUT.set(quorate_playground::answer(&String::from_utf8_lossy(&INPUT.take())));
 }
 
 /// The place of the output, in UTF-8.

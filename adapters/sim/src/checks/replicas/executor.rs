@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 #[derive(Default)]
-pub(super) struct Executor {
+pub struct Executor {
     now: Arc<AtomicU64>,
     /// The last number of a task or a timer.
     last: Cell<u64>,
@@ -47,12 +47,12 @@ impl Executor {
     }
 
     /// The same for the clock of a node or a client.
-    pub(super) fn clock(&self) -> impl Fn() -> u64 + Send + Sync + use<> {
+    pub fn clock(&self) -> impl Fn() -> u64 + Send + Sync + use<> {
         let now = Arc::clone(&self.now);
         move || now.load(Ordering::Relaxed)
     }
 
-    pub(super) fn spawn(&self, owner: Option<usize>, future: impl Future<Output = ()> + 'static) {
+    pub fn spawn(&self, owner: Option<usize>, future: impl Future<Output = ()> + 'static) {
         let (task, woken) = (self.number(), Arc::clone(&self.woken));
         let signal = Arc::new(Signal { task, is_queued: false.into(), woken });
         signal.wake_by_ref();
@@ -60,7 +60,7 @@ impl Executor {
     }
 
     /// Drops the tasks of some owners, but for the one that is running.
-    pub(super) fn abort(&self, is_owner: impl Fn(Option<usize>) -> bool) {
+    pub fn abort(&self, is_owner: impl Fn(Option<usize>) -> bool) {
         let (aborted, others): (BTreeMap<_, _>, _) =
             self.tasks.take().into_iter().partition(|(_, task)| is_owner(task.owner));
         self.tasks.replace(others);
@@ -97,7 +97,7 @@ impl Executor {
     }
 
     /// Returns `Ready` from a time on. `armed` remembers for which time the task is woken.
-    pub(super) fn poll_time(&self, at: u64, armed: &mut u64, context: &Context<'_>) -> Poll<()> {
+    pub fn poll_time(&self, at: u64, armed: &mut u64, context: &Context<'_>) -> Poll<()> {
         if at <= self.now() {
             return Poll::Ready(());
         } else if std::mem::replace(armed, at) != at {
@@ -106,17 +106,17 @@ impl Executor {
         Poll::Pending
     }
 
-    pub(super) async fn sleep_until(&self, at: u64) {
+    pub async fn sleep_until(&self, at: u64) {
         let mut armed = 0;
         poll_fn(|context| self.poll_time(at, &mut armed, context)).await;
     }
 
-    pub(super) async fn sleep(&self, micros: u64) {
+    pub async fn sleep(&self, micros: u64) {
         self.sleep_until(self.now() + micros).await;
     }
 
     /// Drops a future that has not ended within a time. The timer does not poll it.
-    pub(super) async fn within<T>(&self, micros: u64, future: impl Future<Output = T>) -> Option<T> {
+    pub async fn within<T>(&self, micros: u64, future: impl Future<Output = T>) -> Option<T> {
         let (mut timer, mut future) = (pin!(self.sleep(micros)), pin!(future));
         poll_fn(|context| match timer.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(None),

@@ -13,33 +13,33 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 #[derive(Default)]
-pub(super) struct Host {
+pub struct Host {
     /// Has the name of the application, and its state. The log is on `disk`.
-    pub(super) directory: PathBuf,
-    pub(super) disk: Arc<MemoryDisk>,
+    pub directory: PathBuf,
+    pub disk: Arc<MemoryDisk>,
     pub(super) state: StateFiles,
-    pub(super) process: Process,
+    pub process: Process,
     /// The version with which the program starts next.
     pub(super) release: u8,
-    pub(super) sockets: usize,
+    pub sockets: usize,
     /// Its program listens so many ports above the first one.
-    pub(super) moves: u16,
+    pub moves: u16,
     /// It answers nothing, not even with a reset.
-    pub(super) is_off: bool,
+    pub is_off: bool,
     /// The time until which nothing arrives at each other host.
-    pub(super) cut_until: Vec<u64>,
-    pub(super) paused_until: u64,
+    pub cut_until: Vec<u64>,
+    pub paused_until: u64,
     /// The start of a pause after which its driver has not taken a turn.
     pub(super) paused_at: Option<u64>,
     /// The time until which no job of a class begins.
     pub(super) hung_until: BTreeMap<Queue, u64>,
     /// The process gets no descriptors and no threads before this time.
-    pub(super) short_until: u64,
+    pub short_until: u64,
     pub(super) full_until: u64,
     /// Further delays: of each segment, of each turn of the driver, of each job of the disk, and of each call
     /// of the application.
-    pub(super) far: Delay,
-    pub(super) slow: Delay,
+    pub far: Delay,
+    pub slow: Delay,
     pub(super) slow_disk: Delay,
     pub(super) slow_application: Delay,
     /// The last identity that its node has shown.
@@ -50,9 +50,9 @@ pub(super) struct Host {
 
 /// A delay that lasts for a while.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Delay {
-    pub(super) micros: u64,
-    pub(super) until: u64,
+pub struct Delay {
+    pub micros: u64,
+    pub until: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,13 +76,13 @@ pub(super) struct StateFiles {
 
 /// One run of the program.
 #[derive(Default)]
-pub(super) struct Process {
-    pub(super) listener: Option<Listener>,
+pub struct Process {
+    pub listener: Option<Listener>,
     /// Wakes the task that polls the driver.
-    pub(super) waker: Option<Waker>,
+    pub waker: Option<Waker>,
     pub(super) storage: Arc<Watch>,
     pub(super) jobs: BTreeSet<Queue>,
-    pub(super) crash: Option<Crash>,
+    pub crash: Option<Crash>,
     /// It loses power once its disk has done this many operations.
     pub(super) last_operation: Option<usize>,
     pub(super) fuse: Option<Fuse>,
@@ -91,8 +91,8 @@ pub(super) struct Process {
     /// How its application differs from the others, until the node has another state.
     pub(super) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
-    pub(super) has_failed: bool,
-    pub(super) is_shutting_down: bool,
+    pub has_failed: bool,
+    pub is_shutting_down: bool,
     /// Lives as long as the state is open.
     pub(super) open_state: Weak<()>,
     /// The present job of the application has found no open state.
@@ -121,7 +121,7 @@ pub(super) enum Fuse {
 }
 
 /// What the disks had at the moment of a crash. Whatever the process writes while it is dropped is lost.
-pub(super) struct Crash {
+pub struct Crash {
     pub(super) disk: Arc<MemoryDisk>,
     pub(super) state: Option<Image>,
     /// The time of the next start, unless that comes soon.
@@ -135,14 +135,14 @@ impl Host {
 }
 
 impl Delay {
-    pub(super) const fn at(self, now: u64) -> u64 {
+    pub const fn at(self, now: u64) -> u64 {
         if now < self.until { self.micros } else { 0 }
     }
 }
 
 impl Site {
     /// Ends the process of a host, if it has one. Its task cleans up.
-    pub(super) fn crash(&self, at: usize, loses_power: bool, restart_at: Option<u64>) {
+    pub fn crash(&self, at: usize, loses_power: bool, restart_at: Option<u64>) {
         let mut host = self.host(at);
         let Some(waker) = host.process.waker.take() else { return };
         let disk = match loses_power {

@@ -16,7 +16,7 @@ pub(super) const SHUTDOWN_MICROS: u64 = 31 * SECOND;
 
 impl Site {
     /// Draws faults, each with its host and its end, and runs `cause` for them.
-    pub(super) async fn schedule_faults<F: Future<Output = Check> + 'static>(
+    pub async fn schedule_faults<F: Future<Output = Check> + 'static>(
         self: &Rc<Self>,
         leader: impl Fn() -> Option<usize>,
         cause: impl Fn(ProcessFault, usize, u64) -> F,
@@ -40,7 +40,7 @@ impl Site {
     }
 
     /// Causes a fault that needs no knowledge of the program.
-    pub(super) async fn cause_on_host(&self, kind: ProcessFault, at: usize, until: u64) {
+    pub async fn cause_on_host(&self, kind: ProcessFault, at: usize, until: u64) {
         use ProcessFault::*;
         let (all, delay) = (0..self.hosts.len(), |most| Delay { micros: self.below(most), until });
         match kind {
@@ -124,7 +124,7 @@ impl Site {
         }
     }
 
-    pub(super) fn isolate(&self, at: usize, until: u64) {
+    pub fn isolate(&self, at: usize, until: u64) {
         self.cut(&|from, to| (from == at) != (to == at), until);
     }
 }

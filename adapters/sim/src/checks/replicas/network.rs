@@ -15,13 +15,13 @@ const RETRANSMISSION_MICROS: u64 = 200_000;
 
 /// The connections that wait to be accepted, each with the time of its arrival.
 #[derive(Default)]
-pub(super) struct Listener(pub(super) Vec<(u64, Socket)>);
+pub struct Listener(pub Vec<(u64, Socket)>);
 
 /// One end of a connection.
-pub(super) struct Socket {
+pub struct Socket {
     site: Rc<Site>,
     here: usize,
-    pub(super) there: usize,
+    pub there: usize,
     incoming: Rc<RefCell<Pipe>>,
     outgoing: Rc<RefCell<Pipe>>,
     window_bytes: usize,
@@ -53,7 +53,7 @@ struct Segment {
     bytes: Vec<u8>,
 }
 
-pub(super) fn address_of(host: usize) -> SocketAddr {
+pub fn address_of(host: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, host as u8 + 1], 7000))
 }
 
@@ -67,7 +67,7 @@ impl Site {
 }
 
 impl Socket {
-    pub(super) fn connect(site: &Rc<Site>, here: usize, address: SocketAddr, window_bytes: usize) -> Self {
+    pub fn connect(site: &Rc<Site>, here: usize, address: SocketAddr, window_bytes: usize) -> Self {
         let IpAddr::V4(ip) = address.ip() else { unreachable!("hosts have IPv4 addresses") };
         let there = usize::from(ip.octets()[3] - 1);
         let arrives_at = site.arrival(site.now(), here, there);
@@ -106,7 +106,7 @@ impl Socket {
         socket
     }
 
-    pub(super) fn poll_read(&mut self, context: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+    pub fn poll_read(&mut self, context: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(context))?;
         let pipe = &mut *self.incoming.borrow_mut();
         let Some(Segment { arrives_at, number, bytes }) = pipe.segments.front_mut() else {
@@ -125,7 +125,7 @@ impl Socket {
         Poll::Ready(Ok(len))
     }
 
-    pub(super) fn poll_write(&mut self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub fn poll_write(&mut self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.unsent_bytes = bytes.len();
         ready!(self.poll_open(context))?;
         let (site, now) = (Rc::clone(&self.site), self.site.now());

@@ -237,7 +237,7 @@ impl<S: Checkable> Cluster<S> {
 impl Site {
     /// Drops all that the process had, and leaves the disks as they were at its end. Returns the time of the
     /// next start.
-    pub(super) fn clean_up<N>(&self, at: usize, node: &RefCell<Option<N>>) -> u64 {
+    pub fn clean_up<N>(&self, at: usize, node: &RefCell<Option<N>>) -> u64 {
         self.tasks.abort(|owner| owner == Some(at));
         drop(node.take());
         let process = std::mem::take(&mut self.host(at).process);

@@ -3,11 +3,13 @@
 use super::network::{Listener, Socket, address_of};
 use super::{Fault, Path, Site};
 use crate::ensure;
+use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{self, StateMachine};
+use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
 use std::any::Any;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
@@ -15,7 +17,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-pub(super) enum Simulated {}
+pub enum Simulated {}
 
 /// What a node gets while it starts, and what it leaves.
 struct Start {
@@ -27,7 +29,7 @@ struct Start {
 thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
 
 /// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing here.
-pub(super) fn start<N: Drivable, T>(
+pub fn start<N: Drivable, T>(
     clock: Clock,
     seed: u64,
     start: Pin<&mut impl Future<Output = T>>,
@@ -73,18 +75,29 @@ impl Runtime for Simulated {
     }
 }
 
-pub(super) struct SimulatedIo {
-    pub(super) site: Rc<Site>,
+thread_local! {
+    /// Runs the calls that transactions make to their databases. A workload that has databases sets it.
+    pub static SPAWN_CALL: Cell<fn(BoxFuture<'static, ()>)> = const { Cell::new(drop) };
+}
+
+impl Spawn for Simulated {
+    fn spawn_call(call: BoxFuture<'static, ()>) {
+        SPAWN_CALL.get()(call);
+    }
+}
+
+pub struct SimulatedIo {
+    pub site: Rc<Site>,
     /// The cluster, for a probe that a job calls.
-    pub(super) cluster: Rc<dyn Any>,
+    pub cluster: Rc<dyn Any>,
     /// The bytes that a connection holds, and those that the node may buffer for it.
-    pub(super) window_bytes: usize,
-    pub(super) outgoing_bytes: usize,
-    pub(super) at: usize,
+    pub window_bytes: usize,
+    pub outgoing_bytes: usize,
+    pub at: usize,
     /// It shares only the network of its host.
-    pub(super) is_client: bool,
+    pub is_client: bool,
     /// The time of the timer, and the one for which the task is woken.
-    pub(super) timer: (u64, u64),
+    pub timer: (u64, u64),
 }
 
 impl SimulatedIo {

@@ -9,10 +9,11 @@ const WORKS: &str = "the temporary directory can be used";
 
 /// A temporary directory. Unless `TMPDIR` is set, it is in memory if the system has a place for that: syncs cost
 /// nothing there.
-pub(crate) struct Scratch(TempDir);
+pub struct Scratch(TempDir);
 
 impl Scratch {
-    pub(crate) fn new() -> Self {
+    /// Creates it.
+    pub fn new() -> Self {
         let in_memory = std::env::var_os("TMPDIR")
             .is_none()
             .then(|| TempDir::with_prefix_in("quorate-", "/dev/shm").ok());

@@ -1,0 +1,81 @@
+//! Sessions, stories and pictures. `e2e/run.py` opens the pages in a browser.
+
+use quorate::NodeId;
+use quorate_playground::Session;
+use quorate_sim::{Happening, Script};
+use std::path::Path;
+
+#[test]
+fn stories_happen_as_they_are_told_and_survive_their_link() {
+    for story in quorate_playground::stories() {
+        let (last, _) = story.captions.last().expect("it has captions");
+        let linked: Session = story.session.to_string().parse().expect("its link is valid");
+        assert_eq!(linked.play(*last).events, story.events(), "{}", story.title);
+        assert!(
+            (5..=10).contains(&story.captions.len()) && story.captions.is_sorted_by(|a, b| a.0 < b.0),
+            "{}",
+            story.title
+        );
+    }
+}
+
+/// As the playground has printed it.
+#[test]
+fn copied_script_takes_the_steps_of_its_session() {
+    use quorate_workloads::*;
+    let played = "machine=raft&nodes=3&actions=41:write:2,42:lose:15,50:crash:2"
+        .parse::<Session>()
+        .expect("it is valid")
+        .play(90);
+    let workload = |_| raft::Proposals::scripted();
+    let mut script = Script::<raft::Machine, _>::new(3, workload(0));
+    script.run_to_step(40);
+    script.ask(NodeId::new(2), "write");
+    script.lose(15);
+    script.run_to_step(49);
+    script.crash(NodeId::new(2));
+    script.run_to_step(90);
+    assert_eq!(format!("{:016x}", script.report().digest), played.digest);
+    assert!(
+        played.test.lines().skip(5).all(|line| include_str!("sessions.rs").contains(line)),
+        "{}",
+        played.test
+    );
+}
+
+quickcheck::quickcheck! {
+    fn any_actions_are_played_without_a_violation(machine: u8, actions: Vec<(u8, u8, u8)>) -> bool {
+        let verbs = ["crash", "restart", "pause", "resume", "isolate", "heal", "split", "wake", "hold_syncs", "release_syncs", "lose", "delay", "duplicate"];
+        let machine = ["raft", "raft-by-hand", "lock", "saga", "commit", "register", "mutex", "swim", "counters"][usize::from(machine % 9)];
+        let address = format!("machine={machine}&nodes=3");
+        let verbs = [&verbs, address.parse::<Session>().expect("it is calm").play(0).requests].concat();
+        let action = |(at, (gap, verb, node)): (usize, &(u8, u8, u8))| {
+            format!("{}:{}:{},", 1 + 8 * at + usize::from(gap % 8), verbs[usize::from(*verb) % verbs.len()], 1 + node % 3)
+        };
+        let address = format!("{address}&actions={}", String::from_iter(actions.iter().take(12).enumerate().map(action)));
+        let events = address.parse::<Session>().expect("it is valid").play(130).events;
+        let violation = events.iter().find(|event| matches!(event.what, Happening::Violation { .. }));
+        assert!(violation.is_none(), "{address}: {violation:?}");
+        true
+    }
+}
+
+#[test]
+fn pictures_are_current_and_each_protocol_has_one() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let pictures = quorate_playground::pictures();
+    for (name, svg) in &pictures {
+        let stored = std::fs::read_to_string(docs.join(format!("pictures/{name}.svg"))).unwrap_or_default();
+        assert!(
+            stored == *svg,
+            "{name}.svg is stale: run `cargo run -p quorate-sim-cli -- pictures`, and look at it"
+        );
+    }
+    for page in
+        docs.join("protocols").read_dir().expect("the folder").map(|entry| entry.expect("a page").path())
+    {
+        let (name, text) =
+            (page.file_stem().expect("a name").display(), std::fs::read_to_string(&page).expect("text"));
+        assert!(text.contains(&format!("(../pictures/{name}.svg)")), "{name}.md lacks its picture");
+    }
+}
