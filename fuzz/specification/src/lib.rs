@@ -5,7 +5,9 @@
 //!
 //! This crate shares no code with the machines that it judges.
 
+pub mod lease;
 pub mod raft;
+pub mod two_phase;
 
 mod replay;
 mod trace;

@@ -1,6 +1,8 @@
 //! Checks the steps that `quorate-sim --steps` has written, and prepares their replay in TLA+.
 
+use quorate_specification::lease::Lease;
 use quorate_specification::raft::Raft;
+use quorate_specification::two_phase::TwoPhase;
 use quorate_specification::{Replay, Specification, Trace, TraceError};
 use std::error::Error;
 use std::fs;
@@ -30,6 +32,8 @@ fn check_file(file: &str, directory: Option<&Path>) -> Result<(), Box<dyn Error>
         let directory = directory.map(|directory| directory.join(number.to_string()));
         let check = match trace.module.as_str() {
             Raft::MODULE => check::<Raft>,
+            TwoPhase::MODULE => check::<TwoPhase>,
+            Lease::MODULE => check::<Lease>,
             other => return Err(TraceError::Malformed(format!("there is no module {other:.20}")).into()),
         };
         check(trace, directory.as_deref())?;
