@@ -7,10 +7,9 @@ mod client;
 mod comparison;
 mod erratic;
 mod grants;
-mod leases;
 mod model;
+mod steps;
 mod workload;
 
 pub(crate) use grants::{GrantChecker, Held};
-pub(crate) use leases::LeaseChecker;
 pub use workload::{Clients, Machine, Path, Table};

@@ -7,6 +7,7 @@ mod time;
 
 pub(crate) use base::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
 pub(crate) use reference::{Model, Reference, agree};
+pub(crate) use time::{Stamp, fastest_micros};
 
 use crate::checks::raft::History;
 use crate::cluster::vary_snapshots;

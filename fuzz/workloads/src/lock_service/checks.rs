@@ -1,13 +1,16 @@
 //! Compares the replies to clients with the guarantees of the lock service.
 
 use super::client::{Connection, Pending};
+use super::steps::lock;
 use super::workload::{Clients, KEYS, Path, Table};
-use quorate::lock_service::lease_holder::{Input, Reason, Status};
+use crate::checks::replicated::fastest_micros;
+use quorate::lock_service::lease_holder::{Action, Input, Reason, Status};
 use quorate::lock_service::{Notification, Reply, SessionId};
 use quorate::replicated::{Failure, Outcome};
 use quorate::{EntryMeta, Index, Instant};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::{At, BrokenInvariant, Check, WorkloadContext, ensure};
+use quorate_specification::lease::Step;
 use serde_json::json;
 use std::time::Duration;
 
@@ -25,7 +28,7 @@ impl Clients {
     ) -> Check {
         self.count_paths(&outcome);
         self.verdict.clone()?;
-        self.check_table(at.now)?;
+        self.check_closed()?;
         if let (Outcome::Applied { reply, entry }, Some(first)) = (&outcome, self.replies.get_mut(&id)) {
             let (reply, is_repeated) = ((reply.clone(), *entry), first.is_some());
             let first = first.get_or_insert_with(|| reply.clone());
@@ -68,18 +71,11 @@ impl Clients {
         Ok(())
     }
 
-    /// Compares the beliefs of all holders, suspended or not, with the latest state of the lock table.
-    fn check_table(&self, now: Instant) -> Check {
+    /// Compares the holders that have closed with the latest state of the lock table.
+    fn check_closed(&self) -> Check {
         let table = &self.replicas.reference.model;
         // The reference learns of an entry only when a node completes its step.
         let Some(last) = table.last.filter(|last| last.index >= self.reported) else { return Ok(()) };
-        for client in self.clients.iter().filter(|client| !client.holder.status().remaining(now).is_zero()) {
-            let mut holders = table.model.holders(&self.names[client.lock]);
-            let is_held = holders.any(|held| Some(held.session).zip(held.token) == client.grant());
-            ensure(is_held, "a holder relies on no lock that the table has passed on", || {
-                format!("{client:?}")
-            })?;
-        }
         // A `Close` in the entry of a grant leaves the removal of the session to the next entry.
         let mut open = table.model.sessions.values().filter(|session| session.expires_at > last.time);
         let left = open.find(|session| self.closed.contains(&session.client));
@@ -88,6 +84,7 @@ impl Clients {
 
     /// A holder has taken a step, from the status `before`.
     pub(super) fn check_step(&mut self, client: usize, now: Instant, before: Status) -> Check {
+        self.take_holder_steps(client, before)?;
         let owner = &mut self.clients[client];
         let status = owner.holder.status();
         owner.was_granted |= owner.grant().is_some();
@@ -104,7 +101,29 @@ impl Clients {
             Status::Abandoned(_) if status != before => self.hit(Path::Abandoned),
             Status::Pending | Status::Closing(_) | Status::Abandoned(_) => {}
         }
-        self.check_table(now)
+        self.check_closed()
+    }
+
+    /// A holder relies on what its status promises, and stops with the call that closes its session.
+    fn take_holder_steps(&mut self, client: usize, before: Status) -> Check {
+        let (owner, steps) = (&self.clients[client], &mut self.replicas.reference.model.steps);
+        let step =
+            match (owner.holder.status(), owner.holder.session(), owner.calls.back().map(|call| call.action))
+            {
+                (status @ Status::Held { token, valid_until }, Some(session), _) if status != before => {
+                    let length = valid_until.since(owner.lease_since).as_micros() as u64;
+                    Step::Rely(
+                        session.get(),
+                        owner.lock,
+                        token.get(),
+                        fastest_micros(owner.lease_since),
+                        length,
+                    )
+                }
+                (Status::Closing(_), _, Some(Action::Close(session))) => Step::Waive(session.get()),
+                _ => return Ok(()),
+            };
+        steps.on_holder(self.reported, step)
     }
 
     /// Counts the rare outcomes that mostly the erratic client gets.
@@ -140,24 +159,21 @@ impl Clients {
         self.record_history(client, now, pending, &reply);
         let owner = &mut self.clients[client];
         owner.inputs.push_back(Input::Replied(call, reply.clone()));
-        match (command, command.acquires(), reply) {
-            (_, _, Reply::Opened { session }) | (&Command::Renew { session }, _, Reply::Renewed) => {
-                self.leases.on_renewed(session, pending.first_sent_micros, owner.ttl.into());
-            }
-            (_, Some((session, _)), Reply::Granted { token }) => {
+        match (command.acquires(), reply) {
+            (Some((session, _)), Reply::Granted { token }) => {
                 self.grants.on_granted(owner.lock, session, token, owner.is_exclusive())?;
             }
-            (_, Some((session, _)), Reply::Queued { .. }) if owner.acquire_count == 1 => {
+            (Some((session, _)), Reply::Queued { .. }) if owner.acquire_count == 1 => {
                 self.grants.on_queued(owner.lock, session, entry.index);
             }
-            (_, _, Reply::Held) => self.hit(Path::Held),
-            (_, _, Reply::Full(_)) => self.hit(Path::Full),
+            (_, Reply::Held) => self.hit(Path::Held),
+            (_, Reply::Full(_)) => self.hit(Path::Full),
             _ => {}
         }
         Ok(())
     }
 
-    pub(super) fn on_notice(&mut self, at: At, notice: &Notification) -> Check {
+    pub(super) fn on_notice(&mut self, notice: &Notification) -> Check {
         if let Some((session, input)) = Input::from_notification(notice)
             && let Some(owner) = self.clients.iter_mut().find(|owner| owner.holder.session() == Some(session))
         {
@@ -168,11 +184,11 @@ impl Clients {
                 self.hit(Path::PassedOn);
                 self.reported = self.reported.max(Index::new(token.get()));
                 // A slow node reports old grants, so the options are not known.
-                self.grants.on_granted(self.lock_index(name), *session, *token, false)
+                self.grants.on_granted(lock(name), *session, *token, false)
             }
-            Notification::Expired { session } => {
+            Notification::Expired { .. } => {
                 self.hit(Path::Expired);
-                self.leases.on_expired(*session, at.now.as_micros())
+                Ok(())
             }
             Notification::Changed { .. }
             | Notification::TimedOut { .. }

@@ -1,8 +1,8 @@
 //! A client of the lock service: a [`LeaseHolder`] for each request, and its connection to the cluster. The
 //! connection has one request at a time, and repeats it on other nodes until it gets a reply.
 
-use quorate::lock_service::lease_holder::{Call, Input, LeaseHolder, Status};
-use quorate::lock_service::{LockOptions, Name, SessionId, Token, Ttl, Value, Wait};
+use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Status};
+use quorate::lock_service::{LockOptions, Name, Reply, SessionId, Token, Ttl, Value, Wait};
 use quorate::{Instant, replicated};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
@@ -37,7 +37,6 @@ pub(super) struct Connection {
 pub(super) struct LockClient {
     pub(super) number: u64,
     pub(super) holder: LeaseHolder,
-    pub(super) ttl: Ttl,
     pub(super) lock: usize,
     wait: Wait,
     options: Option<Box<LockOptions>>,
@@ -52,6 +51,9 @@ pub(super) struct LockClient {
     pub(super) stepped_at: Instant,
     /// The last time at which the holder had to wait for the cluster, or was suspended.
     pub(super) delayed_at: Instant,
+    /// The time of its last `Open` or `Renew`, and of the last one that the table has confirmed.
+    renewing_since: Instant,
+    pub(super) lease_since: Instant,
 }
 
 impl LockClient {
@@ -60,7 +62,6 @@ impl LockClient {
         Self {
             number,
             holder: LeaseHolder::new(now, number, ttl, Duration::from_secs(3)),
-            ttl,
             lock: rng.below(lock_count as u64) as usize,
             wait: if rng.below(4) > 0 { Wait::Unlimited } else { Wait::No },
             options: (rng.below(3) > 0).then(|| random_options(rng)),
@@ -71,6 +72,8 @@ impl LockClient {
             suspended_until: now,
             stepped_at: now,
             delayed_at: now,
+            renewing_since: now,
+            lease_since: now,
         }
     }
 
@@ -96,8 +99,16 @@ impl LockClient {
 
     /// Passes the events to the holder, and takes its calls. Some fail before they reach the connection.
     pub(super) fn run_holder(&mut self, now: Instant, has_faults: bool, rng: &mut SimRng) {
-        self.inputs.drain(..).for_each(|input| self.holder.handle(now, input));
+        for input in self.inputs.drain(..) {
+            if let Input::Replied(_, Reply::Opened { .. } | Reply::Renewed) = input {
+                self.lease_since = self.renewing_since;
+            }
+            self.holder.handle(now, input);
+        }
         while let Some(call) = self.holder.poll(now) {
+            if let Action::Open(..) | Action::Renew(_) = call.action {
+                self.renewing_since = now;
+            }
             match rng.below(24) {
                 0 if has_faults => self.inputs.push_back(Input::Refused(call)),
                 1 if has_faults => self.inputs.push_back(Input::InDoubt(call)),

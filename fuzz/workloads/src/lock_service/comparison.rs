@@ -1,13 +1,14 @@
-//! Compares the lock table with its model after each entry.
+//! Compares the lock table with its specification and its model after each entry.
 
 use super::model::{Model, Request};
+use super::steps::Steps;
 use super::workload::{LIMITS, Table, lock_names};
-use crate::checks::replicated::{self, agree};
+use crate::checks::replicated::{self, Stamp, agree};
 use quorate::lock_service::{
     HeldLock, Lease, LockOptions, LockStatus, Name, Notification, Owner, PAGE_LEN, Query, QueryReply, Reply,
     Revision, SessionId, Token, Totals,
 };
-use quorate::{Application, EntryMeta};
+use quorate::{Application, EntryMeta, Index};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::Trace;
 use quorate_sim::{Check, ensure};
@@ -16,9 +17,10 @@ use std::collections::BTreeSet;
 /// The holders of a lock, as an observer sees them.
 type Holders = Vec<(SessionId, Option<Token>, LockOptions)>;
 
-/// The model, and an observer of each lock.
+/// The specification, the model, and an observer of each lock.
 #[derive(Debug)]
 pub(crate) struct Comparison {
+    pub(super) steps: Steps,
     pub(super) model: Model,
     /// The last entry that the model has applied.
     pub(super) last: Option<EntryMeta>,
@@ -28,7 +30,12 @@ pub(crate) struct Comparison {
 impl Comparison {
     pub(super) fn new() -> Self {
         let observed = lock_names().into_iter().map(|name| (name, Revision::default(), Vec::new()));
-        Self { model: Model::new(LIMITS, closes_cycle), last: None, observed: observed.collect() }
+        Self {
+            steps: Steps::new(),
+            model: Model::new(LIMITS, closes_cycle),
+            last: None,
+            observed: observed.collect(),
+        }
     }
 
     /// Compares the holders and waiters of each lock. Observers must learn of each change of the holders.
@@ -126,6 +133,10 @@ impl Comparison {
 }
 
 impl replicated::Model<Table> for Comparison {
+    fn check_stamp(&mut self, index: Index, stamp: &Stamp, command: Option<&Command>) -> Check {
+        self.steps.on_stamp(index, stamp, command)
+    }
+
     fn check_entry(
         &mut self,
         now: EntryMeta,
@@ -133,6 +144,7 @@ impl replicated::Model<Table> for Comparison {
         notifications: &[Notification],
         table: &Table,
     ) -> Check {
+        self.steps.on_applied(executed, notifications)?;
         self.last = Some(now);
         let (command, reply) = executed.unzip();
         let (expected_reply, expected) = self.model.step(now, command);

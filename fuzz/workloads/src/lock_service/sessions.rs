@@ -3,6 +3,7 @@
 
 mod checks;
 mod client;
+mod leases;
 mod operation;
 mod workload;
 

@@ -4,7 +4,6 @@ use super::client::{Connection, LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
-use super::leases::LeaseChecker;
 use crate::checks::replicated::{
     Checked, Milestone, Node, NodeSpace, Reference, Replicas, ReplicatedClients,
 };
@@ -108,7 +107,6 @@ pub struct Clients {
     name_count: usize,
     erratic: Option<ErraticClient>,
     pub(super) grants: GrantChecker,
-    pub(super) leases: LeaseChecker,
     pub(super) clients: Vec<LockClient>,
     pub(super) connections: Vec<Connection>,
     /// The first reply to each of the last commands.
@@ -140,7 +138,6 @@ impl Clients {
             name_count,
             erratic,
             grants: GrantChecker::of(KEYS.len()),
-            leases: LeaseChecker::default(),
             clients: (1..=count).map(client).collect(),
             connections: (1..=count).map(|_| Connection::default()).collect(),
             replies: BTreeMap::new(),
@@ -160,10 +157,6 @@ impl Clients {
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
-    }
-
-    pub(super) fn lock_index(&self, name: &Name) -> usize {
-        self.names.iter().position(|known| known == name).expect("the workload has these locks only")
     }
 
     /// Begins the next request of a client. Its connection completes the last command, without a holder.
@@ -208,9 +201,9 @@ impl Clients {
         let command = call.map(|call| owner.command(call, &self.names));
         owner.acquire_count += u32::from(command.as_ref().and_then(Command::acquires).is_some());
         connection.sequence += u64::from(call.is_some());
-        if let Some(Command::Close { session }) = command {
+        self.replicas.reference.model.steps.on_call(owner.number, Instant::from_micros(now));
+        if let Some(Command::Close { .. }) = command {
             self.hit(Path::Closed);
-            self.leases.on_close(session);
         }
         let id = self.next_number();
         self.replies.insert(id, None);
@@ -348,8 +341,8 @@ impl ReplicatedClients<8> for Clients {
         self.check_outcome(at, id, outcome, context)
     }
 
-    fn on_notification(&mut self, at: At, notice: &<Table as Application>::Notification) -> Check {
-        self.on_notice(at, notice)
+    fn on_notification(&mut self, _: At, notice: &<Table as Application>::Notification) -> Check {
+        self.on_notice(notice)
     }
 
     fn on_milestone(&mut self, milestone: Milestone) {

@@ -5,7 +5,7 @@
 //! be that of the copy.
 
 use super::sessions::SessionModel;
-use super::time::{ClusterTime, StampInterval};
+use super::time::{ClusterTime, Stamp};
 use crate::checks::raft::History;
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use quorate::raft::{Content, Record, Role, Status};
@@ -25,6 +25,11 @@ const COMPARE_EVERY: u64 = 4;
 
 /// A simple implementation of an application, to compare it with.
 pub(crate) trait Model<A: Application>: Debug {
+    /// The next entry with a stamp is committed, and executes this command.
+    fn check_stamp(&mut self, _index: Index, _stamp: &Stamp, _command: Option<&A::Command>) -> Check {
+        Ok(())
+    }
+
     /// The application has applied an entry: it has ticked, and has perhaps executed a command.
     fn check_entry(
         &mut self,
@@ -89,7 +94,7 @@ impl<A: Application> Default for Replica<A> {
     }
 }
 
-type WrittenEntry<C> = (StampedOperation<C>, StampInterval);
+type WrittenEntry<C> = (StampedOperation<C>, Stamp);
 
 /// The reference, and the nodes that are compared with it.
 #[derive(Debug)]
@@ -263,6 +268,11 @@ where
         }
         let is_clock_running = history.committed_term(status.applied) == Some(status.term);
         self.time.after_step(at, &status, is_clock_running.then(|| machine.time()));
+        if status.role == Role::Leader && !is_clock_running {
+            for (_, stamp) in self.written.values_mut().filter(|(_, stamp)| stamp.term == status.term) {
+                stamp.waits_at.get_or_insert(status.applied);
+            }
+        }
         let has_room = status.last.get() < history.snapshot(at.node).get() + S::WINDOW as u64 * 3 / 4;
         if is_clock_running && has_room {
             self.check_next_tick(at, &status, machine)?;
@@ -285,10 +295,12 @@ where
             AppliedEntry { time, is_stamped: false, executed: None, notifications, hashes: (None, None) };
         if let Some((StampedOperation { time, operation }, stamped)) = self.written.remove(&(index, term)) {
             (entry.time, entry.is_stamped) = (entry.time.max(time), true);
+            let command = self.command_to_execute(index, operation);
+            self.model.check_stamp(index, &stamped, command.as_ref())?;
             self.time.on_applied(entry.time, stamped)?;
             let now = EntryMeta::new(index, entry.time);
             self.application.tick(now);
-            entry.executed = self.command_to_execute(index, operation).map(|command| {
+            entry.executed = command.map(|command| {
                 let reply = self.application.apply(now, &command);
                 (command, reply)
             });

@@ -2,19 +2,36 @@
 //! leader keeps the time of its predecessor. `docs/decisions/0001-cluster-time.md` states all three.
 
 use quorate::raft::{Role, Status};
-use quorate::{Instant, Term, Timestamp};
+use quorate::{Index, Instant, Term, Timestamp};
 use quorate_sim::{At, Check, ensure, node_index};
 
 /// The rate of the fastest clock, in thousandths. Clocks drift by up to 0.2 %.
-const FASTEST_PERMILLE: i64 = 1_003;
+const FASTEST_PERMILLE: u64 = 1_003;
 /// Allowance for the rounding of clocks.
-const ROUNDING_MICROS: i64 = 10;
+const ROUNDING_MICROS: u64 = 10;
 
-/// The simulated times between which a leader stamped an entry.
+/// The reading of the fastest clock at a simulated time.
+pub(crate) const fn fastest_micros(now: Instant) -> u64 {
+    now.as_micros() * FASTEST_PERMILLE / 1_000
+}
+
+/// The timestamp of an entry, and how it came about.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct StampInterval {
-    earliest: Instant,
-    latest: Instant,
+pub(crate) struct Stamp {
+    pub(crate) time: Timestamp,
+    pub(crate) term: Term,
+    /// The simulated times between which the leader read its clock.
+    pub(crate) earliest: Instant,
+    pub(crate) latest: Instant,
+    /// The last entry that the leader had applied after that step, if it is of an earlier term.
+    pub(crate) waits_at: Option<Index>,
+}
+
+impl Stamp {
+    /// The greatest reading that the fastest clock may have had.
+    pub(crate) const fn latest_micros(&self) -> u64 {
+        fastest_micros(self.latest) + ROUNDING_MICROS
+    }
 }
 
 /// A leader at the end of its last step.
@@ -89,7 +106,7 @@ impl ClusterTime {
         at: At,
         term: Term,
         stamp: Timestamp,
-    ) -> Result<StampInterval, quorate_sim::BrokenInvariant> {
+    ) -> Result<Stamp, quorate_sim::BrokenInvariant> {
         let leader = self.leaders[node_index(at.node)].filter(|leader| leader.term == term);
         if let Some(Leader { anchor: Some((time, since)), at: At { clock: Some(clock), .. }, .. }) = leader
             && at.clock.is_some()
@@ -105,16 +122,16 @@ impl ClusterTime {
             "a new leader keeps the time of its predecessor",
             || format!("{} stamps {stamp:?} instead of {owed:?}", at.node),
         )?;
-        Ok(StampInterval { earliest: stepped_at, latest: at.now })
+        Ok(Stamp { time: stamp, term, earliest: stepped_at, latest: at.now, waits_at: None })
     }
 
     /// The next stamped entry of the log is applied at `time`.
-    pub(super) fn on_applied(&mut self, time: Timestamp, stamped: StampInterval) -> Check {
-        let lead = |now: Instant| time.as_micros() as i64 - now.as_micros() as i64 * FASTEST_PERMILLE / 1_000;
+    pub(super) fn on_applied(&mut self, time: Timestamp, stamped: Stamp) -> Check {
+        let lead = |now: Instant| time.as_micros() as i64 - fastest_micros(now) as i64;
         let least = self.least_lead_micros.get_or_insert(lead(stamped.earliest));
         let gained = lead(stamped.latest) - *least;
         *least = lead(stamped.earliest).min(*least);
-        ensure(gained <= ROUNDING_MICROS, "cluster time is not faster than real time", || {
+        ensure(gained <= ROUNDING_MICROS as i64, "cluster time is not faster than real time", || {
             format!("it has gained {gained} us at {time:?}")
         })
     }

@@ -1,10 +1,11 @@
 //! The clients, the operations that run for them, and the guarantees that they have.
 
 use super::client::{Connection, LockClient, PendingCommand};
+use super::leases::LeaseChecker;
 use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
 use crate::checks::raft::History;
 use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
-use crate::lock_service::{GrantChecker, Held, LeaseChecker};
+use crate::lock_service::{GrantChecker, Held};
 use crate::views;
 use quorate::lock_service::{self, LockOptions, Name, Notification, Reply, SessionId};
 use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};

@@ -9,28 +9,28 @@ const GUARANTEED_PERMILLE: u64 = 990;
 
 /// The earliest expiry time of each session, in microseconds of simulated time.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseChecker(BTreeMap<SessionId, u64>);
+pub(super) struct LeaseChecker(BTreeMap<SessionId, u64>);
 
 impl LeaseChecker {
     /// A renewal was acknowledged. The lease starts when the client first sent it.
-    pub(crate) fn on_renewed(&mut self, session: SessionId, sent_micros: u64, ttl_micros: u64) {
+    pub(super) fn on_renewed(&mut self, session: SessionId, sent_micros: u64, ttl_micros: u64) {
         let until = sent_micros + ttl_micros / 1_000 * GUARANTEED_PERMILLE;
         let lease = self.0.entry(session).or_default();
         *lease = until.max(*lease);
     }
 
     /// The client closes the session, which ends the guarantee.
-    pub(crate) fn on_close(&mut self, session: SessionId) {
+    pub(super) fn on_close(&mut self, session: SessionId) {
         self.0.remove(&session);
     }
 
     /// Returns true if the lease of a session is guaranteed at this time.
-    pub(crate) fn is_valid(&self, session: SessionId, now: u64) -> bool {
+    pub(super) fn is_valid(&self, session: SessionId, now: u64) -> bool {
         self.0.get(&session).is_some_and(|until| now < *until)
     }
 
     /// A node reports that a session has expired.
-    pub(crate) fn on_expired(&mut self, session: SessionId, now: u64) -> Check {
+    pub(super) fn on_expired(&mut self, session: SessionId, now: u64) -> Check {
         ensure(!self.is_valid(session, now), "no session expires before its lease is over", || {
             format!("{session:?} has {} us left", self.0.get(&session).map_or(0, |until| until - now))
         })?;
