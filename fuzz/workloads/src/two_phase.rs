@@ -2,12 +2,12 @@
 
 mod accounts;
 mod clients;
-mod durable_facts;
 mod events;
 mod explored;
 mod locks;
 mod participants;
 mod path;
+mod steps;
 mod transactions;
 mod workload;
 

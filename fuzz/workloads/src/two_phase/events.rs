@@ -2,7 +2,7 @@
 
 use super::accounts::AccountSteps;
 use super::path::Path;
-use super::transactions::{check_recovered, start_transaction};
+use super::transactions::TransactionHistory;
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers, node_index};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
@@ -23,7 +23,9 @@ impl Transfers {
                 IssuedRequest::Begin(participants, age),
                 ByRole::Coordinator(coordinator::Ticket::Begun(tx)),
             ) => {
-                start_transaction(&mut self.transactions, tx, participants)?;
+                self.steps.on_begun(tx, &participants)?;
+                self.transactions
+                    .insert(tx, TransactionHistory { participants, ..TransactionHistory::default() });
                 self.timeouts.on_accepted(at, tx);
                 if age.is_some() {
                     self.retried.insert(tx);
@@ -34,11 +36,12 @@ impl Transfers {
                 Ok(())
             }
             (IssuedRequest::Participant(_, request, seen), ByRole::Participant(_)) => {
+                self.steps.on_request(at.node, request)?;
                 match request {
                     Request::VotePrepared(tx) | Request::VoteReadOnly(tx) => {
                         // A late message repeats the prepare request. Reads of this second attempt do not
                         // count.
-                        let is_decided = self.durable_facts.is_decided(tx);
+                        let is_decided = self.steps.is_decided(tx);
                         let history = self.transaction(tx);
                         let is_late = is_decided || history.outcome.is_some() || history.reader_was_released;
                         history.voted_yes.insert(at.node);
@@ -119,10 +122,6 @@ impl Transfers {
                 })
             }
             Event::Recovered => {
-                let is_held = |tx| {
-                    self.accounts[node_index(node)].has_locks(tx) || self.durable_facts.is_finished(node, tx)
-                };
-                check_recovered(&self.transactions, node, is_held)?;
                 for tx in self.accounts[node_index(node)].applied().collect::<Vec<_>>() {
                     self.submit_to_participant(node, Request::Acknowledge(tx), Vec::new(), context);
                 }
@@ -130,18 +129,17 @@ impl Transfers {
             }
             Event::Decision { tx, commit, write_set } => {
                 self.prepared_since.remove(&(node, tx));
-                if let Some(forced) = self.durable_facts.heuristic_decision(node, tx)
+                if let Some(forced) = self.steps.heuristic_decision(node, tx)
                     && self.transaction(tx).heuristic_decisions.insert(node, forced).is_none()
                 {
                     self.hit(Path::Forced);
                 }
                 let is_only = self.transaction(tx).participants.len() == 1;
-                self.transaction(tx).on_decided(tx, node, commit)?;
                 if !commit {
                     return self.release(node, tx, context);
                 }
                 if is_only {
-                    self.hit(if self.durable_facts.is_decided(tx) { Path::NotAtOnce } else { Path::AtOnce });
+                    self.hit(if self.steps.is_decided(tx) { Path::NotAtOnce } else { Path::AtOnce });
                 }
                 self.run_now_or_later(node, DeferredTask::Apply(tx, write_set.clone()), context)
             }

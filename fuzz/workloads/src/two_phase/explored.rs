@@ -1,39 +1,29 @@
 //! The workload for searches: transactions over all nodes, whose applications need no locks.
 
 use super::accounts::{AccountStep, AccountSteps};
-use super::durable_facts::DurableFacts;
-use super::transactions::{TransactionHistory, check_recovered, start_transaction};
+use super::steps::Steps;
 use super::workload::Machine;
 use quorate::two_phase::participant::{self, Request};
-use quorate::two_phase::{ByRole, Config, Message, Record, Transaction, Vote, coordinator};
+use quorate::two_phase::{ByRole, Config, Message, Record, Transaction, coordinator};
 use quorate::{DurableMachine, NodeId, TxId};
 use quorate_sim::explore::{ExploredWorkload, RequestKind, hash_of};
 use quorate_sim::{At, Check, NodeView, SubmitResult, Workload, WorkloadContext, ensure};
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// Transactions that run at the same time, and the invariants of [`Transfers`](super::Transfers) that concern one
-/// transaction.
-#[derive(Clone, Debug, Default)]
+/// Transactions that run at the same time. Each step has to be one of the specification.
+#[derive(Clone, Debug, Default, Hash)]
 pub struct Transactions {
     nodes: Vec<NodeId>,
-    durable_facts: DurableFacts,
-    histories: BTreeMap<TxId, TransactionHistory>,
+    steps: Steps,
+    /// For each transaction, whether its client has an outcome.
+    has_ended: BTreeMap<TxId, bool>,
     /// Transactions that a node has applied. A crash does not undo them.
     applied: BTreeSet<(NodeId, TxId)>,
     /// Transactions whose locks a node would hold.
     prepared: BTreeSet<(NodeId, TxId)>,
-}
-
-/// Covers all that the invariants depend on.
-impl Hash for Transactions {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let Self { nodes: _, durable_facts, histories, applied, prepared } = self;
-        (durable_facts, histories, applied, prepared).hash(hasher);
-    }
 }
 
 impl Transactions {
@@ -43,10 +33,6 @@ impl Transactions {
         let delta = |node| if number.is_multiple_of(2) && node == coordinator { -1 } else { 1 };
         let steps = |node| AccountSteps(vec![AccountStep { account: 0, delta: delta(node) }]);
         nodes.iter().map(|&node| (node, steps(node))).collect()
-    }
-
-    fn history(&mut self, tx: TxId) -> &mut TransactionHistory {
-        self.histories.entry(tx).or_default()
     }
 
     fn on_participant_event(
@@ -63,24 +49,20 @@ impl Transactions {
             }
             Event::Prepare { tx, write_set, .. } if write_set.0.iter().all(|step| step.delta > 0) => {
                 self.prepared.insert((node, tx));
-                self.history(tx).voted_yes.insert(node);
+                self.steps.on_request(node, Request::VotePrepared(tx))?;
                 submit(Request::VotePrepared(tx));
             }
             Event::Prepare { tx, .. } => submit(Request::VoteAbort(tx)),
             Event::ReacquireLocks { tx, .. } => _ = self.prepared.insert((node, tx)),
             Event::Recovered => {
-                let is_held =
-                    |tx| self.prepared.contains(&(node, tx)) || self.durable_facts.is_finished(node, tx);
-                check_recovered(&self.histories, node, is_held)?;
                 let applied = self.applied.iter().filter(|(at, _)| *at == node);
                 applied.for_each(|&(_, tx)| submit(Request::Acknowledge(tx)));
             }
             Event::Decision { tx, commit, .. } => {
                 self.prepared.remove(&(node, tx));
-                self.history(tx).on_decided(tx, node, commit)?;
                 if commit {
                     if self.applied.insert((node, tx)) {
-                        self.history(tx).on_applied(tx, node)?;
+                        self.steps.on_applied(node, tx)?;
                     }
                     submit(Request::Acknowledge(tx));
                 }
@@ -100,7 +82,7 @@ impl Workload<Machine> for Transactions {
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
-        self.durable_facts = DurableFacts::of(nodes.len());
+        self.steps = Steps::of(nodes.len());
     }
 
     fn on_submitted(
@@ -113,24 +95,12 @@ impl Workload<Machine> for Transactions {
         let SubmitResult::Accepted(ByRole::Coordinator(coordinator::Ticket::Begun(tx))) = answer else {
             return Ok(());
         };
-        start_transaction(&mut self.histories, tx, Self::participants(number, at.node, &self.nodes))
+        self.has_ended.insert(tx, false);
+        self.steps.on_begun(tx, &Self::participants(number, at.node, &self.nodes))
     }
 
-    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<'_, AccountSteps>) -> Check {
-        self.durable_facts.on_sent(at, true, message)?;
-        if let Message::Vote { tx, vote: Vote::Prepared(_), .. } = *message
-            && self.prepared.contains(&(at.node, tx))
-        {
-            self.history(tx).open_votes.insert(at.node);
-        }
-        Ok(())
-    }
-
-    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_, AccountSteps>) -> Check {
-        if let Message::Decision { tx, .. } = *message {
-            self.history(tx).informed.insert(at.node);
-        }
-        Ok(())
+    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, AccountSteps>) -> Check {
+        self.steps.on_sent(at.node, to, message)
     }
 
     fn on_record(
@@ -138,16 +108,11 @@ impl Workload<Machine> for Transactions {
         at: At,
         record: &ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>,
     ) -> Check {
-        self.durable_facts.on_record(at.node, record);
-        match *record {
-            ByRole::Coordinator(Record::End { tx }) => self.history(tx).check_forgotten(tx),
-            ByRole::Coordinator(_) | ByRole::Participant(_) => Ok(()),
-        }
+        self.steps.on_record(at.node, record)
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.durable_facts.on_durable(at.node, count);
-        Ok(())
+        self.steps.on_durable(at.node, count)
     }
 
     fn on_event(
@@ -156,28 +121,25 @@ impl Workload<Machine> for Transactions {
         event: <Machine as quorate::Machine>::Event<'_>,
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
+        self.steps.on_event(at.node, &event)?;
         match event {
-            ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. }) => {
-                let is_sound =
-                    outcome != coordinator::Outcome::Committed || self.durable_facts.is_decided(tx);
-                ensure(is_sound, "a decision is durable before it is sent", || tx.to_string())?;
-                self.history(tx).on_outcome(tx, outcome)
+            ByRole::Coordinator(coordinator::Event::Ended { tx, .. }) => {
+                let is_first = self.has_ended.insert(tx, true) == Some(false);
+                ensure(is_first, "a transaction has one outcome", || tx.to_string())
             }
-            ByRole::Coordinator(coordinator::Event::HeuristicMixed { tx, .. }) => {
-                ensure(false, "only heuristic decisions are reported as mixed outcomes", || tx.to_string())
-            }
+            ByRole::Coordinator(coordinator::Event::HeuristicMixed { .. }) => Ok(()),
             ByRole::Participant(event) => self.on_participant_event(at.node, &event, context),
         }
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.durable_facts.on_crash(at.node);
+        self.steps.on_crash(at.node)?;
         self.prepared.retain(|(node, _)| *node != at.node);
         Ok(())
     }
 
     fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
-        let decided = self.histories.iter().next_back().map(|(tx, _)| (node, *tx));
+        let decided = self.has_ended.iter().next_back().map(|(tx, _)| (node, *tx));
         let label = match decided {
             Some(part) if self.applied.contains(&part) => "committed",
             Some(part) if self.prepared.contains(&part) => "in doubt: holds its locks",

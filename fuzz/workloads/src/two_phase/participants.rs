@@ -73,6 +73,7 @@ impl Transfers {
             }
             DeferredTask::Apply(tx, work) => {
                 if self.accounts_of(node).apply(tx, &work) {
+                    self.steps.on_applied(node, tx)?;
                     self.transaction(tx).on_applied(tx, node)?;
                 }
                 self.submit_to_participant(node, Request::Acknowledge(tx), Vec::new(), context);

@@ -1,4 +1,4 @@
-//! The history of each transaction on all nodes, and its invariants.
+//! The history of each transaction on all nodes, and the invariants that the specification leaves out.
 
 use super::accounts::{AccountRead, AccountSteps, CLIENT_ACCOUNTS, INITIAL_BALANCE, NodeAccounts};
 use quorate::two_phase::coordinator::Outcome;
@@ -7,15 +7,13 @@ use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of a transaction.
-#[derive(Clone, Debug, Default, Hash)]
+#[derive(Debug, Default)]
 pub(super) struct TransactionHistory {
     pub(super) participants: BTreeMap<NodeId, AccountSteps>,
     /// Participants that voted yes.
     pub(super) voted_yes: BTreeSet<NodeId>,
     /// Participants that applied it.
     pub(super) applied_by: BTreeSet<NodeId>,
-    /// The decision that prepared participants received.
-    pub(super) decided: Option<bool>,
     pub(super) outcome: Option<Outcome>,
     /// Heuristic decisions, by node.
     pub(super) heuristic_decisions: BTreeMap<NodeId, bool>,
@@ -27,10 +25,6 @@ pub(super) struct TransactionHistory {
     pub(super) reader_was_released: bool,
     /// The accounts that each node read before its last yes vote.
     pub(super) reads: BTreeMap<NodeId, Vec<AccountRead>>,
-    /// Participants that voted yes and have not notified their application of the outcome.
-    pub(super) open_votes: BTreeSet<NodeId>,
-    /// Nodes that received the decision.
-    pub(super) informed: BTreeSet<NodeId>,
 }
 
 impl TransactionHistory {
@@ -42,7 +36,7 @@ impl TransactionHistory {
         self.participants.keys().all(|node| self.voted_yes.contains(node))
     }
 
-    pub(super) fn writers(&self) -> impl Iterator<Item = NodeId> {
+    fn writers(&self) -> impl Iterator<Item = NodeId> {
         self.participants.iter().filter(|(_, work)| work.writes()).map(|(node, _)| *node)
     }
 
@@ -50,81 +44,18 @@ impl TransactionHistory {
         !self.applied_by.is_empty() || self.outcome == Some(Outcome::Committed)
     }
 
-    /// A prepared participant receives the decision.
-    pub(super) fn on_decided(&mut self, tx: TxId, node: NodeId, commit: bool) -> Check {
-        let voted = self.open_votes.remove(&node);
-        let is_writer = self.participants.get(&node).is_some_and(AccountSteps::writes);
-        if commit && self.participants.len() == 1 {
-            // A one-phase commit is decided when it is applied.
-            return Ok(());
-        }
-        // A late message can prepare a transaction again after it was applied and forgotten. Aborting this
-        // second attempt is correct.
-        if !is_writer
-            || self.heuristic_decisions.contains_key(&node)
-            || (!commit && self.applied_by.contains(&node))
-        {
-            return Ok(());
-        }
-        let before = *self.decided.get_or_insert(commit);
-        ensure(before == commit, "all participants receive the same, final decision", || {
-            format!("{node} receives the decision {commit} for {tx}: {self:?}")
-        })?;
-        let is_own = node == tx.coordinator || self.participants.len() == 1 || !voted;
-        ensure(
-            is_own || self.informed.contains(&node),
-            "a participant in doubt does not decide alone",
-            || format!("{node} decides {tx}"),
-        )?;
-        ensure(
-            !commit || self.all_voted_yes() || self.has_heuristic_decision(),
-            "only a transaction with all yes votes commits",
-            || format!("{tx}: {self:?}"),
-        )
-    }
-
-    /// A participant applied the transaction.
+    /// A participant applied the transaction. The specification would excuse an operator who repeats it.
     pub(super) fn on_applied(&mut self, tx: TxId, node: NodeId) -> Check {
-        ensure(self.applied_by.insert(node), "a transaction is applied once", || format!("{tx} at {node}"))?;
-        if self.participants.len() == 1 {
-            let before = *self.decided.get_or_insert(true);
-            ensure(
-                before || self.has_heuristic_decision(),
-                "all participants receive the same, final decision",
-                || format!("{tx} at {node}"),
-            )?;
-        }
-        let is_aborted = matches!(self.outcome, Some(Outcome::Aborted(_)));
-        ensure(!is_aborted || self.has_heuristic_decision(), "an aborted transaction is not applied", || {
-            format!("{tx} at {node}: {self:?}")
-        })
+        ensure(self.applied_by.insert(node), "a transaction is applied once", || format!("{tx} at {node}"))
     }
 
     /// The coordinator notifies its application of the outcome.
     pub(super) fn on_outcome(&mut self, tx: TxId, outcome: Outcome) -> Check {
         ensure(self.outcome.replace(outcome).is_none(), "a transaction has one outcome", || tx.to_string())?;
-        match outcome {
-            Outcome::Committed => ensure(
-                self.all_voted_yes() && self.decided != Some(false),
-                "all participants of a committed transaction voted yes",
-                || format!("{tx}: {self:?}"),
-            ),
-            Outcome::Aborted(_) => ensure(
-                (self.applied_by.is_empty() && self.decided != Some(true)) || self.has_heuristic_decision(),
-                "an aborted transaction is not applied",
-                || format!("{tx}: {self:?}"),
-            ),
-            Outcome::Unknown => Ok(()),
-        }
-    }
-
-    /// The coordinator writes the end record of the transaction.
-    pub(super) fn check_forgotten(&self, tx: TxId) -> Check {
-        let is_applied =
-            |node| self.applied_by.contains(&node) || self.heuristic_decisions.contains_key(&node);
+        // The specification does not see the application of a reader that is the only participant.
         ensure(
-            self.writers().all(is_applied),
-            "a coordinator forgets a transaction after all participants applied it",
+            outcome != Outcome::Committed || self.all_voted_yes(),
+            "all participants of a committed transaction voted yes",
             || format!("{tx}: {self:?}"),
         )
     }
@@ -152,31 +83,6 @@ impl TransactionHistory {
         let holds_so = self.outcome != Some(Outcome::Committed) || all;
         ensure(holds_so, "a committed transaction is applied", || format!("{tx}: {self:?}"))
     }
-}
-
-/// A coordinator starts a transaction. After a crash it can reuse an ID that no other node has seen.
-pub(super) fn start_transaction(
-    transactions: &mut BTreeMap<TxId, TransactionHistory>,
-    tx: TxId,
-    participants: BTreeMap<NodeId, AccountSteps>,
-) -> Check {
-    let history = TransactionHistory { participants, ..TransactionHistory::default() };
-    let before = transactions.insert(tx, history);
-    let is_fresh = before.is_none_or(|before| before.voted_yes.is_empty() && before.outcome.is_none());
-    ensure(is_fresh, "a transaction ID is used once", || tx.to_string())
-}
-
-/// A node has recovered: it holds the locks of each transaction for which it has voted yes.
-pub(super) fn check_recovered(
-    transactions: &BTreeMap<TxId, TransactionHistory>,
-    node: NodeId,
-    is_held: impl Fn(TxId) -> bool,
-) -> Check {
-    let open = transactions.iter().filter(|(_, transaction)| transaction.open_votes.contains(&node));
-    let lost = open.map(|(tx, _)| *tx).find(|&tx| !is_held(tx));
-    ensure(lost.is_none(), "a prepared transaction holds its locks again after a restart", || {
-        format!("{lost:?} at {node}")
-    })
 }
 
 /// The sum of all balances is constant, and each transaction that read all accounts saw this sum.

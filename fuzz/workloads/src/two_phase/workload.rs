@@ -3,8 +3,8 @@
 use super::accounts::{
     AccountRead, AccountStep, AccountSteps, MAX_TRANSACTIONS, NodeAccounts, PROBE_ACCOUNT,
 };
-use super::durable_facts::DurableFacts;
 use super::path::Path;
+use super::steps::Steps;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use quorate::space::Heap;
@@ -62,7 +62,7 @@ pub struct Transfers {
     pub(super) healthy: Vec<NodeId>,
     pub(super) is_healed: bool,
     pub(super) accounts: Vec<NodeAccounts>,
-    pub(super) durable_facts: DurableFacts,
+    pub(super) steps: Steps,
     pub(super) transactions: BTreeMap<TxId, TransactionHistory>,
     /// Prepared transactions without an outcome, with the time since when.
     pub(super) prepared_since: BTreeMap<(NodeId, TxId), Instant>,
@@ -102,7 +102,7 @@ impl Transfers {
             healthy: Vec::new(),
             is_healed: false,
             accounts: Vec::new(),
-            durable_facts: DurableFacts::default(),
+            steps: Steps::default(),
             transactions: BTreeMap::new(),
             prepared_since: BTreeMap::new(),
             decided_before_restart: BTreeSet::new(),
@@ -201,8 +201,8 @@ impl Transfers {
                 let can_refuse = |peer: NodeId, machine: &Machine| {
                     // Half of the table is reserved for stored replies.
                     let has_room = machine.participant().transactions().count() < MAX_TRANSACTIONS / 2;
-                    let is_sure = !history.voted_yes.contains(&peer)
-                        && !self.durable_facts.may_have_forgotten(peer, tx);
+                    let is_sure =
+                        !history.voted_yes.contains(&peer) && !self.steps.may_have_forgotten(peer, tx);
                     history.participants.contains_key(&peer) && has_room && is_sure
                 };
                 let peer = machines.iter().find(|(peer, machine)| can_refuse(*peer, machine));
@@ -220,7 +220,7 @@ impl Transfers {
         for (&tx, transaction) in &self.transactions {
             let mut nodes = transaction.participants.keys().copied().chain([tx.coordinator]);
             if nodes.all(|node| self.healthy.contains(&node)) {
-                transaction.check_end(tx, self.durable_facts.is_decided(tx))?;
+                transaction.check_end(tx, self.steps.is_decided(tx))?;
             }
         }
         let is_forced = self.transactions.values().any(|history| !history.heuristic_decisions.is_empty());
@@ -244,7 +244,7 @@ impl Workload<Machine> for Transfers {
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.nodes = nodes.to_vec();
         self.healthy = nodes.to_vec();
-        self.durable_facts = DurableFacts::of(nodes.len());
+        self.steps = Steps::of(nodes.len());
         self.accounts = nodes.iter().map(|_| NodeAccounts::default()).collect();
     }
 
@@ -314,15 +314,11 @@ impl Workload<Machine> for Transfers {
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, AccountSteps>) -> Check {
         let (node, tx) = (at.node, message.tx());
-        let writes = self.transaction(tx).participants.get(&node).is_some_and(AccountSteps::writes);
-        self.durable_facts.on_sent(at, writes, message)?;
+        self.steps.on_sent(node, to, message)?;
         match *message {
             Message::Vote { vote, .. } => {
                 if vote == Vote::ReadOnly {
                     self.hit(Path::ReadOnly);
-                }
-                if vote != Vote::Abort && self.accounts[node_index(node)].has_locks(tx) {
-                    self.transaction(tx).open_votes.insert(node);
                 }
                 let has_answered = self.transaction(tx).voted_yes.contains(&node)
                     || self.accounts[node_index(node)].has_locks(tx);
@@ -359,14 +355,6 @@ impl Workload<Machine> for Transfers {
             }
             Message::Decision { .. } | Message::DecisionRequest { .. } | Message::Wound { .. } => {}
         }
-        let _ = to;
-        Ok(())
-    }
-
-    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_, AccountSteps>) -> Check {
-        if let Message::Decision { tx, .. } = *message {
-            self.transaction(tx).informed.insert(at.node);
-        }
         Ok(())
     }
 
@@ -375,31 +363,25 @@ impl Workload<Machine> for Transfers {
         at: At,
         record: &ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>,
     ) -> Check {
-        self.durable_facts.on_record(at.node, record);
+        self.steps.on_record(at.node, record)?;
         match *record {
             ByRole::Coordinator(Record::Checkpoint(_)) => self.hit(Path::CoordinatorRestart),
             ByRole::Participant(Record::Checkpoint(_)) => self.hit(Path::ParticipantRestart),
             ByRole::Coordinator(Record::NumbersReserved { .. }) => self.hit(Path::Numbered),
             ByRole::Participant(Record::Prepared { is_first: false, .. }) => self.hit(Path::NotFirst),
-            ByRole::Coordinator(Record::End { tx }) => return self.transaction(tx).check_forgotten(tx),
             ByRole::Coordinator(_) | ByRole::Participant(_) => {}
         }
         Ok(())
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.durable_facts.on_durable(at.node, count);
-        Ok(())
+        self.steps.on_durable(at.node, count)
     }
 
     fn on_event(&mut self, at: At, event: MachineEvent<'_>, context: &mut WorkloadContext<Machine>) -> Check {
+        self.steps.on_event(at.node, &event)?;
         match event {
             ByRole::Coordinator(coordinator::Event::Ended { tx, timestamp, outcome }) => {
-                let by_writers =
-                    self.transaction(tx).writers().count() > 0 && self.transaction(tx).participants.len() > 1;
-                let is_sound =
-                    outcome != Outcome::Committed || !by_writers || self.durable_facts.is_decided(tx);
-                ensure(is_sound, "a decision is durable before it is sent", || tx.to_string())?;
                 self.critical_node = Some(at.node);
                 let is_timeout = outcome == Outcome::Aborted(coordinator::AbortReason::TimedOut);
                 self.timeouts.on_ended(at, &tx, is_timeout.then_some(self.vote_timeout))?;
@@ -408,18 +390,14 @@ impl Workload<Machine> for Transfers {
             ByRole::Coordinator(coordinator::Event::HeuristicMixed { tx, participant }) => {
                 self.hit(Path::CoordinatorContradicted);
                 self.transaction(tx).mixed_at_coordinator.insert(participant);
-                ensure(
-                    self.transaction(tx).heuristic_decisions.contains_key(&participant),
-                    "only heuristic decisions are reported as mixed outcomes",
-                    || format!("{tx} by {participant}"),
-                )
+                Ok(())
             }
             ByRole::Participant(event) => self.on_participant_event(at, &event, context),
         }
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.durable_facts.on_crash(at.node);
+        self.steps.on_crash(at.node)?;
         self.timeouts.on_crash(at.node);
         self.accounts_of(at.node).crash();
         self.prepared_since.retain(|(node, _), _| *node != at.node);
