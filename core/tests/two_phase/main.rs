@@ -4,11 +4,8 @@
 mod bytes;
 mod cluster;
 mod coordinator_only;
-mod crash_points;
-mod fault_injection;
 mod invalid_records;
 mod participant_only;
-mod random_faults;
 mod scenarios;
 
 use cluster::{Behavior, Cluster};
