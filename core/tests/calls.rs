@@ -1,10 +1,12 @@
 //! Calls of more clients than there are sessions, which are repeated, given up and delayed at random.
 
+#[path = "support/driver.rs"]
+mod driver;
+
+use driver::Driver;
 use quorate::replicated::{Call, CallStatus, Settings};
 use quorate::space::{Fixed, parts};
-use quorate::{
-    DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output, Replicated, Rng, State, StoredState,
-};
+use quorate::{EntryMeta, Replicated, Rng, State};
 
 const CLIENTS: usize = 5;
 
@@ -25,28 +27,16 @@ impl State for Latest {
     }
 }
 
-fn commit(node: &mut Node, now: Instant) {
-    while let Some(output) = node.poll() {
-        if let Output::Save(write) = output {
-            let receipt = write.commit(|_| Ok::<_, ()>(())).unwrap();
-            node.handle(now, Input::Saved(receipt));
-        }
-    }
-}
-
-fn leader() -> (Node, Instant) {
-    let (id, nothing) = (NodeId::new(1), StoredState { records: core::iter::empty(), snapshots: &[] });
-    let mut node = Node::restore(&Settings::new(id, &[id]), 1, Instant::default(), nothing).unwrap();
-    let now = node.deadline().unwrap();
-    node.handle(now, Input::Wake);
-    commit(&mut node, now);
-    (node, now)
+fn leader() -> Driver<Node> {
+    let mut cluster = Driver::of(1, Settings::new);
+    cluster.expire(1);
+    cluster
 }
 
 #[test]
 fn call_takes_effect_once_and_never_after_a_later_one() {
     for seed in 0..200 {
-        let ((mut node, now), mut rng) = (leader(), Rng::new(seed));
+        let (mut cluster, mut rng) = (leader(), Rng::new(seed));
         let (mut numbers, mut sent) = ([1 << 20; CLIENTS], Vec::new());
         for step in 1..40 {
             let client = rng.below(CLIENTS as u64) as usize;
@@ -55,41 +45,41 @@ fn call_takes_effect_once_and_never_after_a_later_one() {
                 numbers[client] -= 1_000;
             }
             numbers[client] += 1;
-            let call = Call { client: client as u64, number: numbers[client], since: node.applied() };
-            assert_eq!(node.call_status(&call), CallStatus::New, "seed {seed}");
+            let call =
+                Call { client: client as u64, number: numbers[client], since: cluster.node(1).applied() };
+            assert_eq!(cluster.node(1).call_status(&call), CallStatus::New, "seed {seed}");
             sent.push((call, (client, step)));
             for _ in 0..rng.below(4) {
                 let age = rng.below(sent.len() as u64) >> rng.below(6);
                 let (call, command) = sent[sent.len() - 1 - age as usize];
-                node.propose_call(now, &call, Some(command)).unwrap();
+                cluster.call(1, |node, now| node.propose_call(now, &call, Some(command))).unwrap();
             }
-            commit(&mut node, now);
-            let is_applied =
-                matches!(node.call_status(&call), CallStatus::Applied(_, Some(&reply)) if reply == step);
-            assert_eq!(is_applied, node.application().0[client] == step, "seed {seed}");
+            cluster.drain(1);
+            let is_applied = matches!(cluster.node(1).call_status(&call), CallStatus::Applied(_, Some(&reply)) if reply == step);
+            assert_eq!(is_applied, cluster.node(1).application().0[client] == step, "seed {seed}");
         }
     }
 }
 
 #[test]
 fn call_follows_one_that_its_client_has_given_up() {
-    let (mut node, now) = leader();
+    let mut cluster = leader();
     for step in [1, 2] {
-        let call = Call { client: 0, number: step.into(), since: node.applied() };
-        node.propose_call(now, &call, Some((0, step))).unwrap();
+        let call = Call { client: 0, number: step.into(), since: cluster.node(1).applied() };
+        cluster.call(1, |node, now| node.propose_call(now, &call, Some((0, step)))).unwrap();
     }
-    commit(&mut node, now);
-    assert_eq!(node.application().0[0], 2);
+    cluster.drain(1);
+    assert_eq!(cluster.node(1).application().0[0], 2);
 }
 
 #[test]
 fn old_call_is_stale_although_its_client_now_has_a_lower_number() {
-    let (mut node, now) = leader();
+    let mut cluster = leader();
     let [old, _] = [(1, 11), (2, 10)].map(|(step, number)| {
-        let call = Call { client: 0, number, since: node.applied() };
-        node.propose_call(now, &call, Some((0, step))).unwrap();
-        commit(&mut node, now);
+        let call = Call { client: 0, number, since: cluster.node(1).applied() };
+        cluster.call(1, |node, now| node.propose_call(now, &call, Some((0, step)))).unwrap();
+        cluster.drain(1);
         call
     });
-    assert_eq!(node.call_status(&old), CallStatus::Stale);
+    assert_eq!(cluster.node(1).call_status(&old), CallStatus::Stale);
 }

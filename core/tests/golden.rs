@@ -3,13 +3,18 @@
 //! A failure here means that a format has changed, which requires a new `codec::VERSION`.
 #![cfg(feature = "alloc")]
 
+#[path = "support/driver.rs"]
+mod driver;
+
+use driver::Driver;
+use driver::disk::encoded;
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::raft::{Campaign, Content, Entry, Message, Record, Round};
 use quorate::replicated::{self, LogOperation, Sequence, SessionId, Settings, StampedOperation};
 use quorate::space::{Fixed, Heap};
 use quorate::{
-    Application, Batch, DurableMachine, EntryMeta, Index, Input, Instant, Machine, NodeId, Output, Position,
-    Raft, Replicated, Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
+    Application, Batch, DurableMachine, EntryMeta, Index, Instant, NodeId, Position, Raft, Replicated,
+    Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
 };
 
 type Room = Heap<3, 16>;
@@ -38,9 +43,7 @@ fn assert_message_bytes<M: DurableMachine>(message: &M::Message<'_>, golden: &[u
 }
 
 fn assert_record_bytes<M: DurableMachine>(record: &M::Record<'_>, golden: &[u8]) {
-    let mut bytes = Vec::new();
-    M::encode_record(record, &mut bytes).expect("a vector has room");
-    assert_eq!(bytes, golden);
+    assert_eq!(encoded(|sink| M::encode_record(record, sink)), golden);
 }
 
 fn entries() -> [Entry<u32>; 2] {
@@ -329,26 +332,16 @@ fn wrapped_raft_message_bytes_are_stable() {
 
 /// The whole state of a node on which one client opened a session and sent two commands.
 fn snapshot_bytes<S: Space>() -> Vec<u8> {
-    let (id, mut now) = (NodeId::new(1), Instant::default());
-    let stored = StoredState { records: [].into_iter(), snapshots: &[] };
-    let mut node =
-        Replicated::<Sum, S>::restore(&Settings::new(id, &[id]), 1, now, stored).expect("a new node");
-    now = node.deadline().expect("the election succeeds");
-    node.handle(now, Input::Wake);
-    drain(&mut node, now);
-    node.request(now, replicated::Request::OpenSession { client_id: 7 }).expect("the node has capacity");
-    drain(&mut node, now);
+    let mut cluster = Driver::<Replicated<Sum, S>>::of(1, Settings::new);
+    cluster.expire(1);
+    cluster.request(1, replicated::Request::OpenSession { client_id: 7 });
     // The second entry opened the session. The first is the empty entry of the leader.
     let session = SessionId::new(2);
     for (number, command) in [(1, 5), (2, 195)] {
         let (sequence, acknowledged) = (Sequence::new(number), Sequence::default());
-        let submit = replicated::Request::Submit { session, sequence, acknowledged, command };
-        node.request(now, submit).expect("the node has capacity");
-        drain(&mut node, now);
+        cluster.request(1, replicated::Request::Submit { session, sequence, acknowledged, command });
     }
-    let mut bytes = Vec::new();
-    node.snapshot().write(&mut bytes).expect("a vector has room");
-    bytes
+    encoded(|sink| cluster.node(1).snapshot().write(sink))
 }
 
 #[test]
@@ -362,14 +355,4 @@ fn snapshot_bytes_are_stable() {
     let expected = [&[1], &time[..], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
-}
-
-/// Executes all actions of a node without peers.
-fn drain<S: Space>(node: &mut Replicated<Sum, S>, now: Instant) {
-    while let Some(output) = node.poll() {
-        if let Output::Save(write) = output {
-            let receipt = write.split().1.assert_durable();
-            node.handle(now, Input::Saved(receipt));
-        }
-    }
 }

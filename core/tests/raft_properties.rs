@@ -1,8 +1,6 @@
 //! Arbitrary messages and records never make a node panic or exceed its limits.
 #![cfg(feature = "alloc")]
 
-mod support;
-
 use quickcheck::{TestResult, quickcheck};
 use quorate::codec::decode_exact;
 use quorate::raft::{
@@ -14,10 +12,6 @@ use quorate::{
     SnapshotId, Space, StoredState, Term,
 };
 use std::fmt::Write;
-use support::node;
-
-/// True if the members of the clusters in `support` can change.
-const MEMBERSHIP_CHANGES: bool = false;
 
 /// A random number, usually small and sometimes near the maximum.
 fn number(rng: &mut Rng) -> u64 {
@@ -114,17 +108,17 @@ fn run_random_steps<S: Space>(seed: u64, steps: u64) -> String {
                 let id = SnapshotId::new(raft.applied(), rng.below(100));
                 drop(raft.request(now, Request::Compact(id)));
             }
-            3 if rng.below(2) == 0 => drop(raft.transfer_leadership(now, node(rng.below(5)))),
+            3 if rng.below(2) == 0 => drop(raft.transfer_leadership(now, NodeId::new(rng.below(5)))),
             3 if rng.below(8) == 0 => raft.resign(now),
             3 if S::MEMBERSHIP_CHANGES => {
                 let roles = [WantedRole::Voter, WantedRole::Learner, WantedRole::Removed];
                 let role = roles[usize::try_from(rng.below(3)).unwrap_or_default()];
-                let wanted = WantedMember { id: node(rng.below(12)), role };
+                let wanted = WantedMember { id: NodeId::new(rng.below(12)), role };
                 raft.change_towards(now, &[wanted]);
             }
             3 => raft.handle_snapshot_chunk(
                 now,
-                node(rng.below(5)),
+                NodeId::new(rng.below(5)),
                 SnapshotId::new(position(&mut rng), 9),
                 0,
                 &bytes[..4],
@@ -138,7 +132,7 @@ fn run_random_steps<S: Space>(seed: u64, steps: u64) -> String {
                 let entries = entries::<S>(&mut rng);
                 let len = rng.below(20) as usize;
                 let message = message(&mut rng, &entries, &bytes[..len]);
-                raft.handle(now, Input::Message { from: node(1 + rng.below(4)), message });
+                raft.handle(now, Input::Message { from: NodeId::new(1 + rng.below(4)), message });
             }
         }
         for _ in 0..rng.below(6) {
@@ -198,7 +192,7 @@ quickcheck! {
             let id = SnapshotId::new(position(&mut rng), rng.below(9));
             snapshots.push((id, rng.below(12)));
             let snapshot = (rng.below(3) != 0).then_some(id);
-            let (term, vote, after) = (Term::new(rng.below(6)), Some(node(rng.below(4))), Index::new(rng.below(9)));
+            let (term, vote, after) = (Term::new(rng.below(6)), Some(NodeId::new(rng.below(4))), Index::new(rng.below(9)));
             let record = match rng.below(3) {
                 0 => Record::HardState { term, vote },
                 1 => Record::Append { after, commit: Index::new(term.get()), entries: Batch::from_slice(&entries) },

@@ -1,26 +1,26 @@
 //! Restarts: a node continues from its records, and contradictory records are errors.
 #![cfg(feature = "alloc")]
 
-mod support;
+#[path = "support/driver.rs"]
+mod driver;
 
+use driver::disk::{Disk, encoded};
+use driver::{Driver, node};
 use quorate::Unrestored;
 use quorate::raft::{Config, Content, Entry, Record};
 use quorate::{
-    Batch, DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Position, RestoreError,
-    SnapshotId, StoredState, Term,
+    Batch, DurableMachine, Index, Instant, NodeId, Position, RestoreError, SnapshotId, StoredState, Term,
 };
-use support::{Node, Space, node};
 
-/// True if the members of the clusters in `support` can change.
-const MEMBERSHIP_CHANGES: bool = false;
+type Space = quorate::space::Heap<7, 64, 16, 64, false>;
+type Node = quorate::Raft<u64, Space>;
+
+fn encode(record: &Record<'_, u64>) -> Vec<u8> {
+    encoded(|sink| Node::encode_record(record, sink))
+}
 
 fn restore(records: &[Record<'_, u64>], snapshots: &[(SnapshotId, u64)]) -> Result<Node, RestoreError> {
-    let bytes = records.iter().map(|record| {
-        let mut bytes = Vec::new();
-        Node::encode_record(record, &mut bytes).expect("a vector is never full");
-        bytes
-    });
-    restore_bytes(&bytes.collect::<Vec<_>>(), snapshots)
+    restore_bytes(&Vec::from_iter(records.iter().map(encode)), snapshots)
 }
 
 fn restore_bytes(records: &[Vec<u8>], snapshots: &[(SnapshotId, u64)]) -> Result<Node, RestoreError> {
@@ -140,45 +140,23 @@ fn invalid_config_is_rejected() {
     assert!(!refused(|_| {}));
 }
 
-/// Executes all actions of a node, and returns the tags of its records.
-fn records_of(node: &mut Node) -> Vec<Vec<u8>> {
-    let mut records = Vec::new();
-    loop {
-        let mut receipt = None;
-        match node.poll() {
-            None => return records,
-            Some(Output::Save(write)) => {
-                let saved = write.commit(|record| {
-                    let mut bytes = Vec::new();
-                    Node::encode_record(&record, &mut bytes)?;
-                    records.push(bytes);
-                    Ok::<_, quorate::codec::BufferFull>(())
-                });
-                receipt = saved.ok();
-            }
-            Some(Output::Send { .. } | Output::Event(_)) => {}
-        }
-        if let Some(receipt) = receipt {
-            node.handle(Instant::default(), Input::Saved(receipt));
-        }
-    }
-}
-
 #[test]
 fn checkpoint_replaces_all_earlier_records() {
-    let (first, second) = (entries(1, 5), entries(2, 1));
-    let mut node =
-        restore(&[hard_state(1), append(0, &first), append(2, &second), hard_state(9)], &[]).expect("good");
-    assert!(records_of(&mut node).is_empty(), "replayed records are not written again");
+    let (first, second, mut driver) = (entries(1, 5), entries(2, 1), Driver::<Node>::default());
+    let records = [hard_state(1), append(0, &first), append(2, &second), hard_state(9)];
+    driver.host(1).disk = Disk::with_records(records.iter().map(encode));
+    driver.start(1, settings());
+    driver.drain(1);
+    assert_eq!(driver.host(1).disk.log.len(), 4, "replayed records are not written again");
 
-    node.checkpoint(Instant::default());
-    node.checkpoint(Instant::default());
-    let records = records_of(&mut node);
-    assert_eq!(records.len(), 1, "a single checkpoint record");
+    driver.call(1, Node::checkpoint);
+    driver.act(1, Node::checkpoint);
+    let disk = &driver.host(1).disk;
+    assert_eq!((disk.log.len(), disk.records().len()), (5, 1), "a single checkpoint record");
 
-    let again = restore_bytes(&records, &[]).expect("good");
-    assert_eq!((again.status().term, again.status().last), (node.status().term, node.status().last));
-    assert_eq!((again.status().term.get(), again.status().last.get()), (9, 3));
+    driver.restart(1);
+    let status = driver.node(1).status();
+    assert_eq!((status.term.get(), status.last.get()), (9, 3));
 }
 
 #[test]

@@ -1,95 +1,67 @@
 //! A `Space` without optional parts and with narrow numbers. `.ci/run` also runs this with `--cfg quorate_narrow`.
 
+#[path = "support/driver.rs"]
+mod driver;
+
 use core::time::Duration;
+use driver::disk::{Disk, encoded};
+use driver::{Driver, Envelope};
 use quorate::codec::Malformed;
-use quorate::raft::{self, Config, Message, Role};
+use quorate::raft::{self, Config, Role};
 use quorate::replicated::{Reason, Request, Settings};
 use quorate::space::{Fixed, parts};
 use quorate::{
-    DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output, Raft, Replicated, RestoreError,
-    SnapshotId, State, StoredState,
+    DurableMachine, EntryMeta, Instant, Machine, NodeId, Raft, Replicated, RestoreError, SnapshotId, State,
+    StoredState,
 };
 
 type Small = Fixed<3, 16, 64, 4, false, { parts::NONE }, 32>;
-type Bytes = heapless::Vec<u8, 128>;
+/// Only node 1 runs.
+type Cluster = Driver<Raft<u8, Small>>;
 
 /// The greatest number that fits.
 const LAST: u64 = u32::MAX as u64 - 1;
 
-/// Node 1, with a disk that syncs at once.
-struct Node {
-    raft: Raft<u8, Small>,
-    now: Instant,
-    records: Vec<Bytes>,
-    sent: Vec<Bytes>,
-}
-
-impl Node {
+impl Cluster {
     /// Restores one of `voters` nodes from a snapshot that ends with this term and index.
     fn restore(voters: u64, term: u64, index: u64) -> Result<Self, RestoreError> {
-        let (ids, now) = (Vec::from_iter((1..=voters).map(NodeId::new)), Instant::default());
+        let (ids, mut cluster) = (Vec::from_iter((1..=voters).map(NodeId::new)), Self::default());
         let at = quorate::Position { term: quorate::Term::new(term), index: quorate::Index::new(index) };
         let (checkpoint, snapshot) =
             (numbers(&[1, 2, term, 0, 1, term, index, 0, 0, 0]), SnapshotId::new(at, 0));
-        let stored = StoredState { records: [&checkpoint[..]].into_iter(), snapshots: &[(snapshot, 0)] };
-        let mut raft: Raft<_, _> = DurableMachine::restore(&Config::new(ids[0], &ids), 1, now, stored)?;
-        raft.handle_snapshot_loaded(now, snapshot, &[])?;
-        Ok(Self { raft, now, records: Vec::new(), sent: Vec::new() })
+        let disk = Disk { snapshots: vec![(snapshot, Vec::new())], ..Disk::with_records([checkpoint]) };
+        cluster.host(1).machine = Some(disk.restore(&Config::new(ids[0], &ids), 1, cluster.now)?);
+        cluster.call(1, |raft, now| raft.handle_snapshot_loaded(now, snapshot, &[]))?;
+        Ok(cluster)
     }
 
-    fn handle(&mut self, input: Input<Message<'_, u8>>) {
-        self.raft.handle(self.now, input);
-        while let Some(output) = self.raft.poll() {
-            let mut bytes = Bytes::new();
-            match output {
-                Output::Save(write) => {
-                    let receipt =
-                        write.commit(|record| Raft::<u8, Small>::encode_record(&record, &mut bytes));
-                    self.raft.handle(self.now, Input::Saved(receipt.unwrap()));
-                    self.records.push(bytes);
-                }
-                Output::Send { message, .. } => {
-                    Raft::<u8, Small>::encode_message(&message, &mut bytes).unwrap();
-                    self.sent.push(bytes);
-                }
-                Output::Event(_) => {}
-            }
-        }
+    fn hear(&mut self, message: &[u64]) {
+        self.deliver(&Envelope { from: 2, to: 1, bytes: numbers(message) });
     }
 
-    fn receive(&mut self, message: &[u64]) {
-        let bytes = numbers(message);
-        let message = Raft::<u8, Small>::decode_message(&bytes).unwrap();
-        self.handle(Input::Message { from: NodeId::new(2), message });
-    }
-
-    fn time_out(&mut self) {
-        self.now = self.now.after(Duration::from_secs(1));
-        self.handle(Input::Wake);
+    fn sent_bytes(&self) -> Vec<&[u8]> {
+        self.sent.iter().map(|sent| sent.bytes.as_slice()).collect()
     }
 
     fn propose(&mut self) -> Result<u64, raft::Reason> {
-        let at = self.raft.propose(self.now, 200).map_err(|(_, reason)| reason)?;
-        self.handle(Input::Wake);
+        let at = self.act(1, |raft, now| raft.propose(now, 200)).map_err(|(_, reason)| reason)?;
         Ok(at.index.get())
     }
 }
 
-fn numbers(numbers: &[u64]) -> Bytes {
-    let mut bytes = Bytes::new();
-    numbers.iter().for_each(|number| quorate::codec::encode(number, &mut bytes).unwrap());
-    bytes
+fn numbers(numbers: &[u64]) -> Vec<u8> {
+    encoded(|sink| numbers.iter().try_for_each(|number| quorate::codec::encode(number, sink)))
 }
 
 /// The formats are those of `golden.rs`. Only the times in heartbeats are 0.
 #[test]
 fn leader_bytes_are_stable() {
-    let mut node = Node::restore(2, 299, 5).unwrap();
-    node.time_out();
-    node.receive(&[1, 300, 1, 1]);
-    node.receive(&[1, 300, 1, 0]);
-    node.receive(&[3, 300, 6, 1]);
-    assert_eq!(node.propose(), Ok(7));
+    let mut cluster = Cluster::restore(2, 299, 5).unwrap();
+    cluster.tick(Duration::from_secs(1));
+    cluster.hear(&[1, 300, 1, 1]);
+    cluster.hear(&[1, 300, 1, 0]);
+    cluster.hear(&[3, 300, 6, 1]);
+    assert_eq!(cluster.propose(), Ok(7));
     let sent: [&[u8]; 5] = [
         &[0, 0xAC, 2, 0xAB, 2, 5, 1],
         &[0, 0xAC, 2, 0xAB, 2, 5, 0],
@@ -97,32 +69,32 @@ fn leader_bytes_are_stable() {
         &[2, 0xAC, 2, 0xAB, 2, 5, 5, 1, 1, 1, 0xAC, 2, 0],
         &[2, 0xAC, 2, 0xAC, 2, 6, 6, 1, 0, 1, 0xAC, 2, 1, 200],
     ];
-    assert_eq!(node.sent, sent);
+    assert_eq!(cluster.sent_bytes(), sent);
     let records: [&[u8]; 3] =
         [&[1, 0, 0xAC, 2, 1, 1], &[1, 1, 5, 5, 1, 0xAC, 2, 0], &[1, 1, 6, 6, 1, 0xAC, 2, 1, 200]];
-    assert_eq!(node.records, records);
+    assert_eq!(cluster.host(1).disk.record_bytes(), records);
 }
 
 #[test]
 fn follower_bytes_are_stable() {
-    let mut node = Node::restore(2, 2, 5).unwrap();
-    node.receive(&[11, 2, 2, 5, 5, 9, 0, 0]);
-    node.receive(&[2, 2, 2, 8, 5, 9, 0, 0]);
-    node.receive(&[6, 2, 9, 2, LAST, 9, 77, 0, 1, 42]);
+    let mut cluster = Cluster::restore(2, 2, 5).unwrap();
+    cluster.hear(&[11, 2, 2, 5, 5, 9, 0, 0]);
+    cluster.hear(&[2, 2, 2, 8, 5, 9, 0, 0]);
+    cluster.hear(&[6, 2, 9, 2, LAST, 9, 77, 0, 1, 42]);
     let sent: [&[u8]; 3] =
         [&[12, 2, 9, 0, 0, 0], &[4, 2, 8, 2, 5, 9], &[7, 2, 9, 2, 0xFE, 0xFF, 0xFF, 0xFF, 0x0F, 9, 77, 1]];
-    assert_eq!(node.sent, sent);
+    assert_eq!(cluster.sent_bytes(), sent);
 }
 
 #[test]
 fn commands_end_a_window_before_the_last_index() {
-    let mut node = Node::restore(1, 1, LAST - 18).unwrap();
-    node.time_out();
+    let mut cluster = Cluster::restore(1, 1, LAST - 18).unwrap();
+    cluster.tick(Duration::from_secs(1));
     assert_eq!(
-        [(); 3].map(|()| node.propose()),
+        [(); 3].map(|()| cluster.propose()),
         [Ok(LAST - 16), Ok(LAST - 15), Err(raft::Reason::Exhausted)]
     );
-    assert_eq!(node.raft.status().applied.get(), LAST - 15);
+    assert_eq!(cluster.node(1).status().applied.get(), LAST - 15);
 }
 
 #[test]
@@ -130,29 +102,32 @@ fn node_stands_only_with_a_further_term_and_index() {
     for (term, index, role) in
         [(LAST - 1, LAST - 1, Role::Leader), (LAST, 1, Role::Follower), (1, LAST, Role::Follower)]
     {
-        let mut node = Node::restore(1, term, index).unwrap();
-        node.time_out();
-        assert_eq!((node.raft.status().role, node.raft.is_exhausted()), (role, true));
+        let mut cluster = Cluster::restore(1, term, index).unwrap();
+        cluster.tick(Duration::from_secs(1));
+        assert_eq!((cluster.node(1).status().role, cluster.node(1).is_exhausted()), (role, true));
     }
 }
 
 #[test]
 fn follower_appends_no_entry_beyond_the_last_index() {
-    let mut node = Node::restore(2, 1, LAST - 1).unwrap();
-    node.receive(&[2, 1, 1, LAST - 1, u64::MAX, 1, 0, 3, 1, 0, 1, 0, 1, 0]);
-    assert_eq!(node.sent, [numbers(&[3, 1, LAST, 1])]);
+    let mut cluster = Cluster::restore(2, 1, LAST - 1).unwrap();
+    cluster.hear(&[2, 1, 1, LAST - 1, u64::MAX, 1, 0, 3, 1, 0, 1, 0, 1, 0]);
+    assert_eq!(cluster.sent_bytes(), [numbers(&[3, 1, LAST, 1])]);
 }
 
 /// Truncated to 32 bits, the second number would be a plausible one.
 #[test]
 fn wider_numbers_are_refused_wherever_they_come_from() {
     for wide in [LAST + 1, (1 << 32) + 7, u64::MAX] {
-        assert!(Node::restore(1, wide, 1).is_err() && Node::restore(1, 1, wide).is_err());
+        assert!(Cluster::restore(1, wide, 1).is_err() && Cluster::restore(1, 1, wide).is_err());
         assert!(Config::<Small>::new(NodeId::new(1), &[1, wide].map(NodeId::new)).validate().is_err());
-        let mut node = Node::restore(2, 1, 1).unwrap();
-        node.receive(&[5, wide]);
-        node.receive(&[6, 1, 1, 1, wide, 1, 0, 0, 1, 42]);
-        assert_eq!((node.raft.counters().invalid_messages, node.records.len()), (2, 0));
+        let mut cluster = Cluster::restore(2, 1, 1).unwrap();
+        cluster.hear(&[5, wide]);
+        cluster.hear(&[6, 1, 1, 1, wide, 1, 0, 0, 1, 42]);
+        assert_eq!(
+            (cluster.node(1).counters().invalid_messages, cluster.host(1).disk.record_bytes().len()),
+            (2, 0)
+        );
     }
 }
 
@@ -179,6 +154,6 @@ fn requests_and_messages_of_absent_parts_are_refused() {
     for message in [&[0, 8, 1, 3][..], &[0, 9, 1, 3, 5], &[0, 10, 1, 5], &[1, 0], &[2, 3], &[3, 3, 5]] {
         assert_eq!(Follower::decode_message(message).err(), Some(Malformed::Content));
     }
-    let refusal = Node::restore(1, 1, 1).unwrap().raft.request(now, raft::Request::Read).unwrap_err();
+    let refusal = Cluster::restore(1, 1, 1).unwrap().offer(1, raft::Request::Read).unwrap_err();
     assert_eq!(refusal.reason, raft::Reason::Unsupported);
 }
