@@ -4,6 +4,7 @@
 //! A change here is a change of the format, and needs a new `codec::VERSION`.
 
 use super::cluster::{TestNode, node};
+use crate::driver::disk::encoded;
 use quorate::codec::{Malformed, decode_exact};
 use quorate::two_phase::{ByRole, Config, Message, Participants, PrepareId, Record, Vote};
 use quorate::{Batch, DurableMachine, Input, Instant, Machine, NodeId, StoredState, TxId, TxTimestamp};
@@ -57,9 +58,7 @@ fn restore(records: &[&[u8]]) -> Result<TestNode, quorate::RestoreError> {
 
 /// Checks both directions of the encoding. Damaged bytes are rejected or harmless.
 fn assert_record_bytes<'a>(record: &ByRole<Record<'a, u32>, Record<'a, u32>>, golden: &[u8]) {
-    let mut bytes = Vec::new();
-    TestNode::encode_record(record, &mut bytes).expect("a vector has room");
-    assert_eq!(bytes, golden);
+    assert_eq!(encoded(|sink| TestNode::encode_record(record, sink)), golden);
     assert_restores(golden);
 }
 

@@ -1,20 +1,18 @@
 //! Schedules that broke other systems, or could break this one.
 
 use super::cluster::{Behavior, Cluster, Envelope, MessageKind, TestNode, node};
+use crate::driver::disk::{Disk, encoded};
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::participant::{self, Request};
 use quorate::two_phase::{ByRole, Message, PrepareId, Vote};
-use quorate::{DurableMachine, Machine, TxId, TxTimestamp};
+use quorate::{DurableMachine, TxId, TxTimestamp};
 
 /// Runs a transaction, and returns its messages for later repetition.
 fn run_and_record(cluster: &mut Cluster, participants: &[u64]) -> (TxId, Vec<Envelope>) {
+    cluster.sent.clear();
     let tx = cluster.begin(1, participants);
-    let mut delivered = Vec::new();
-    while let Some(envelope) = cluster.wire.pop_front() {
-        cluster.deliver(&envelope);
-        delivered.push(envelope);
-    }
-    (tx, delivered)
+    cluster.run();
+    (tx, cluster.sent.clone())
 }
 
 fn select_messages<'l>(
@@ -28,11 +26,11 @@ fn select_messages<'l>(
 /// Delivers `Prepare` to node 2 again, and everything that follows from it.
 fn redeliver_prepare(cluster: &mut Cluster, delivered: &[Envelope]) {
     select_messages(delivered, MessageKind::Prepare, 2).iter().for_each(|envelope| cluster.deliver(envelope));
-    cluster.deliver_all();
+    cluster.run();
 }
 
 fn assert_no_transactions(cluster: &mut Cluster) {
-    for number in 1..=cluster.nodes.len() as u64 {
+    for number in 1..=cluster.hosts.len() as u64 {
         assert_eq!(cluster.transaction_counts(number), (0, 0), "node {number}");
     }
 }
@@ -44,35 +42,33 @@ fn restarted_coordinator_resends_its_commit_decision() {
     let mut cluster = Cluster::new(3);
     let tx = cluster.begin(1, &[2, 3]);
     let lost = cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
-    assert_eq!((lost.len(), cluster.at(2).decisions[&tx]), (1, (1, true)));
+    assert_eq!((lost.len(), cluster.app(2).decisions[&tx]), (1, (1, true)));
     cluster.crash(1);
-    cluster.advance(300);
-    assert_eq!(cluster.at(3).decisions.get(&tx), None, "the other one does not guess");
-    cluster.start(1);
-    cluster.advance(300);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, true));
+    cluster.run_millis(300);
+    assert_eq!(cluster.app(3).decisions.get(&tx), None, "the other one does not guess");
+    cluster.restart(1);
+    cluster.run_millis(300);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn transaction_numbers_are_not_reused_after_a_crash() {
     let mut cluster = Cluster::new(2);
-    cluster.stall_disk(1);
+    cluster.host(1).is_disk_stalled = true;
     let lost = cluster.begin(1, &[2]);
-    assert!(cluster.wire.is_empty(), "nothing leaves before the numbers are durable");
-    let unsynced = cluster.at(1).disk.pop();
-    assert!(unsynced.is_some());
+    assert!(cluster.in_flight.is_empty(), "nothing leaves before the numbers are durable");
+    assert_eq!(cluster.host(1).pending.len(), 1);
     cluster.crash(1);
-    cluster.at(1).unsynced = None;
-    cluster.start(1);
+    cluster.host(1).is_disk_stalled = false;
+    cluster.restart(1);
     assert_eq!(cluster.begin(1, &[2]), lost, "nobody has heard of it");
-    cluster.deliver_all();
-    cluster.crash(1);
-    cluster.start(1);
+    cluster.run();
+    cluster.restart(1);
     let next = cluster.begin(1, &[2]);
     assert!(next > lost);
-    cluster.deliver_all();
-    assert_eq!((cluster.at(2).decisions[&lost], cluster.at(2).decisions[&next]), ((1, true), (1, true)));
+    cluster.run();
+    assert_eq!((cluster.app(2).decisions[&lost], cluster.app(2).decisions[&next]), ((1, true), (1, true)));
 }
 
 // Delayed messages.
@@ -82,10 +78,10 @@ fn late_prepare_after_the_end_has_no_effect() {
     let mut cluster = Cluster::new(3);
     let (tx, delivered) = run_and_record(&mut cluster, &[2, 3]);
     // The application has forgotten the transaction.
-    cluster.at(2).decisions.clear();
+    cluster.app(2).decisions.clear();
     redeliver_prepare(&mut cluster, &delivered);
-    cluster.advance(200);
-    assert_eq!((cluster.at(2).prepares.len(), cluster.at(2).decisions[&tx]), (2, (1, false)));
+    cluster.run_millis(200);
+    assert_eq!((cluster.app(2).prepares.len(), cluster.app(2).decisions[&tx]), (2, (1, false)));
     assert_no_transactions(&mut cluster);
 }
 
@@ -93,15 +89,15 @@ fn late_prepare_after_the_end_has_no_effect() {
 fn late_prepare_after_apply_has_no_effect() {
     let mut cluster = Cluster::new(3);
     let tx = cluster.begin(1, &[2, 3]);
-    let prepare = select_messages(&cluster.wire, MessageKind::Prepare, 2);
+    let prepare = select_messages(&cluster.in_flight, MessageKind::Prepare, 2);
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
-    assert_eq!(cluster.at(2).decisions.remove(&tx), Some((1, true)));
+    assert_eq!(cluster.app(2).decisions.remove(&tx), Some((1, true)));
     cluster.deliver(&prepare[0]);
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
-    assert_eq!(cluster.at(2).decisions[&tx], (1, false), "the first vote counts");
-    cluster.advance(200);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, true));
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
+    assert_eq!(cluster.app(2).decisions[&tx], (1, false), "the first vote counts");
+    cluster.run_millis(200);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
     assert_no_transactions(&mut cluster);
 }
 
@@ -110,32 +106,31 @@ fn late_prepare_after_apply_waits_for_the_coordinator() {
     for crashes in [false, true] {
         let mut cluster = Cluster::new(3);
         let tx = cluster.begin(1, &[2, 3]);
-        let prepare = select_messages(&cluster.wire, MessageKind::Prepare, 2);
+        let prepare = select_messages(&cluster.in_flight, MessageKind::Prepare, 2);
         cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
         cluster.crash(1);
         if crashes {
-            cluster.crash(2);
-            cluster.start(2);
+            cluster.restart(2);
         }
-        cluster.at(2).decisions.clear();
-        cluster.at(2).behavior = Behavior::Withholds;
+        cluster.app(2).decisions.clear();
+        cluster.app(2).behavior = Behavior::Withholds;
         cluster.deliver(&prepare[0]);
         // The other participant is in doubt and asks. This one has not voted yet in this round, and must not
         // vote no.
-        cluster.advance(2_000);
+        cluster.run_millis(2_000);
         assert_eq!(
-            !cluster.at(3).decisions.contains_key(&tx),
+            !cluster.app(3).decisions.contains_key(&tx),
             crashes,
             "a participant that knows the decision answers"
         );
         cluster.request_participant(2, Request::VotePrepared(tx)).expect("the participant may vote");
         assert!(
-            cluster.machine(2).participant().in_doubt().all(|part| part.may_be_duplicate),
+            cluster.node(2).participant().in_doubt().all(|part| part.may_be_duplicate),
             "an operator can see it"
         );
-        cluster.start(1);
-        cluster.advance(500);
-        assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, false), (1, true)));
+        cluster.restart(1);
+        cluster.run_millis(500);
+        assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, false), (1, true)));
         assert_no_transactions(&mut cluster);
     }
 }
@@ -146,10 +141,10 @@ fn applied_transaction_is_acked_on_a_repeated_prepare() {
     let (tx, delivered) = run_and_record(&mut cluster, &[2]);
     // The node loses everything but the writes of its application.
     cluster.crash(2);
-    cluster.at(2).disk.clear();
-    cluster.start(2);
+    cluster.host(2).disk = Disk::default();
+    cluster.restart(2);
     redeliver_prepare(&mut cluster, &delivered);
-    assert_eq!((cluster.at(2).prepares.len(), cluster.at(2).decisions[&tx]), (2, (1, true)));
+    assert_eq!((cluster.app(2).prepares.len(), cluster.app(2).decisions[&tx]), (2, (1, true)));
 }
 
 #[test]
@@ -163,7 +158,7 @@ fn duplicate_decision_is_applied_once() {
     assert_eq!(answers.len(), 1, "a decision of long ago is said to be done");
     assert!(answers[0].is(MessageKind::Ack, 1));
     cluster.deliver(&answers[0]);
-    assert_eq!(cluster.at(2).decisions[&tx], (1, true));
+    assert_eq!(cluster.app(2).decisions[&tx], (1, true));
     assert_no_transactions(&mut cluster);
 }
 
@@ -174,28 +169,27 @@ fn duplicate_vote_has_no_effect() {
     for envelope in select_messages(&delivered, MessageKind::Vote, 1) {
         cluster.deliver(&envelope);
     }
-    cluster.deliver_all();
-    cluster.advance(200);
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, true), (1, true)));
+    cluster.run();
+    cluster.run_millis(200);
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, true), (1, true)));
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn one_phase_abort_is_final() {
     let mut cluster = Cluster::new(2);
-    cluster.at(2).behavior = Behavior::VotesAbort;
+    cluster.app(2).behavior = Behavior::VotesAbort;
     let (tx, delivered) = run_and_record(&mut cluster, &[2]);
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Aborted(AbortReason::VotedAbort(node(2))));
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Aborted(AbortReason::VotedAbort(node(2))));
     for crashes in [false, true] {
         if crashes {
-            cluster.crash(2);
-            cluster.start(2);
+            cluster.restart(2);
         }
         // The application could vote yes now, but the coordinator's application already has the abort.
-        cluster.at(2).behavior = Behavior::VotesPrepared;
+        cluster.app(2).behavior = Behavior::VotesPrepared;
         redeliver_prepare(&mut cluster, &delivered);
-        cluster.advance(200);
-        assert_eq!(cluster.at(2).decisions.remove(&tx), Some((1, false)));
+        cluster.run_millis(200);
+        assert_eq!(cluster.app(2).decisions.remove(&tx), Some((1, false)));
     }
     assert_no_transactions(&mut cluster);
 }
@@ -203,16 +197,15 @@ fn one_phase_abort_is_final() {
 #[test]
 fn one_phase_reader_applies_nothing_later() {
     let mut cluster = Cluster::new(2);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
     let (tx, delivered) = run_and_record(&mut cluster, &[2]);
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
-    cluster.crash(2);
-    cluster.start(2);
-    cluster.at(2).decisions.clear();
-    cluster.at(2).behavior = Behavior::VotesPrepared;
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
+    cluster.restart(2);
+    cluster.app(2).decisions.clear();
+    cluster.app(2).behavior = Behavior::VotesPrepared;
     redeliver_prepare(&mut cluster, &delivered);
-    cluster.advance(200);
-    assert_eq!(cluster.at(2).decisions[&tx], (1, false));
+    cluster.run_millis(200);
+    assert_eq!(cluster.app(2).decisions[&tx], (1, false));
     assert_no_transactions(&mut cluster);
 }
 
@@ -222,8 +215,8 @@ fn one_phase_commit_is_forgotten_after_the_ack() {
     let (tx, delivered) = run_and_record(&mut cluster, &[2]);
     assert_eq!(cluster.transaction_counts(2), (0, 1), "the outcome is retained");
     redeliver_prepare(&mut cluster, &delivered);
-    assert_eq!((cluster.at(2).prepares.len(), cluster.at(2).decisions[&tx]), (1, (1, true)));
-    cluster.advance(200);
+    assert_eq!((cluster.app(2).prepares.len(), cluster.app(2).decisions[&tx]), (1, (1, true)));
+    cluster.run_millis(200);
     assert_no_transactions(&mut cluster);
 }
 
@@ -232,63 +225,71 @@ fn one_phase_commit_is_forgotten_after_the_ack() {
 #[test]
 fn read_locks_survive_a_crash() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
     let tx = cluster.begin(1, &[2, 3]);
-    let held = cluster.deliver_only(|envelope| envelope.to != node(3));
+    let held = cluster.deliver_only(|envelope| envelope.to != 3);
     assert!(held[0].is(MessageKind::Prepare, 3), "the other participant has no message yet");
-    cluster.crash(2);
-    cluster.start(2);
-    assert_eq!(cluster.at(2).reacquired, [tx]);
+    cluster.restart(2);
+    assert_eq!(cluster.app(2).reacquired, [tx]);
     held.iter().for_each(|envelope| cluster.deliver(envelope));
-    cluster.deliver_all();
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, false), (1, true)));
-    cluster.advance(200);
+    cluster.run();
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, false), (1, true)));
+    cluster.run_millis(200);
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn reader_does_not_vote_abort_for_a_peer() {
     let mut cluster = Cluster::new(4);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
     let tx = cluster.begin(1, &[2, 3, 4]);
-    let prepare = select_messages(&cluster.wire, MessageKind::Prepare, 2);
+    let prepare = select_messages(&cluster.in_flight, MessageKind::Prepare, 2);
     // One of two writers has the decision, and crashes together with the coordinator.
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
-    assert_eq!(cluster.at(4).decisions[&tx], (1, true));
+    assert_eq!(cluster.app(4).decisions[&tx], (1, true));
     cluster.crash(1);
     cluster.crash(4);
-    cluster.crash(2);
-    cluster.start(2);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.restart(2);
+    cluster.app(2).behavior = Behavior::Withholds;
     cluster.deliver(&prepare[0]);
-    cluster.advance(2_000);
-    assert_eq!(cluster.at(3).decisions.get(&tx), None);
-    cluster.start(4);
-    cluster.start(1);
-    cluster.advance(500);
-    assert_eq!((cluster.at(3).decisions[&tx], cluster.at(4).decisions[&tx]), ((1, true), (1, true)));
+    cluster.run_millis(2_000);
+    assert_eq!(cluster.app(3).decisions.get(&tx), None);
+    cluster.restart(4);
+    cluster.restart(1);
+    cluster.run_millis(500);
+    assert_eq!((cluster.app(3).decisions[&tx], cluster.app(4).decisions[&tx]), ((1, true), (1, true)));
 }
 
 #[test]
 fn single_writer_among_readers_keeps_its_commit() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.stall_disk(3);
-    cluster.at(3).unsynced = None;
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
-    cluster.advance(100);
+    cluster.run_millis(100);
     // The node has applied the decision, and crashes before its record is durable.
-    let before = cluster.at(3).disk.clone();
-    cluster.deliver_all();
-    assert_eq!(cluster.at(3).decisions[&tx], (1, true));
+    let before = cluster.host(3).disk.clone();
+    cluster.run();
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
     cluster.crash(1);
     cluster.crash(3);
-    cluster.at(3).disk = before;
-    cluster.start(3);
-    cluster.start(1);
-    cluster.advance(500);
-    assert!(cluster.at(3).decisions[&tx].1, "the decision does not change");
+    cluster.host(3).disk = before;
+    cluster.restart(3);
+    cluster.restart(1);
+    cluster.run_millis(500);
+    assert!(cluster.app(3).decisions[&tx].1, "the decision does not change");
+}
+
+#[test]
+fn commit_of_a_single_writer_survives_its_coordinator() {
+    let mut cluster = Cluster::new(3);
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
+    let tx = cluster.begin(1, &[2, 3]);
+    cluster.run_dropping(|envelope| envelope.kind() == MessageKind::Decision);
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
+    cluster.restart(1);
+    cluster.run_millis(500);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
 }
 
 // Recovery with the help of other participants.
@@ -299,25 +300,25 @@ fn informed_peer_answers_a_decision_request() {
     let tx = cluster.begin(1, &[2, 3]);
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Decision, 3));
     cluster.crash(1);
-    cluster.advance(2_000);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, true));
+    cluster.run_millis(2_000);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
 }
 
 #[test]
 fn unvoted_peer_aborts_for_a_participant_in_doubt() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
+    cluster.run();
     cluster.crash(1);
-    cluster.advance(2_000);
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, false), (1, false)));
+    cluster.run_millis(2_000);
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, false), (1, false)));
     assert_eq!(
         cluster.request_participant(2, Request::VotePrepared(tx)),
         Err(participant::Reason::WrongState)
     );
-    cluster.start(1);
-    cluster.advance(500);
+    cluster.restart(1);
+    cluster.run_millis(500);
     assert_no_transactions(&mut cluster);
 }
 
@@ -325,91 +326,90 @@ fn unvoted_peer_aborts_for_a_participant_in_doubt() {
 fn refuse_in_vain(cluster: &mut Cluster, tx: TxId) {
     for _ in 0..200 {
         cluster.now = quorate::Instant::from_micros(cluster.now.as_micros() + 10_000);
-        let now = cluster.now;
         for number in [2, 3] {
-            cluster.machine(number).handle(now, quorate::Input::Wake);
-            cluster.drain(number);
+            cluster.wake(number);
         }
-        cluster.deliver_only(|envelope| envelope.to == node(2));
+        cluster.deliver_only(|envelope| envelope.to == 2);
     }
-    assert_eq!(cluster.at(2).decisions[&tx], (1, false));
+    assert_eq!(cluster.app(2).decisions[&tx], (1, false));
     assert_eq!(in_doubt(cluster, 3), [(tx, None)]);
 }
 
 #[test]
 fn participant_repeats_its_refusal_to_a_peer_after_a_restart() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
+    cluster.run();
     cluster.crash(1);
     refuse_in_vain(&mut cluster, tx);
-    cluster.crash(2);
-    cluster.start(2);
-    cluster.advance(2_000);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, false));
-    assert_eq!(cluster.machine(2).participant().counters().invalid_messages, 0);
-    cluster.start(1);
-    cluster.advance(500);
+    cluster.restart(2);
+    cluster.run_millis(2_000);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, false));
+    assert_eq!(cluster.node(2).participant().counters().invalid_messages, 0);
+    cluster.restart(1);
+    cluster.run_millis(500);
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn participant_that_restarts_before_it_votes_refuses_for_a_peer_in_doubt() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    let prepare = select_messages(&cluster.wire, MessageKind::Prepare, 2);
-    cluster.deliver_all();
+    let prepare = select_messages(&cluster.in_flight, MessageKind::Prepare, 2);
+    cluster.run();
     cluster.crash(1);
-    cluster.crash(2);
-    cluster.start(2);
-    cluster.advance(2_000);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, false));
+    cluster.restart(2);
+    cluster.run_millis(2_000);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, false));
     // A delayed `Prepare` does not reopen the transaction.
-    let requests = cluster.at(2).prepares.len();
+    let requests = cluster.app(2).prepares.len();
     cluster.deliver(&prepare[0]);
-    assert_eq!(cluster.at(2).prepares.len(), requests);
-    assert!(cluster.wire.iter().any(|envelope| envelope.is(MessageKind::Vote, 1)), "{:?}", cluster.wire);
-    cluster.start(1);
-    cluster.advance(500);
+    assert_eq!(cluster.app(2).prepares.len(), requests);
+    assert!(
+        cluster.in_flight.iter().any(|envelope| envelope.is(MessageKind::Vote, 1)),
+        "{:?}",
+        cluster.in_flight
+    );
+    cluster.restart(1);
+    cluster.run_millis(500);
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn participant_that_voted_no_tells_a_peer_in_doubt() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::VotesAbort;
+    cluster.app(2).behavior = Behavior::VotesAbort;
     let tx = cluster.begin(1, &[2, 3]);
     // The coordinator crashes before it receives the no vote.
     cluster.deliver_only(|envelope| !envelope.is(MessageKind::Vote, 1));
     cluster.crash(1);
-    cluster.advance(2_000);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, false));
+    cluster.run_millis(2_000);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, false));
 }
 
 #[test]
 fn late_vote_within_the_timeout_commits() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.advance(400);
+    cluster.run_millis(400);
     cluster.request_participant(2, Request::VotePrepared(tx)).expect("the participant may vote");
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
 }
 
 #[test]
 fn participant_learns_of_a_presumed_abort() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
-    cluster.crash(1);
-    cluster.start(1);
+    cluster.run();
+    cluster.restart(1);
     // Node 2 has nothing to repeat, and its earlier reply is lost. The participant in doubt asks again.
-    cluster.advance(200);
-    assert_eq!(cluster.at(2).decisions[&tx], (1, false));
+    cluster.run_millis(200);
+    assert_eq!(cluster.app(2).decisions[&tx], (1, false));
     assert_no_transactions(&mut cluster);
 }
 
@@ -424,16 +424,16 @@ fn decision_of_a_non_participant_is_dropped() {
     for envelope in votes {
         cluster.deliver(&envelope);
     }
-    decisions.extend(cluster.wire.drain(..).filter(|envelope| envelope.is(MessageKind::Decision, 2)));
-    let forged = Envelope { from: node(4), ..decisions[0].clone() };
+    decisions.extend(cluster.in_flight.drain(..).filter(|envelope| envelope.is(MessageKind::Decision, 2)));
+    let forged = Envelope { from: 4, ..decisions[0].clone() };
     cluster.deliver(&forged);
-    assert_eq!(cluster.at(2).decisions.get(&tx), None);
-    assert_eq!(cluster.machine(2).participant().counters().invalid_messages, 1);
-    let stranger = Envelope { from: node(9), ..decisions[0].clone() };
+    assert_eq!(cluster.app(2).decisions.get(&tx), None);
+    assert_eq!(cluster.node(2).participant().counters().invalid_messages, 1);
+    let stranger = Envelope { from: 9, ..decisions[0].clone() };
     cluster.deliver(&stranger);
-    assert_eq!(cluster.machine(2).participant().counters().unknown_nodes, 1);
+    assert_eq!(cluster.node(2).participant().counters().unknown_nodes, 1);
     cluster.deliver(&decisions[0]);
-    assert_eq!(cluster.at(2).decisions[&tx], (1, true));
+    assert_eq!(cluster.app(2).decisions[&tx], (1, true));
 }
 
 #[test]
@@ -442,20 +442,20 @@ fn vote_of_a_non_participant_is_dropped() {
     let tx = cluster.begin(1, &[2, 3]);
     let votes = cluster.deliver_only(|envelope| envelope.kind() == MessageKind::Prepare);
     cluster.deliver(&votes[0]);
-    cluster.deliver(&Envelope { from: node(4), ..votes[1].clone() });
-    cluster.deliver(&Envelope { from: node(9), ..votes[1].clone() });
-    let counters = cluster.machine(1).coordinator().counters();
+    cluster.deliver(&Envelope { from: 4, ..votes[1].clone() });
+    cluster.deliver(&Envelope { from: 9, ..votes[1].clone() });
+    let counters = cluster.node(1).coordinator().counters();
     assert_eq!((counters.invalid_messages, counters.unknown_nodes), (1, 1));
-    assert_eq!(cluster.at(1).outcomes.get(&tx), None);
+    assert_eq!(cluster.app(1).outcomes.get(&tx), None);
     cluster.deliver(&votes[1]);
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
 }
 
 #[test]
 fn coordinator_replies_only_to_known_participants() {
     let mut cluster = Cluster::new(4);
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.wire.clear();
+    cluster.in_flight.clear();
     let of = |coordinator, number| TxId { coordinator: node(coordinator), number };
     // A transaction that never began is aborted. A node that does not participate learns nothing about an
     // active one.
@@ -466,14 +466,14 @@ fn coordinator_replies_only_to_known_participants() {
         (9, of(1, 9_999), 0, (1, 2)),
         (3, of(2, 9_999), 0, (2, 2)),
     ] {
-        cluster.deliver(&Envelope { from: node(from), to: node(1), bytes: read_only_vote_bytes(about) });
-        let counters = cluster.machine(1).coordinator().counters();
+        cluster.deliver(&Envelope { from, to: 1, bytes: read_only_vote_bytes(about) });
+        let counters = cluster.node(1).coordinator().counters();
         assert_eq!(
             (counters.invalid_messages, counters.unknown_nodes),
             dropped,
             "{from} says that it reads in {about}"
         );
-        let wire = core::mem::take(&mut cluster.wire);
+        let wire = core::mem::take(&mut cluster.in_flight);
         assert_eq!(
             select_messages(&wire, MessageKind::Decision, from).len(),
             answers,
@@ -495,9 +495,8 @@ fn requests_on_an_unknown_transaction_are_refused() {
         cluster.request_participant(2, Request::DecideHeuristically { tx, commit: true }),
         Err(participant::Reason::UnknownTransaction)
     );
-    let now = cluster.now;
     let cancel = quorate::two_phase::ByRole::Coordinator(coordinator::Request::Cancel(tx));
-    assert!(quorate::Machine::request(cluster.machine(1), now, cancel).is_err());
+    assert!(cluster.offer(1, cancel).is_err());
     assert_eq!(cluster.try_begin(1, &[9]), Err(coordinator::Reason::UnknownNode(node(9))));
 }
 
@@ -508,52 +507,52 @@ fn full_coordinator_refuses_then_recovers() {
     let mut cluster = Cluster::new(3);
     (0..16).for_each(|_| _ = cluster.begin(1, &[2, 3]));
     assert_eq!(cluster.try_begin(1, &[2, 3]), Err(coordinator::Reason::Busy));
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes.len(), 16);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes.len(), 16);
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
 }
 
 #[test]
 fn full_participant_votes_abort_then_recovers() {
     let mut cluster = Cluster::new(4);
-    cluster.at(4).behavior = Behavior::Withholds;
+    cluster.app(4).behavior = Behavior::Withholds;
     (0..8).for_each(|_| _ = cluster.begin(1, &[3, 4]));
     (0..8).for_each(|_| _ = cluster.begin(2, &[3, 4]));
-    cluster.deliver_all();
+    cluster.run();
     let refused = cluster.begin(1, &[3, 2]);
     let alone = cluster.begin(1, &[3]);
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&refused], Outcome::Aborted(AbortReason::VotedAbort(node(3))));
-    assert_eq!(cluster.at(1).outcomes.get(&alone), None, "a no of the only one would be for good");
-    cluster.advance(1_500);
-    assert_eq!((cluster.at(3).decisions[&alone], cluster.transaction_counts(3)), ((1, true), (0, 0)));
-    cluster.at(4).behavior = Behavior::VotesPrepared;
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&refused], Outcome::Aborted(AbortReason::VotedAbort(node(3))));
+    assert_eq!(cluster.app(1).outcomes.get(&alone), None, "a no of the only one would be for good");
+    cluster.run_millis(1_500);
+    assert_eq!((cluster.app(3).decisions[&alone], cluster.transaction_counts(3)), ((1, true), (0, 0)));
+    cluster.app(4).behavior = Behavior::VotesPrepared;
     let tx = cluster.begin(1, &[3, 4]);
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
 }
 
 #[test]
 fn stalled_disk_delays_but_loses_nothing() {
     let mut cluster = Cluster::new(3);
     cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
-    cluster.stall_disk(2);
+    cluster.run();
+    cluster.host(2).is_disk_stalled = true;
     // More transactions abort and restart than there are slots, and none of their records is written.
     for _ in 0..6 {
         (0..12).for_each(|_| _ = cluster.begin(1, &[2, 3]));
-        cluster.advance(600);
+        cluster.run_millis(600);
     }
     let last: Vec<_> = (0..8).map(|_| cluster.begin(1, &[2, 3])).collect();
-    cluster.deliver_all();
+    cluster.run();
     cluster.resume_disk(2);
-    cluster.deliver_all();
-    cluster.advance(300);
+    cluster.run();
+    cluster.run_millis(300);
     for tx in last {
-        assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
-        assert_eq!(cluster.at(2).decisions[&tx], (1, true));
+        assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
+        assert_eq!(cluster.app(2).decisions[&tx], (1, true));
     }
     assert_no_transactions(&mut cluster);
 }
@@ -582,7 +581,7 @@ fn too_many_nodes_are_rejected() {
 // Operators.
 
 fn in_doubt(cluster: &mut Cluster, number: u64) -> Vec<(TxId, Option<bool>)> {
-    cluster.machine(number).participant().in_doubt().map(|part| (part.tx, part.heuristic_commit)).collect()
+    cluster.node(number).participant().in_doubt().map(|part| (part.tx, part.heuristic_commit)).collect()
 }
 
 /// Two prepared participants whose coordinator has decided and crashed before it sent the decision.
@@ -601,15 +600,14 @@ fn matching_heuristic_decision_is_forgotten() {
     cluster
         .request_participant(2, Request::DecideHeuristically { tx, commit: true })
         .expect("it is in doubt");
-    assert_eq!(cluster.at(2).decisions[&tx], (1, true));
+    assert_eq!(cluster.app(2).decisions[&tx], (1, true));
     assert_eq!(in_doubt(&mut cluster, 2), [(tx, Some(true))], "until it is known to be right");
-    cluster.crash(2);
-    cluster.start(2);
+    cluster.restart(2);
     assert_eq!(in_doubt(&mut cluster, 2), [(tx, Some(true))], "also after a crash");
-    cluster.start(1);
-    cluster.advance(500);
+    cluster.restart(1);
+    cluster.run_millis(500);
     assert_eq!(in_doubt(&mut cluster, 2), []);
-    assert_eq!((cluster.at(1).heuristic_mixed, cluster.at(2).heuristic_mixed), (0, 0));
+    assert_eq!((cluster.app(1).heuristic_mixed, cluster.app(2).heuristic_mixed), (0, 0));
     assert_no_transactions(&mut cluster);
 }
 
@@ -620,16 +618,16 @@ fn heuristic_mixed_outcome_is_reported_by_both() {
     cluster
         .request_participant(2, Request::DecideHeuristically { tx, commit: false })
         .expect("it is in doubt");
-    assert_eq!(cluster.at(2).decisions[&tx], (1, false));
+    assert_eq!(cluster.app(2).decisions[&tx], (1, false));
     assert!(
         cluster.request_participant(2, Request::DecideHeuristically { tx, commit: true }).is_err(),
         "once"
     );
-    cluster.start(1);
-    cluster.advance(500);
-    assert_eq!(cluster.at(3).decisions[&tx], (1, true));
-    assert_eq!((cluster.at(1).heuristic_mixed, cluster.at(2).heuristic_mixed), (1, 1));
-    assert_eq!(cluster.machine(2).participant().counters().heuristic_mixed, 1);
+    cluster.restart(1);
+    cluster.run_millis(500);
+    assert_eq!(cluster.app(3).decisions[&tx], (1, true));
+    assert_eq!((cluster.app(1).heuristic_mixed, cluster.app(2).heuristic_mixed), (1, 1));
+    assert_eq!(cluster.node(2).participant().counters().heuristic_mixed, 1);
     assert_no_transactions(&mut cluster);
 }
 
@@ -639,56 +637,55 @@ fn heuristic_mixed_outcome_is_reported_although_its_acknowledgement_is_lost() {
     let tx = in_doubt_transaction(&mut cluster);
     let abort = Request::DecideHeuristically { tx, commit: false };
     cluster.request_participant(2, abort).expect("it is in doubt");
-    cluster.start(1);
+    cluster.restart(1);
     // The participant acknowledges the second copy of the decision.
-    let is_lost = |envelope: &Envelope| envelope.is(MessageKind::Ack, 1) && envelope.from == node(2);
+    let is_lost = |envelope: &Envelope| envelope.is(MessageKind::Ack, 1) && envelope.from == 2;
     let mut lost = 0;
     while lost == 0 {
         lost = cluster.deliver_only(|envelope| !is_lost(envelope)).len();
-        cluster.tick();
+        cluster.tick(std::time::Duration::from_millis(10));
     }
-    cluster.advance(500);
-    assert_eq!((cluster.at(1).heuristic_mixed, cluster.at(2).heuristic_mixed), (1, 1));
+    cluster.run_millis(500);
+    assert_eq!((cluster.app(1).heuristic_mixed, cluster.app(2).heuristic_mixed), (1, 1));
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn heuristic_abort_releases_a_reader() {
     let mut cluster = Cluster::new(3);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
-    cluster.at(3).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(3).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
+    cluster.run();
     cluster.crash(1);
     assert_eq!(in_doubt(&mut cluster, 2), [(tx, None)]);
     cluster
         .request_participant(2, Request::DecideHeuristically { tx, commit: false })
         .expect("it is in doubt");
-    cluster.advance(200);
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.transaction_counts(2)), ((1, false), (0, 0)));
+    cluster.run_millis(200);
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.transaction_counts(2)), ((1, false), (0, 0)));
 }
 
 #[test]
 fn released_reader_votes_abort_on_retry() {
     for lets_go_first in [true, false] {
         let mut cluster = Cluster::new(3);
-        cluster.at(2).behavior = Behavior::VotesReadOnly;
-        cluster.at(3).behavior = Behavior::Withholds;
+        cluster.app(2).behavior = Behavior::VotesReadOnly;
+        cluster.app(3).behavior = Behavior::Withholds;
         let tx = cluster.begin(1, &[2, 3]);
-        let prepare = select_messages(&cluster.wire, MessageKind::Prepare, 2);
-        cluster.deliver_all();
+        let prepare = select_messages(&cluster.in_flight, MessageKind::Prepare, 2);
+        cluster.run();
         // The vote has arrived. The decision comes before the application gets the heuristic one.
-        let (now, request) =
-            (cluster.now, ByRole::Participant(Request::DecideHeuristically { tx, commit: false }));
-        cluster.machine(2).request(now, request).expect("it is in doubt");
+        let request = ByRole::Participant(Request::DecideHeuristically { tx, commit: false });
+        cluster.offer(2, request).expect("it is in doubt");
         if lets_go_first {
             cluster.drain(2);
         }
         cluster.deliver(&prepare[0]);
-        cluster.deliver_all();
-        assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Aborted(AbortReason::VotedAbort(node(2))));
-        assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, false), (1, false)));
-        cluster.advance(200);
+        cluster.run();
+        assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Aborted(AbortReason::VotedAbort(node(2))));
+        assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, false), (1, false)));
+        cluster.run_millis(200);
         assert_no_transactions(&mut cluster);
     }
 }
@@ -700,14 +697,14 @@ fn checkpoint_keeps_every_participant_state() {
     let mut cluster = Cluster::new(4);
     // One transaction in each state that survives a restart.
     let refused = {
-        cluster.at(2).behavior = Behavior::Withholds;
+        cluster.app(2).behavior = Behavior::Withholds;
         let tx = cluster.begin(1, &[2, 3]);
-        cluster.deliver_all();
+        cluster.run();
         cluster.crash(1);
-        cluster.advance(1_000);
+        cluster.run_millis(1_000);
         tx
     };
-    cluster.at(2).behavior = Behavior::VotesPrepared;
+    cluster.app(2).behavior = Behavior::VotesPrepared;
     let kept = cluster.begin(4, &[2]);
     let forced = cluster.begin(4, &[2, 3]);
     cluster
@@ -716,37 +713,36 @@ fn checkpoint_keeps_every_participant_state() {
         .request_participant(2, Request::DecideHeuristically { tx: forced, commit: true })
         .expect("the participant is prepared");
     let promised = cluster.begin(4, &[2, 3]);
-    cluster.at(2).behavior = Behavior::VotesReadOnly;
+    cluster.app(2).behavior = Behavior::VotesReadOnly;
     let read = cluster.begin(4, &[2, 3]);
     cluster.deliver_only(|envelope| envelope.kind() == MessageKind::Prepare);
     cluster.crash(4);
     let held = [refused, kept, forced, promised, read];
     let holds = |cluster: &mut Cluster| {
-        let mut all: Vec<_> = cluster.machine(2).participant().transactions().collect();
+        let mut all: Vec<_> = cluster.node(2).participant().transactions().collect();
         all.sort_unstable();
         all
     };
     let before = holds(&mut cluster);
     assert!(held.iter().all(|tx| before.contains(tx)), "{before:?}");
     // Enough transactions to cause a checkpoint.
-    cluster.at(2).behavior = Behavior::VotesPrepared;
-    let records = cluster.at(2).disk.len();
+    cluster.app(2).behavior = Behavior::VotesPrepared;
+    let records = cluster.host(2).disk.records().len();
     for _ in 0..100 {
         cluster.begin(3, &[2, 3]);
-        cluster.deliver_all();
+        cluster.run();
     }
-    assert!(cluster.at(2).disk.len() < records + 150, "a checkpoint replaced the records");
-    cluster.crash(2);
-    cluster.start(2);
+    assert!(cluster.host(2).disk.records().len() < records + 150, "a checkpoint replaced the records");
+    cluster.restart(2);
     let mut expected = vec![read, promised];
     expected.sort_unstable();
-    cluster.at(2).reacquired.sort_unstable();
-    assert_eq!(cluster.at(2).reacquired, expected);
+    cluster.app(2).reacquired.sort_unstable();
+    assert_eq!(cluster.app(2).reacquired, expected);
     assert_eq!(holds(&mut cluster), before);
     assert_eq!(in_doubt(&mut cluster, 2).iter().filter(|(_, forced)| *forced == Some(true)).count(), 1);
-    cluster.start(4);
-    cluster.start(1);
-    cluster.advance(500);
+    cluster.restart(4);
+    cluster.restart(1);
+    cluster.run_millis(500);
     assert_no_transactions(&mut cluster);
 }
 
@@ -755,31 +751,30 @@ fn checkpoint_keeps_every_participant_state() {
 #[test]
 fn wounded_transaction_aborts() {
     let mut cluster = Cluster::new(3);
-    cluster.at(3).behavior = Behavior::Withholds;
+    cluster.app(3).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_all();
+    cluster.run();
     cluster.request_participant(2, Request::Wound(tx)).expect("the participant is prepared");
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Aborted(AbortReason::Wounded));
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.at(3).decisions[&tx]), ((1, false), (1, false)));
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Aborted(AbortReason::Wounded));
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.app(3).decisions[&tx]), ((1, false), (1, false)));
 }
 
 #[test]
 fn timed_out_or_cancelled_transaction_aborts() {
     let mut cluster = Cluster::new(3);
-    cluster.at(3).behavior = Behavior::Withholds;
+    cluster.app(3).behavior = Behavior::Withholds;
     let slow = cluster.begin(1, &[2, 3]);
-    cluster.advance(700);
-    assert_eq!(cluster.at(1).outcomes[&slow], Outcome::Aborted(AbortReason::TimedOut));
+    cluster.run_millis(700);
+    assert_eq!(cluster.app(1).outcomes[&slow], Outcome::Aborted(AbortReason::TimedOut));
     let tx = cluster.begin(1, &[2, 3]);
-    let now = cluster.now;
     let cancel = || quorate::two_phase::ByRole::Coordinator(coordinator::Request::Cancel(tx));
-    quorate::Machine::request(cluster.machine(1), now, cancel()).expect("it is not decided");
-    assert!(quorate::Machine::request(cluster.machine(1), now, cancel()).is_err(), "it is by now");
+    cluster.offer(1, cancel()).expect("it is not decided");
+    assert!(cluster.offer(1, cancel()).is_err(), "it is by now");
     cluster.drain(1);
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Aborted(AbortReason::Cancelled));
-    cluster.advance(200);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Aborted(AbortReason::Cancelled));
+    cluster.run_millis(200);
     assert_no_transactions(&mut cluster);
 }
 
@@ -792,13 +787,11 @@ fn repeated_decision_requests_do_not_starve_others() {
     // not ask.
     let mut is_reported = false;
     for _ in 0..10 {
-        let ask = Envelope { from: node(2), to: node(1), bytes: decision_request_bytes(tx) };
+        let ask = Envelope { from: 2, to: 1, bytes: decision_request_bytes(tx) };
         cluster.deliver(&ask);
         cluster.now = quorate::Instant::from_micros(cluster.now.as_micros() + 40_000);
-        let now = cluster.now;
-        quorate::Machine::handle(cluster.machine(1), now, quorate::Input::Wake);
-        cluster.drain(1);
-        is_reported |= cluster.wire.drain(..).any(|envelope| envelope.is(MessageKind::Decision, 3));
+        cluster.wake(1);
+        is_reported |= cluster.in_flight.drain(..).any(|envelope| envelope.is(MessageKind::Decision, 3));
     }
     assert!(is_reported);
 }
@@ -807,18 +800,22 @@ fn repeated_decision_requests_do_not_starve_others() {
 fn decision_request_of_a_non_participant_is_dropped() {
     let mut cluster = Cluster::new(4);
     // The participant has not voted yet.
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let tx = cluster.begin(1, &[2, 3]);
-    cluster.deliver_only(|envelope| envelope.to == node(2));
-    let ask = |from| Envelope { from: node(from), to: node(2), bytes: decision_request_bytes(tx) };
+    cluster.deliver_only(|envelope| envelope.to == 2);
+    let ask = |from| Envelope { from, to: 2, bytes: decision_request_bytes(tx) };
     cluster.deliver(&ask(4));
     cluster.deliver(&ask(9));
-    let counters = cluster.machine(2).participant().counters();
+    let counters = cluster.node(2).participant().counters();
     assert_eq!((counters.invalid_messages, counters.unknown_nodes), (1, 1));
-    cluster.wire.clear();
+    cluster.in_flight.clear();
     // Its no vote to the participant in doubt is final.
     cluster.deliver(&ask(3));
-    assert!(cluster.wire.iter().any(|envelope| envelope.is(MessageKind::Decision, 3)), "{:?}", cluster.wire);
+    assert!(
+        cluster.in_flight.iter().any(|envelope| envelope.is(MessageKind::Decision, 3)),
+        "{:?}",
+        cluster.in_flight
+    );
 }
 
 fn decision_request_bytes(tx: TxId) -> Vec<u8> {
@@ -830,21 +827,18 @@ fn read_only_vote_bytes(tx: TxId) -> Vec<u8> {
 }
 
 fn message_bytes(message: &Message<'_, u32>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    TestNode::encode_message(message, &mut bytes).expect("a vector has no limit");
-    bytes
+    encoded(|sink| TestNode::encode_message(message, sink))
 }
 
 #[test]
 fn restarted_coordinator_does_not_wait_for_readers() {
     let mut cluster = Cluster::new(4);
-    cluster.at(4).behavior = Behavior::VotesReadOnly;
+    cluster.app(4).behavior = Behavior::VotesReadOnly;
     cluster.begin(1, &[2, 3, 4]);
     cluster.deliver_only(|envelope| envelope.kind() != MessageKind::Decision);
     cluster.crash(4);
-    cluster.crash(1);
-    cluster.start(1);
-    cluster.deliver_all();
+    cluster.restart(1);
+    cluster.run();
     assert_eq!(cluster.transaction_counts(1), (0, 0));
 }
 
@@ -856,12 +850,12 @@ fn application_can_ack_what_the_participant_lost() {
     assert!(matches!(&lost[..], [answer] if answer.is(MessageKind::Ack, 1)), "the answer is lost");
     // The write of the application is durable, and the record of the machine is not.
     cluster.crash(2);
-    cluster.at(2).disk.clear();
-    cluster.start(2);
+    cluster.host(2).disk = Disk::default();
+    cluster.restart(2);
     cluster.request_participant(2, Request::Acknowledge(tx)).expect("there is room");
-    cluster.deliver_all();
-    assert_eq!(cluster.at(1).outcomes[&tx], Outcome::Committed);
-    cluster.advance(300);
+    cluster.run();
+    assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
+    cluster.run_millis(300);
     assert_no_transactions(&mut cluster);
 }
 
@@ -869,56 +863,53 @@ fn application_can_ack_what_the_participant_lost() {
 fn heuristic_mixed_is_reported_after_the_sync() {
     let mut cluster = Cluster::new(3);
     let tx = in_doubt_transaction(&mut cluster);
-    cluster.stall_disk(2);
+    cluster.host(2).is_disk_stalled = true;
     cluster
         .request_participant(2, Request::DecideHeuristically { tx, commit: false })
         .expect("it is in doubt");
-    cluster.start(1);
-    cluster.advance(200);
-    assert!(!cluster.at(2).decisions.contains_key(&tx), "it is not durable yet");
-    assert_eq!(cluster.at(2).heuristic_mixed, 0);
+    cluster.restart(1);
+    cluster.run_millis(200);
+    assert!(!cluster.app(2).decisions.contains_key(&tx), "it is not durable yet");
+    assert_eq!(cluster.app(2).heuristic_mixed, 0);
     cluster.resume_disk(2);
-    cluster.advance(200);
-    assert_eq!((cluster.at(2).decisions[&tx], cluster.at(2).heuristic_mixed), ((1, false), 1));
+    cluster.run_millis(200);
+    assert_eq!((cluster.app(2).decisions[&tx], cluster.app(2).heuristic_mixed), ((1, false), 1));
     assert_no_transactions(&mut cluster);
 }
 
 #[test]
 fn released_one_phase_participant_refuses_late_prepare() {
     let mut cluster = Cluster::new(2);
-    cluster.at(2).behavior = Behavior::Withholds;
+    cluster.app(2).behavior = Behavior::Withholds;
     let (tx, delivered) = run_and_record(&mut cluster, &[2]);
     // The coordinator has forgotten the transaction, and answers that it is aborted.
-    cluster.crash(1);
-    cluster.start(1);
-    cluster.advance(200);
-    assert_eq!(cluster.at(2).decisions.remove(&tx), Some((1, false)));
-    cluster.at(2).behavior = Behavior::VotesPrepared;
+    cluster.restart(1);
+    cluster.run_millis(200);
+    assert_eq!(cluster.app(2).decisions.remove(&tx), Some((1, false)));
+    cluster.app(2).behavior = Behavior::VotesPrepared;
     // After a restart, the participant only knows that it may have applied the transaction.
     for (restarts, decision) in [(false, None), (true, Some((1, false)))] {
         if restarts {
-            cluster.crash(2);
-            cluster.start(2);
+            cluster.restart(2);
         }
         redeliver_prepare(&mut cluster, &delivered);
-        cluster.advance(200);
-        assert_eq!(cluster.at(2).decisions.remove(&tx), decision);
+        cluster.run_millis(200);
+        assert_eq!(cluster.app(2).decisions.remove(&tx), decision);
     }
     assert_no_transactions(&mut cluster);
 }
 
 /// Messages and syncs of a transaction with these participants, after numbers are reserved.
-fn cost(behaviors: &[(u64, Behavior)]) -> (u64, u64) {
+fn cost(behaviors: &[(u64, Behavior)]) -> (usize, usize) {
     let mut cluster = Cluster::new(4);
     cluster.begin(1, &[2]);
-    cluster.deliver_all();
-    cluster.advance(300);
-    let syncs = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.syncs).sum::<u64>();
-    let before = (cluster.messages, syncs(&cluster));
-    behaviors.iter().for_each(|&(node, behavior)| cluster.at(node).behavior = behavior);
+    cluster.run();
+    cluster.run_millis(300);
+    let before = (cluster.sent.len(), cluster.sync_count);
+    behaviors.iter().for_each(|&(node, behavior)| cluster.app(node).behavior = behavior);
     cluster.begin(1, &behaviors.iter().map(|&(node, _)| node).collect::<Vec<_>>());
-    cluster.deliver_all();
-    (cluster.messages - before.0, syncs(&cluster) - before.1)
+    cluster.run();
+    (cluster.sent.len() - before.0, cluster.sync_count - before.1)
 }
 
 #[test]
