@@ -1,10 +1,12 @@
 //! Basic behaviour of a Raft cluster: election, replication, reads, limits and restarts.
 #![cfg(feature = "alloc")]
 
+#[path = "support/driver.rs"]
+mod driver;
+#[path = "support/raft.rs"]
 mod support;
 
 use quorate::raft::{Event, Message, Reason, Request, Role};
-use quorate::{Input, Machine};
 use std::time::Duration;
 use support::{Cluster, node};
 
@@ -15,7 +17,7 @@ const MEMBERSHIP_CHANGES: bool = false;
 fn three_nodes_elect_one_leader_and_agree() {
     let mut cluster = Cluster::new(3);
     cluster.advance(Duration::from_secs(1));
-    let leaders: Vec<_> = (1..=3).filter(|&id| cluster.raft(id).status().role == Role::Leader).collect();
+    let leaders: Vec<_> = (1..=3).filter(|&id| cluster.node(id).status().role == Role::Leader).collect();
     assert_eq!(leaders.len(), 1);
     for value in 1..=20 {
         cluster.propose(leaders[0], value);
@@ -30,10 +32,10 @@ fn three_nodes_elect_one_leader_and_agree() {
 fn entry_costs_six_messages_with_immediate_notices() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let before = cluster.sent_messages;
+    let before = cluster.sent.len();
     cluster.propose(1, 7);
     cluster.run();
-    assert_eq!(cluster.sent_messages - before, 6);
+    assert_eq!(cluster.sent.len() - before, 6);
 }
 
 #[test]
@@ -41,9 +43,9 @@ fn idle_cluster_sends_only_heartbeats() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.advance(Duration::from_millis(100));
-    let before = cluster.sent_messages;
+    let before = cluster.sent.len();
     cluster.advance(Duration::from_millis(600));
-    assert_eq!(cluster.sent_messages - before, 10 * 4, "ten rounds to two followers, and their replies");
+    assert_eq!(cluster.sent.len() - before, 10 * 4, "ten rounds to two followers, and their replies");
 }
 
 #[test]
@@ -53,9 +55,9 @@ fn killed_leader_is_replaced_within_two_election_timeouts() {
         cluster.elect(first);
         cluster.propose(first, 1);
         cluster.run();
-        cluster.host(first).is_up = false;
+        cluster.host(first).is_paused = true;
         cluster.advance(Duration::from_millis(600));
-        let next = (1..=3).find(|&id| id != first && cluster.raft(id).status().role == Role::Leader);
+        let next = (1..=3).find(|&id| id != first && cluster.node(id).status().role == Role::Leader);
         let next = next.expect("another node is elected");
         cluster.propose(next, 2);
         cluster.run();
@@ -67,12 +69,7 @@ fn killed_leader_is_replaced_within_two_election_timeouts() {
 fn follower_refuses_proposals_and_names_the_leader() {
     let mut cluster = Cluster::new(3);
     cluster.elect(2);
-    let now = cluster.now;
-    let refusal = cluster
-        .host(1)
-        .raft
-        .request(now, Request::Propose(5))
-        .expect_err("only the leader accepts proposals");
+    let refusal = cluster.offer(1, Request::Propose(5)).expect_err("only the leader accepts proposals");
     assert_eq!(refusal.request, Request::Propose(5));
     assert_eq!(refusal.reason, Reason::NotLeader(Some(node(2))));
 }
@@ -81,9 +78,8 @@ fn follower_refuses_proposals_and_names_the_leader() {
 fn full_log_refuses_proposals_until_compaction() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
     let mut taken = 0;
-    while cluster.host(1).raft.request(now, Request::Propose(taken + 1)).is_ok() {
+    while cluster.offer(1, Request::Propose(taken + 1)).is_ok() {
         taken += 1;
         assert!(taken < 64, "the window is bounded");
     }
@@ -103,11 +99,10 @@ fn read_on_any_node_sees_earlier_writes() {
     let at = cluster.propose(1, 7);
     cluster.run();
     for id in 1..=3 {
-        let now = cluster.now;
-        cluster.host(id).raft.request(now, Request::Read).expect("reads are never refused");
-        cluster.drain(id);
+        cluster.offer(id, Request::Read).expect("reads are never refused");
+        cluster.poll(id);
         cluster.run();
-        let Some(Event::Readable { read_index, .. }) = cluster.host(id).readable.pop() else {
+        let Some(Event::Readable { read_index, .. }) = cluster.app(id).readable.pop() else {
             panic!("node {id} answers its read")
         };
         assert!(read_index >= at.index, "node {id} reads from {read_index}");
@@ -118,13 +113,12 @@ fn read_on_any_node_sees_earlier_writes() {
 fn read_waits_for_a_quorum() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.drain(1);
-    cluster.run_dropping(|envelope| envelope.to == node(1));
-    assert!(cluster.host(1).readable.is_empty());
+    cluster.offer(1, Request::Read).expect("reads are never refused");
+    cluster.poll(1);
+    cluster.run_dropping(|envelope| envelope.to == 1);
+    assert!(cluster.app(1).readable.is_empty());
     cluster.advance(Duration::from_millis(200));
-    assert_eq!(cluster.host(1).readable.len(), 1);
+    assert_eq!(cluster.app(1).readable.len(), 1);
 }
 
 #[test]
@@ -133,7 +127,7 @@ fn follower_behind_the_log_gets_a_snapshot_in_chunks() {
     cluster.elect(1);
     for value in 1..=30 {
         cluster.propose(1, value);
-        cluster.run_dropping(|envelope| envelope.to == node(3));
+        cluster.run_dropping(|envelope| envelope.to == 3);
     }
     cluster.compact(1, 100);
     cluster.propose(1, 31);
@@ -166,10 +160,9 @@ fn restarted_cluster_keeps_all_applied_entries() {
 fn messages_from_unknown_senders_are_dropped_and_counted() {
     let mut cluster = Cluster::new(3);
     let message = Message::HigherTerm { term: quorate::Term::new(9) };
-    let now = cluster.now;
-    cluster.host(1).raft.handle(now, Input::Message { from: node(9), message });
-    assert_eq!(cluster.raft(1).counters().unknown_senders, 1);
-    assert_eq!(cluster.raft(1).status().term.get(), 0);
+    cluster.receive(9, 1, message);
+    assert_eq!(cluster.node(1).counters().unknown_senders, 1);
+    assert_eq!(cluster.node(1).status().term.get(), 0);
 }
 
 #[test]
@@ -177,9 +170,9 @@ fn node_with_fixed_members_refuses_a_snapshot_of_others() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let snapshot = cluster.compact(1, 20);
-    cluster.restart_without_outputs(1);
-    let (now, members) = (cluster.now, cluster.raft(1).members().to_vec());
-    let raft = &mut cluster.host(1).raft;
+    cluster.restart_unpolled(1);
+    let (now, members) = (cluster.now, cluster.node(1).members().to_vec());
+    let raft = cluster.node_mut(1);
     assert!(raft.handle_snapshot_loaded(now, snapshot, &members[..2]).is_err());
     assert_eq!(raft.handle_snapshot_loaded(now, snapshot, &members), Ok(true));
 }

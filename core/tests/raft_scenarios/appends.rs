@@ -9,12 +9,12 @@ fn figure_8_earlier_terms_do_not_commit_by_counting() {
     // (a) S1 leads term 1 and replicates 22 only to S2.
     cluster.elect(1);
     cluster.propose(1, 22);
-    cluster.run_dropping(|envelope| envelope.to != node(2));
+    cluster.run_dropping(|envelope| envelope.to != 2);
     // (b) S3 and S4 elect S5, which appends 33 and sends nothing.
     cluster.restart(1);
-    cluster.start_election(5);
+    cluster.expire(5);
     cluster.run_dropping(|envelope| {
-        [1, 2].contains(&envelope.to.get()) || matches!(envelope.message(), Message::AppendEntries { .. })
+        [1, 2].contains(&envelope.to) || matches!(envelope.message(), Message::AppendEntries { .. })
     });
     assert_eq!(leader(&cluster), Some(5));
     cluster.propose(5, 33);
@@ -23,20 +23,20 @@ fn figure_8_earlier_terms_do_not_commit_by_counting() {
     // (c) S1 is elected again and replicates 22 to S3. A majority has it, but it is not committed.
     cluster.now = cluster.now.after(Duration::from_secs(1));
     for _ in 0..6 {
-        cluster.start_election(1);
+        cluster.expire(1);
         cluster.run_dropping(|envelope| {
             let entries = match envelope.message() {
                 Message::AppendEntries { entries, .. } => !entries.is_empty(),
                 _ => false,
             };
-            envelope.to == node(5) || envelope.from == node(5) || entries
+            envelope.to == 5 || envelope.from == 5 || entries
         });
-        if cluster.raft(1).status().role == Role::Leader {
+        if cluster.node(1).status().role == Role::Leader {
             break;
         }
     }
     assert_eq!(leader(&cluster), Some(1));
-    let current = cluster.raft(1).status().term.get();
+    let current = cluster.node(1).status().term.get();
     deliver_as(
         &mut cluster,
         3,
@@ -50,11 +50,11 @@ fn figure_8_earlier_terms_do_not_commit_by_counting() {
         Message::AppendEntriesReply { term: term(current), matched: Index::new(2), round: Round::default() },
     );
     assert!(
-        cluster.raft(1).status().commit < Index::new(2),
+        cluster.node(1).status().commit < Index::new(2),
         "an entry of term 1 does not commit by counting"
     );
     // (e) Once a majority has an entry of S1's own term, all earlier entries are committed too.
-    let own = cluster.raft(1).status().last;
+    let own = cluster.node(1).status().last;
     for id in [2, 3] {
         deliver_as(
             &mut cluster,
@@ -63,7 +63,7 @@ fn figure_8_earlier_terms_do_not_commit_by_counting() {
             Message::AppendEntriesReply { term: term(current), matched: own, round: Round::default() },
         );
     }
-    assert_eq!(cluster.raft(1).status().commit, own);
+    assert_eq!(cluster.node(1).status().commit, own);
     assert_eq!(cluster.values(1), [22]);
 }
 
@@ -76,7 +76,7 @@ fn stale_append_does_not_truncate() {
     cluster.sync(2);
     assert_eq!(cluster.values(2), [1, 2, 3, 4, 5]);
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &entries[..2], 5));
-    assert_eq!(cluster.raft(2).status().last.get(), 5);
+    assert_eq!(cluster.node(2).status().last.get(), 5);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn conflicting_entry_truncates_the_rest_of_the_log() {
     cluster.sync(2);
     deliver_as(&mut cluster, 3, 2, append_entries(2, position(1, 3), &[entry(2, 44)], 2));
     cluster.sync(2);
-    assert_eq!(cluster.raft(2).status().last.get(), 4);
+    assert_eq!(cluster.node(2).status().last.get(), 4);
     deliver_as(&mut cluster, 3, 2, append_entries(2, position(2, 4), &[], 4));
     assert_eq!(cluster.values(2), [1, 2, 3, 44]);
 }
@@ -109,8 +109,8 @@ fn mismatched_append_is_rejected_without_side_effects() {
             "{prev}"
         );
         assert!(!answers.iter().any(|answer| matches!(answer.message(), Message::AppendEntriesReply { .. })));
-        assert_eq!(cluster.raft(2).status().commit.get(), 0);
-        assert_eq!(cluster.raft(2).status().last.get(), 2);
+        assert_eq!(cluster.node(2).status().commit.get(), 0);
+        assert_eq!(cluster.node(2).status().last.get(), 2);
     }
 }
 
@@ -120,8 +120,8 @@ fn committed_entries_are_never_truncated() {
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &[entry(1, 1), entry(1, 2)], 2));
     cluster.sync(2);
     deliver_as(&mut cluster, 3, 2, append_entries(2, position(1, 1), &[entry(2, 66)], 2));
-    assert_eq!(cluster.raft(2).counters().invalid_messages, 1);
-    assert_eq!((cluster.raft(2).status().last.get(), cluster.values(2)), (2, vec![1, 2]));
+    assert_eq!(cluster.node(2).counters().invalid_messages, 1);
+    assert_eq!((cluster.node(2).status().last.get(), cluster.values(2)), (2, vec![1, 2]));
 }
 
 /// Entries in a snapshot are not compared, but the last one is known. A following entry of an earlier term
@@ -134,8 +134,8 @@ fn log_after_a_snapshot_never_has_an_earlier_term() {
     cluster.compact(2, 8);
     deliver_as(&mut cluster, 1, 2, append_entries(2, position(1, 1), &[entry(1, 66), entry(1, 67)], 2));
     cluster.sync(2);
-    assert_eq!(cluster.raft(2).counters().invalid_messages, 1);
-    assert_eq!(cluster.raft(2).status().last.get(), 2);
+    assert_eq!(cluster.node(2).counters().invalid_messages, 1);
+    assert_eq!(cluster.node(2).status().last.get(), 2);
     cluster.restart(2);
 }
 
@@ -149,7 +149,7 @@ fn follower_commits_only_entries_matching_the_leader() {
     cluster.sync(2);
     deliver_as(&mut cluster, 3, 2, append_entries(2, position(1, 2), &[], 5));
     cluster.sync(2);
-    assert_eq!((cluster.raft(2).status().commit.get(), cluster.values(2)), (2, vec![1, 2]));
+    assert_eq!((cluster.node(2).status().commit.get(), cluster.values(2)), (2, vec![1, 2]));
 }
 
 /// CCF#5325, raft.tla#18: a delayed acknowledgement or rejection lowered the match index.
@@ -168,7 +168,7 @@ fn stale_replies_do_not_lower_the_match_index() {
         round: Round::default(),
     };
     deliver_as(&mut cluster, 2, 1, accepted(7));
-    assert_eq!(cluster.raft(1).status().commit.get(), 7);
+    assert_eq!(cluster.node(1).status().commit.get(), 7);
     deliver_as(&mut cluster, 2, 1, accepted(3));
     let rejected = Message::AppendEntriesConflict {
         term: first_term,
@@ -177,7 +177,7 @@ fn stale_replies_do_not_lower_the_match_index() {
         round: Round::default(),
     };
     deliver_as(&mut cluster, 2, 1, rejected);
-    assert_eq!(cluster.raft(1).status().commit.get(), 7);
+    assert_eq!(cluster.node(1).status().commit.get(), 7);
     cluster.in_flight.clear();
     cluster.propose(1, 99);
     let sent = take_sent(&mut cluster, 1, 2);
@@ -251,7 +251,7 @@ fn stale_acknowledgement_does_not_undo_a_quorum() {
     deliver_as(&mut cluster, 2, 1, accepted(3));
     deliver_as(&mut cluster, 2, 1, accepted(1));
     deliver_as(&mut cluster, 3, 1, accepted(3));
-    assert_eq!(cluster.raft(1).status().commit.get(), 3);
+    assert_eq!(cluster.node(1).status().commit.get(), 3);
 }
 
 #[test]
@@ -298,10 +298,10 @@ fn divergent_logs_converge_in_one_round_trip_per_term() {
     cluster.in_flight.clear();
     cluster.now = cluster.now.after(Duration::from_secs(2));
     cluster.elect(1);
-    let probes = cluster.sent_messages;
+    let probes = cluster.sent.len();
     cluster.advance(Duration::from_secs(1));
     assert_eq!(cluster.values(3), cluster.values(1));
-    assert!(cluster.sent_messages - probes < 100, "{} messages", cluster.sent_messages - probes);
+    assert!(cluster.sent.len() - probes < 100, "{} messages", cluster.sent.len() - probes);
 }
 
 /// openraft#511: entries in a snapshot were mistaken for a conflict.
@@ -315,7 +315,7 @@ fn append_before_the_snapshot_does_not_truncate() {
     cluster.in_flight.clear();
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &entries[..5], 10));
     deliver_as(&mut cluster, 1, 2, append_entries(1, position(1, 7), &[], 10));
-    assert_eq!((cluster.raft(2).status().last.get(), cluster.raft(2).status().commit.get()), (10, 10));
+    assert_eq!((cluster.node(2).status().last.get(), cluster.node(2).status().commit.get()), (10, 10));
     let replies = take_sent(&mut cluster, 2, 1);
     assert!(
         replies.iter().all(|envelope| !matches!(envelope.message(), Message::AppendEntriesConflict { .. }))
@@ -328,11 +328,11 @@ fn leader_counts_only_its_durable_entries() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
     cluster.run();
-    cluster.unsynced.push(node(1));
+    cluster.host(1).is_disk_stalled = true;
     cluster.propose(1, 7);
     cluster.run();
-    assert_eq!(cluster.raft(2).status().last.get(), 2, "the entry was sent before it was durable");
-    assert_eq!(cluster.raft(1).status().commit.get(), 1);
+    assert_eq!(cluster.node(2).status().last.get(), 2, "the entry was sent before it was durable");
+    assert_eq!(cluster.node(1).status().commit.get(), 1);
     cluster.sync(1);
     cluster.run();
     assert_eq!(cluster.values(2), [7]);
@@ -343,14 +343,13 @@ fn leader_counts_only_its_durable_entries() {
 #[test]
 fn receipt_of_overwritten_entries_acknowledges_nothing() {
     let mut cluster = Cluster::new(3);
-    cluster.unsynced.push(node(2));
+    cluster.host(2).is_disk_stalled = true;
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &[entry(1, 1), entry(1, 2)], 0));
     let early = cluster.sync_without_receipt(2).expect("the node has written a record");
     deliver_as(&mut cluster, 3, 2, append_entries(2, Position::ORIGIN, &[entry(2, 8), entry(2, 9)], 0));
     cluster.in_flight.clear();
-    let now = cluster.now;
-    cluster.host(2).raft.handle(now, Input::Saved(early));
-    cluster.drain(2);
+    cluster.handle(2, Input::Saved(early));
+    cluster.poll(2);
     let accepted = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntriesReply { matched, .. } if matched.get() > 0);
     assert!(!take_sent(&mut cluster, 2, 3).iter().any(accepted));
     cluster.sync(2);
@@ -386,7 +385,7 @@ fn receipt_of_an_earlier_incarnation_is_dropped() {
         2,
         Message::RequestVote { term: term(2), last_log: Position::ORIGIN, campaign: Campaign::Election },
     );
-    let stale = cluster.host(2).pending.take().expect("the vote is written").1.assert_durable();
+    let stale = cluster.host(2).pending.pop().expect("the vote is written").1.assert_durable();
     cluster.restart(2);
     deliver_as(
         &mut cluster,
@@ -394,11 +393,10 @@ fn receipt_of_an_earlier_incarnation_is_dropped() {
         2,
         Message::RequestVote { term: term(2), last_log: Position::ORIGIN, campaign: Campaign::Election },
     );
-    let now = cluster.now;
-    cluster.host(2).raft.handle(now, Input::Saved(stale));
-    cluster.drain(2);
+    cluster.handle(2, Input::Saved(stale));
+    cluster.poll(2);
     assert!(cluster.in_flight.is_empty(), "the vote of this run is not durable");
-    assert_eq!(cluster.raft(2).counters().foreign_receipts, 1);
+    assert_eq!(cluster.node(2).counters().foreign_receipts, 1);
 }
 
 /// etcd#16220, #17081: a follower lost acknowledged entries, and the commit index beyond its log made it
@@ -419,20 +417,20 @@ fn leader_survives_a_follower_that_lost_acknowledged_entries() {
         round: Round::default(),
     };
     deliver_as(&mut cluster, 2, 1, rejection);
-    assert_eq!(cluster.raft(1).outdated_followers().count(), 0);
-    let durable = cluster.host(2).disk.records.len() - 3;
-    cluster.host(2).disk.durable_records = durable;
+    assert_eq!(cluster.node(1).outdated_followers().count(), 0);
+    let durable = cluster.host(2).disk.log.len() - 3;
+    cluster.host(2).disk.durable = durable;
     cluster.restart(2);
     cluster.advance(Duration::from_secs(1));
-    assert_eq!(cluster.raft(1).outdated_followers().collect::<Vec<_>>(), [node(2)]);
+    assert_eq!(cluster.node(1).outdated_followers().collect::<Vec<_>>(), [node(2)]);
     deliver_as(
         &mut cluster,
         2,
         1,
         Message::AppendEntriesReply { term: term(1), matched: Index::new(500), round: Round::default() },
     );
-    assert_eq!(cluster.raft(1).counters().invalid_messages, 1);
-    assert!(cluster.raft(2).status().commit <= cluster.raft(2).status().last);
+    assert_eq!(cluster.node(1).counters().invalid_messages, 1);
+    assert!(cluster.node(2).status().commit <= cluster.node(2).status().last);
 }
 
 /// `quorate-sim explore --machine members` found it: a restart makes a follower forget the heartbeat round of its rejection, so
@@ -440,7 +438,7 @@ fn leader_survives_a_follower_that_lost_acknowledged_entries() {
 #[test]
 fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     let take = |cluster: &mut Cluster, from: u64, to: u64| {
-        let is_sent = |envelope: &Envelope| (envelope.from, envelope.to) == (node(from), node(to));
+        let is_sent = |envelope: &Envelope| (envelope.from, envelope.to) == (from, to);
         let at = cluster.in_flight.iter().position(is_sent).expect("the message is in flight");
         cluster.in_flight.remove(at)
     };
@@ -449,9 +447,8 @@ fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     cluster.propose(1, 7);
     let append = take(&mut cluster, 1, 2);
     // A read starts the next round, and an append of that round overtakes the entry.
-    let now = cluster.now;
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.drain(1);
+    cluster.offer(1, Request::Read).expect("reads are never refused");
+    cluster.poll(1);
     let _heartbeat = take(&mut cluster, 1, 2);
     cluster.propose(1, 8);
     let next_append = take(&mut cluster, 1, 2);
@@ -464,14 +461,14 @@ fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     assert!(matches!(acknowledgement.message(), Message::AppendEntriesReply { .. }));
     cluster.deliver(&acknowledgement);
     cluster.deliver(&rejection);
-    assert_eq!(cluster.raft(1).outdated_followers().count(), 0);
+    assert_eq!(cluster.node(1).outdated_followers().count(), 0);
 }
 
 /// etcd-io/raft#138, redpanda#31642: a follower applied entries only when the next message arrived.
 #[test]
 fn follower_applies_committed_entries_once_durable() {
     let mut cluster = Cluster::new(3);
-    cluster.unsynced.push(node(2));
+    cluster.host(2).is_disk_stalled = true;
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &[entry(1, 5)], 1));
     assert!(cluster.values(2).is_empty());
     cluster.sync(2);
@@ -483,62 +480,58 @@ fn follower_applies_committed_entries_once_durable() {
 fn leader_without_a_quorum_refuses_when_its_log_is_full() {
     let mut cluster = Cluster::with(3, |config| config.check_quorum = false);
     cluster.elect(1);
-    let now = cluster.now;
-    let refused =
-        (0..10_000).filter(|_| cluster.host(1).raft.request(now, Request::Propose(1)).is_err()).count();
+    let refused = (0..10_000).filter(|_| cluster.offer(1, Request::Propose(1)).is_err()).count();
     assert!(refused > 9_900);
-    assert!(cluster.raft(1).window_usage().0 <= 64);
+    assert!(cluster.node(1).window_usage().0 <= 64);
 }
 
 #[test]
 fn full_logs_leave_room_for_new_leaders() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
-    while cluster.host(1).raft.request(now, Request::Propose(1)).is_ok() {}
+    while cluster.offer(1, Request::Propose(1)).is_ok() {}
     cluster.wake(1);
     // The entries arrive and the replies do not. Each leader fails before it can commit.
     cluster.run_dropping(|envelope| matches!(envelope.message(), Message::AppendEntriesReply { .. }));
     for id in [2, 3, 1, 2, 3] {
         cluster.now = cluster.now.after(Duration::from_secs(2));
-        cluster.start_election(id);
+        cluster.expire(id);
         cluster.run_dropping(|envelope| {
             matches!(envelope.message(), Message::AppendEntriesReply { .. } | Message::AppendEntries { .. })
         });
     }
     cluster.advance(Duration::from_secs(5));
     let leads = leader(&cluster).expect("the cluster has a leader");
-    assert!(cluster.raft(leads).status().commit.get() > 50, "all entries in the window are committed");
+    assert!(cluster.node(leads).status().commit.get() > 50, "all entries in the window are committed");
 }
 
 /// Fills all logs with uncommitted entries, and lets twenty leaders in a row replicate their first entry and fail.
 fn cluster_after_failed_leaders() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
-    while cluster.host(1).raft.request(now, Request::Propose(1)).is_ok() {}
+    while cluster.offer(1, Request::Propose(1)).is_ok() {}
     cluster.wake(1);
     let is_reply = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntriesReply { .. });
     cluster.run_dropping(is_reply);
     for id in [2, 3, 1].into_iter().cycle().take(20) {
         (1..=3).for_each(|id| cluster.restart(id));
-        cluster.start_election(id);
+        cluster.expire(id);
         cluster.run_dropping(is_reply);
         assert_eq!(leader(&cluster), Some(id));
     }
     (1..=3).for_each(|id| cluster.restart(id));
-    assert_eq!(cluster.raft(1).window_usage().0, 64);
+    assert_eq!(cluster.node(1).window_usage().0, 64);
     cluster
 }
 
 #[test]
 fn any_number_of_leaders_may_fail_with_a_full_log() {
     let mut cluster = cluster_after_failed_leaders();
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     cluster.elect(1);
     (1..=2).for_each(|id| _ = cluster.compact(id, 20));
     cluster.advance(Duration::from_secs(1));
-    assert_eq!(cluster.raft(2).status().applied, Index::new(65), "the placeholder and an empty entry");
+    assert_eq!(cluster.node(2).status().applied, Index::new(65), "the placeholder and an empty entry");
     cluster.propose(1, 2);
     cluster.run();
     assert_eq!(cluster.values(2), [[1; 55].as_slice(), &[2]].concat());
@@ -548,24 +541,24 @@ fn any_number_of_leaders_may_fail_with_a_full_log() {
 fn placeholder_is_committed_only_by_a_later_entry() {
     let mut cluster = cluster_after_failed_leaders();
     cluster.elect(1);
-    assert_eq!(cluster.raft(1).status().commit, Index::new(63));
+    assert_eq!(cluster.node(1).status().commit, Index::new(63));
     // The next leader does not know of this commit, and replaces entry 64.
     (2..=3).for_each(|id| cluster.restart(id));
     cluster.elect(2);
-    assert_eq!(cluster.raft(1).status().leader, Some(node(2)));
-    assert_eq!(cluster.raft(1).counters().invalid_messages, 0);
+    assert_eq!(cluster.node(1).status().leader, Some(node(2)));
+    assert_eq!(cluster.node(1).counters().invalid_messages, 0);
 }
 
 #[test]
 fn a_stopped_follower_costs_only_heartbeats() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     cluster.advance(Duration::from_secs(2));
 
     let (appends, chunks) = (Cell::new(0), Cell::new(0));
     let count = |envelope: &Envelope| {
-        if envelope.to == node(3) {
+        if envelope.to == 3 {
             let of_its_kind = match envelope.message() {
                 Message::InstallSnapshot { .. } => &chunks,
                 _ => &appends,
@@ -589,5 +582,5 @@ fn a_stopped_follower_costs_only_heartbeats() {
 
     cluster.restart(3);
     cluster.advance(Duration::from_secs(10));
-    assert_eq!(cluster.raft(3).applied(), cluster.raft(1).applied());
+    assert_eq!(cluster.node(3).applied(), cluster.node(1).applied());
 }

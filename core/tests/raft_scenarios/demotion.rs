@@ -11,14 +11,14 @@ fn want(cluster: &mut Cluster, roles: &[(u64, WantedRole)]) {
     let wanted: Vec<_> = roles.iter().map(|&(id, role)| WantedMember { id: node(id), role }).collect();
     for _ in 0..20 {
         let (id, now) = (leader(cluster), cluster.now);
-        cluster.host(id).raft.change_towards(now, &wanted);
+        cluster.node_mut(id).change_towards(now, &wanted);
         cluster.wake(id);
         cluster.advance(SECOND / 10);
     }
 }
 
 fn role(cluster: &Cluster, id: u64) -> Option<MemberRole> {
-    let members = cluster.raft(leader(cluster)).members();
+    let members = cluster.node(leader(cluster)).members();
     members.iter().find(|member| member.id == node(id) && member.role.is_member()).map(|member| member.role)
 }
 
@@ -40,11 +40,11 @@ fn demoted_leader_hands_over_and_can_be_promoted_or_removed() {
 fn demotion_waits_for_a_wanted_voter_that_catches_up() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
-    cluster.host(new).is_up = false;
+    cluster.host(new).is_paused = true;
     cluster.advance(SECOND);
     want(&mut cluster, &[(new, Voter), (3, Learner)]);
     assert_eq!(voters(&cluster, 1), [1, 2, 3]);
-    cluster.host(new).is_up = true;
+    cluster.host(new).is_paused = false;
     want(&mut cluster, &[(new, Voter), (3, Learner)]);
     assert_eq!(voters(&cluster, 1), [1, 2, new]);
 }
@@ -54,7 +54,7 @@ fn demoting_node_counts_among_the_old_voters() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
     let demoted = append(&mut cluster, 1, DemoteVoter(node(2))).expect("node 1 is a quorum afterwards");
-    assert!(cluster.raft(1).status().commit < demoted.index);
+    assert!(cluster.node(1).status().commit < demoted.index);
     assert_eq!(role(&cluster, 2), Some(MemberRole::Demoting));
     cluster.change(1, RemoveVoter(node(2))).expect("a joint configuration can be amended");
     assert_eq!(role(&cluster, 2), None);

@@ -1,7 +1,7 @@
 //! Leaders that contradict committed entries, because nodes have lost data.
 
 use crate::membership::SECOND;
-use crate::support::{Cluster, node};
+use crate::support::Cluster;
 use crate::{append_entries, deliver_as, entry, position, term};
 use quorate::raft::{Message, Round};
 use quorate::{Position, SnapshotId};
@@ -13,19 +13,19 @@ fn restarted_node_keeps_entries_that_an_old_copy_would_overwrite() {
         cluster.elect(leader);
         cluster.advance(SECOND);
         let copy = cluster.host(2).disk.clone();
-        cluster.host(3).is_up = false;
+        cluster.host(3).is_paused = true;
         cluster.propose(leader, 7);
         cluster.advance(SECOND);
-        cluster.host(1).is_up = false;
+        cluster.host(1).is_paused = true;
         cluster.host(2).disk = copy;
         (2..=3).for_each(|id| cluster.restart(id));
         cluster.advance(3 * SECOND);
         cluster.restart(1);
-        let records = cluster.host(1).disk.records.len();
+        let records = cluster.host(1).disk.log.len();
         cluster.advance(3 * SECOND);
-        assert!(cluster.raft(1).has_diverged(), "after node {follower} had followed");
-        assert_eq!(cluster.raft(1).status().leader, None);
-        assert_eq!(cluster.host(1).disk.records.len(), records + 1, "it saves only the new term");
+        assert!(cluster.node(1).has_diverged(), "after node {follower} had followed");
+        assert_eq!(cluster.node(1).status().leader, None);
+        assert_eq!(cluster.host(1).disk.log.len(), records + 1, "it saves only the new term");
     }
 }
 
@@ -60,7 +60,7 @@ fn only_a_position_that_contradicts_a_committed_entry_is_noticed() {
         for message in [append_entries(3, at, &[], 0), chunk] {
             let mut cluster = restarted_follower(2);
             deliver_as(&mut cluster, 3, 2, message);
-            assert_eq!(cluster.raft(2).has_diverged(), contradicts, "{message:?}");
+            assert_eq!(cluster.node(2).has_diverged(), contradicts, "{message:?}");
         }
     }
 }
@@ -72,9 +72,9 @@ fn diverged_node_takes_no_entries_and_does_not_stand() {
     deliver_as(&mut cluster, 3, 2, append_entries(3, position(2, 4), &[entry(3, 67)], 5));
     cluster.sync(2);
     cluster.in_flight.clear();
-    cluster.start_election(2);
-    assert_eq!(cluster.raft(2).status().last.get(), 4);
-    assert!(cluster.in_flight.iter().all(|envelope| envelope.from != node(2)));
+    cluster.expire(2);
+    assert_eq!(cluster.node(2).status().last.get(), 4);
+    assert!(cluster.in_flight.iter().all(|envelope| envelope.from != 2));
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn entry_is_applied_only_after_the_term_that_commits_it_is_durable() {
     let mut cluster = Cluster::new(3);
     deliver_as(&mut cluster, 1, 3, append_entries(2, Position::ORIGIN, &[entry(2, 7)], 0));
     cluster.sync(3);
-    cluster.unsynced.extend([node(3)]);
+    cluster.host(3).is_disk_stalled = true;
     // After a crash, a snapshot of the entry would contradict a late append of term 3.
     deliver_as(&mut cluster, 1, 3, append_entries(4, position(2, 1), &[], 1));
     assert_eq!(cluster.values(3), []);

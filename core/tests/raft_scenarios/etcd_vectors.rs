@@ -124,7 +124,7 @@ fn election_result_equals_the_published_one() {
 /// The members that the leader knows: voters, then learners.
 fn configuration(cluster: &Cluster) -> [Vec<u64>; 2] {
     let leading = leader(cluster).expect("the cluster has a leader");
-    let members = cluster.raft(leading).members().iter();
+    let members = cluster.node(leading).members().iter();
     let mut learners: Vec<_> =
         members.filter(|member| member.role == MemberRole::Learner).map(|member| member.id.get()).collect();
     learners.sort_unstable();
@@ -144,8 +144,7 @@ fn change(cluster: &mut Cluster, kind: char, id: u64) {
         let removed = cluster.change(leading, removal(node(id)));
         let successor = voters.into_iter().find(|&voter| voter != id);
         if let (Err(Reason::Membership(ChangeRefusal::IsLeader)), Some(successor)) = (removed, successor) {
-            let now = cluster.now;
-            assert!(cluster.host(leading).raft.transfer_leadership(now, node(successor)));
+            assert!(cluster.call(leading, |raft, now| raft.transfer_leadership(now, node(successor))));
             cluster.wake(leading);
             cluster.advance(Duration::from_secs(1));
             return change(cluster, kind, id);
@@ -203,7 +202,7 @@ fn configuration_after_changes_equals_the_published_one() {
 fn joint_configuration_equals_the_published_one() {
     let mut cluster = cluster_of(["1", "23"]);
     let now = cluster.now;
-    let raft = &mut cluster.host(1).raft;
+    let raft = cluster.node_mut(1);
     for id in [2, 3] {
         raft.change_membership(now, MembershipChange::AddVoter(node(id))).expect("the learner has the log");
     }

@@ -20,10 +20,10 @@ fn three_nodes() -> Cluster {
 /// Returns true if node 1 confirms a read although it receives nothing.
 fn reads_alone(cluster: &mut Cluster) -> bool {
     let now = cluster.now;
-    cluster.host(1).readable.clear();
-    cluster.host(1).raft.request_read_index(now);
-    cluster.drain(1);
-    !cluster.host(1).readable.is_empty()
+    cluster.app(1).readable.clear();
+    cluster.node_mut(1).request_read_index(now);
+    cluster.poll(1);
+    !cluster.app(1).readable.is_empty()
 }
 
 /// Pauses node 1 until its lease has ended, and returns the milliseconds that this took.
@@ -54,11 +54,11 @@ fn leader_with_a_lease_reads_without_a_message() {
 #[test]
 fn follower_reads_in_one_round_trip() {
     let mut cluster = three_nodes();
-    let (now, sent) = (cluster.now, cluster.sent_messages);
-    cluster.host(2).raft.request_read_index(now);
-    cluster.drain(2);
+    let (now, sent) = (cluster.now, cluster.sent.len());
+    cluster.node_mut(2).request_read_index(now);
+    cluster.poll(2);
     cluster.run();
-    assert_eq!((cluster.host(2).readable.len(), cluster.sent_messages - sent), (1, 2));
+    assert_eq!((cluster.app(2).readable.len(), cluster.sent.len() - sent), (1, 2));
 }
 
 /// etcd#6005, sofa-jraft#24: a leader that had been paused relied on its lease.
@@ -88,7 +88,7 @@ fn lease_needs_a_quorum_with_the_setting() {
 #[test]
 fn late_reply_does_not_renew_the_lease() {
     let mut cluster = three_nodes();
-    cluster.start_election(1);
+    cluster.expire(1);
     let heartbeat = take_sent(&mut cluster, 1, 2).remove(0);
     cluster.deliver(&heartbeat);
     let reply = take_sent(&mut cluster, 2, 1).remove(0);
@@ -96,7 +96,7 @@ fn late_reply_does_not_renew_the_lease() {
     cluster.now = cluster.now.after(250 * MILLISECOND);
     cluster.wake(1);
     cluster.deliver(&reply);
-    assert_eq!(cluster.raft(1).status().role, Role::Leader);
+    assert_eq!(cluster.node(1).status().role, Role::Leader);
     assert!(!reads_alone(&mut cluster));
 }
 
@@ -136,16 +136,15 @@ fn node_does_not_stand_during_a_promise_that_began_late() {
     cluster.now = cluster.now.after(Duration::from_secs(1));
     cluster.sync(2);
     cluster.wake(2);
-    assert_eq!(cluster.raft(2).status().role, Role::Follower);
+    assert_eq!(cluster.node(2).status().role, Role::Follower);
 }
 
 #[test]
 fn promises_do_not_delay_a_transfer() {
     let mut cluster = three_nodes();
-    let now = cluster.now;
-    assert!(cluster.host(1).raft.transfer_leadership(now, node(2)));
-    cluster.drain(1);
-    cluster.run_dropping(|sent| sent.to == node(1));
+    assert!(cluster.call(1, |raft, now| raft.transfer_leadership(now, node(2))));
+    cluster.poll(1);
+    cluster.run_dropping(|sent| sent.to == 1);
     assert_eq!(leader(&cluster), Some(2));
     assert!(!reads_alone(&mut cluster), "node 1 does not know of its successor");
 }
@@ -154,13 +153,12 @@ fn promises_do_not_delay_a_transfer() {
 #[test]
 fn failed_transfer_voids_the_lease_until_the_next_commit() {
     let mut cluster = three_nodes();
-    let now = cluster.now;
-    assert!(cluster.host(1).raft.transfer_leadership(now, node(2)));
-    cluster.drain(1);
+    assert!(cluster.call(1, |raft, now| raft.transfer_leadership(now, node(2))));
+    cluster.poll(1);
     cluster.advance_dropping(400 * MILLISECOND, |sent| {
         matches!(sent.message(), Message::TimeoutNow { .. } | Message::AppendEntries { .. })
     });
-    assert!(!cluster.raft(1).is_transferring());
+    assert!(!cluster.node(1).is_transferring());
     assert!(!reads_alone(&mut cluster));
     cluster.advance(200 * MILLISECOND);
     assert!(reads_alone(&mut cluster));

@@ -4,6 +4,8 @@
 mod appends;
 mod demotion;
 mod divergence;
+#[path = "../support/driver.rs"]
+mod driver;
 mod etcd_vectors;
 mod leases;
 mod membership;
@@ -11,7 +13,7 @@ mod notices;
 mod peers;
 mod reads;
 mod snapshots;
-#[path = "../support/mod.rs"]
+#[path = "../support/raft.rs"]
 mod support;
 mod transfer;
 mod votes;
@@ -39,9 +41,8 @@ fn entry(term_number: u64, value: u64) -> Entry<u64> {
 
 /// Delivers a message to node `to` with the sender `from`.
 fn deliver_as(cluster: &mut Cluster, from: u64, to: u64, message: Message<'_, u64>) {
-    let now = cluster.now;
-    cluster.host(to).raft.handle(now, Input::Message { from: node(from), message });
-    cluster.drain(to);
+    cluster.receive(from, to, message);
+    cluster.poll(to);
 }
 
 fn append_entries<'a>(
@@ -67,24 +68,19 @@ const fn start_time() -> quorate::Instant {
 
 /// Removes a message from node `from` to node `to` from the network.
 fn take_sent(cluster: &mut Cluster, from: u64, to: u64) -> Vec<Envelope> {
-    let (sent, left): (Vec<_>, Vec<_>) = cluster
-        .in_flight
-        .drain(..)
-        .partition(|envelope| envelope.from == node(from) && envelope.to == node(to));
-    cluster.in_flight = left;
-    sent
+    cluster.in_flight.extract_if(.., |envelope| (envelope.from, envelope.to) == (from, to)).collect()
 }
 
 fn leader(cluster: &Cluster) -> Option<u64> {
-    let roles = cluster.hosts.iter().filter(|host| host.is_up).map(|host| host.raft.status());
+    let roles = cluster.up().map(|id| cluster.node(id).status());
     roles
         .filter(|status| status.role == Role::Leader)
         .max_by_key(|status| status.term)
         .map(|status| status.id.get())
 }
 
-fn is_between(a: NodeId, b: NodeId) -> impl Fn(&Envelope) -> bool {
-    move |envelope| (envelope.from == a && envelope.to == b) || (envelope.from == b && envelope.to == a)
+fn is_between(a: u64, b: u64) -> impl Fn(&Envelope) -> bool {
+    move |envelope| envelope.is_between(a, b)
 }
 
 fn is_vote_reply(envelope: &Envelope, granted: bool) -> bool {

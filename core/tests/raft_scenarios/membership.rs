@@ -14,17 +14,16 @@ pub(crate) fn voters(cluster: &Cluster, id: u64) -> Vec<u64> {
     let is_voter = |role| {
         matches!(role, MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting)
     };
-    let members = cluster.raft(id).members().iter().filter(|member| is_voter(member.role));
+    let members = cluster.node(id).members().iter().filter(|member| is_voter(member.role));
     let mut voters: Vec<_> = members.map(|member| member.id.get()).collect();
     voters.sort_unstable();
     voters
 }
 
 pub(crate) fn leader(cluster: &Cluster) -> u64 {
-    let leads =
-        |&id: &u64| cluster.hosts[id as usize - 1].is_up && cluster.raft(id).status().role == Role::Leader;
+    let leads = |&id: &u64| cluster.hosts[&id].is_up() && cluster.node(id).status().role == Role::Leader;
     let leaders = (1..=cluster.hosts.len() as u64).filter(leads);
-    leaders.max_by_key(|&id| cluster.raft(id).status().term).expect("the cluster has a leader")
+    leaders.max_by_key(|&id| cluster.node(id).status().term).expect("the cluster has a leader")
 }
 
 /// Adds a node and waits until it has the log.
@@ -38,14 +37,14 @@ pub(crate) fn add_learner(cluster: &mut Cluster, leader: u64) -> u64 {
 pub(crate) fn admit(cluster: &mut Cluster, leader: u64, id: u64) {
     cluster.change(leader, MembershipChange::AddLearner(node(id))).expect("the cluster has room");
     cluster.advance(SECOND / 5);
-    if cluster.raft(leader).awaits_snapshot() {
+    if cluster.node(leader).awaits_snapshot() {
         cluster.compact(leader, 20);
         cluster.advance(SECOND / 5);
     }
 }
 
 pub(crate) fn cut(id: u64) -> impl Fn(&Envelope) -> bool {
-    move |envelope| envelope.from == node(id) || envelope.to == node(id)
+    move |envelope| envelope.from == id || envelope.to == id
 }
 
 pub(crate) fn has_entries(envelope: &Envelope) -> bool {
@@ -71,8 +70,7 @@ pub(crate) fn append(
     leader: u64,
     change: MembershipChange,
 ) -> Result<Position, Reason> {
-    let now = cluster.now;
-    let appended = cluster.host(leader).raft.change_membership(now, change);
+    let appended = cluster.call(leader, |raft, now| raft.change_membership(now, change));
     cluster.wake(leader);
     appended
 }
@@ -89,13 +87,12 @@ pub(crate) fn three_nodes() -> Cluster {
 #[test]
 fn dead_voter_is_replaced_and_its_successor_votes() {
     let mut cluster = three_nodes();
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     let new = add_learner(&mut cluster, 1);
     let now = cluster.now;
     // Both in one joint configuration.
     cluster
-        .host(1)
-        .raft
+        .node_mut(1)
         .change_membership(now, MembershipChange::AddVoter(node(new)))
         .expect("it has the log");
     cluster.change(1, MembershipChange::RemoveVoter(node(3))).expect("two voters and the new one are up");
@@ -103,7 +100,7 @@ fn dead_voter_is_replaced_and_its_successor_votes() {
     for id in [1, 2, new] {
         assert_eq!(voters(&cluster, id), [1, 2, new]);
     }
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     cluster.advance(3 * SECOND);
     let next = leader(&cluster);
     cluster.propose(next, 8);
@@ -125,7 +122,7 @@ fn all_nodes_are_replaced_one_by_one() {
                 cluster.change(old, MembershipChange::RemoveVoter(node(old))),
                 Err(Reason::Membership(ChangeRefusal::IsLeader))
             );
-            assert!(cluster.host(old).raft.transfer_leadership(now, node(new)));
+            assert!(cluster.node_mut(old).transfer_leadership(now, node(new)));
             cluster.wake(old);
             cluster.advance(SECOND);
             leading = leader(&cluster);
@@ -133,7 +130,7 @@ fn all_nodes_are_replaced_one_by_one() {
         cluster.change(leading, MembershipChange::RemoveVoter(node(old))).expect("the others are up");
         cluster.advance(SECOND);
         assert!(!voters(&cluster, old).contains(&old), "a removed node learns of its removal");
-        cluster.host(old).is_up = false;
+        cluster.host(old).is_paused = true;
         cluster.propose(leading, 10 + old);
         cluster.run();
     }
@@ -151,9 +148,9 @@ fn joint_configuration_needs_the_old_and_the_new_majority() {
     // Nodes 2 and 3 are the majority without the leader: cut off, they keep the change from being committed.
     append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     cluster.run_dropping(|envelope| cut(2)(envelope) || cut(3)(envelope));
-    let before = cluster.raft(1).status().commit;
+    let before = cluster.node(1).status().commit;
     cluster.advance_dropping(SECOND / 10, |envelope| cut(2)(envelope) || cut(3)(envelope));
-    assert_eq!(cluster.raft(1).status().commit, before, "nodes 1 and 4 are no majority of the old voters");
+    assert_eq!(cluster.node(1).status().commit, before, "nodes 1 and 4 are no majority of the old voters");
     cluster.advance(3 * SECOND);
     assert_eq!(voters(&cluster, leader(&cluster)), [1, 2, 3, new]);
 }
@@ -164,8 +161,10 @@ fn uncommitted_change_is_undone_by_the_next_leader() {
     let new = add_learner(&mut cluster, 1);
     append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     assert_eq!(voters(&cluster, 1), [1, 2, 3, new], "a change is in force when it is appended");
-    let now = cluster.now;
-    assert!(!cluster.host(1).raft.transfer_leadership(now, node(2)), "the next leader might undo the change");
+    assert!(
+        !cluster.call(1, |raft, now| raft.transfer_leadership(now, node(2))),
+        "the next leader might undo the change"
+    );
     cluster.run_dropping(cut(1));
     cluster.advance_dropping(3 * SECOND, cut(1));
     let next = leader(&cluster);
@@ -184,13 +183,13 @@ fn next_leader_completes_a_joint_configuration() {
     let new = add_learner(&mut cluster, 1);
     append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     // All nodes append the change, and the leader fails before it knows.
-    cluster.run_dropping(|envelope| envelope.to == node(1));
-    cluster.host(1).is_up = false;
+    cluster.run_dropping(|envelope| envelope.to == 1);
+    cluster.host(1).is_paused = true;
     cluster.restart(2);
     cluster.advance(3 * SECOND);
     let next = leader(&cluster);
     let is_settled = |id| {
-        let roles: Vec<_> = cluster.raft(id).members().iter().map(|member| member.role).collect();
+        let roles: Vec<_> = cluster.node(id).members().iter().map(|member| member.role).collect();
         !roles.contains(&MemberRole::Incoming)
     };
     assert!(is_settled(next) && is_settled(new));
@@ -203,30 +202,30 @@ fn removed_voter_leads_until_its_removal_is_committed() {
     let mut cluster = Cluster::new(4);
     cluster.elect(1);
     let now = cluster.now;
-    cluster.host(1).raft.change_membership(now, MembershipChange::RemoveVoter(node(4))).expect("all are up");
+    cluster.node_mut(1).change_membership(now, MembershipChange::RemoveVoter(node(4))).expect("all are up");
     cluster.wake(1);
     // Only node 4 receives the entry that completes the change.
     cluster.run_dropping(|envelope| match envelope.message() {
         Message::AppendEntries { entries, .. } => {
             let mut leaves = false;
             entries.for_each(|entry| leaves |= entry.content == quorate::raft::Content::LeaveJoint);
-            leaves && envelope.to != node(4)
+            leaves && envelope.to != 4
         }
         _ => false,
     });
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     let mut has_led = false;
     for _ in 0..200 {
         let deadline =
-            (2..=4).filter_map(|id| cluster.raft(id).deadline()).min().expect("a node has a deadline");
+            (2..=4).filter_map(|id| cluster.node(id).deadline()).min().expect("a node has a deadline");
         cluster.now = cluster.now.max(deadline);
         for id in 2..=4 {
             cluster.wake(id);
-            has_led |= cluster.raft(4).status().role == Role::Leader;
+            has_led |= cluster.node(4).status().role == Role::Leader;
             while !cluster.in_flight.is_empty() {
                 let envelope = cluster.in_flight.remove(0);
                 cluster.deliver(&envelope);
-                has_led |= cluster.raft(4).status().role == Role::Leader;
+                has_led |= cluster.node(4).status().role == Role::Leader;
             }
         }
     }
@@ -243,15 +242,15 @@ fn removed_voter_leads_until_its_removal_is_committed() {
 fn node_stands_for_election_only_after_it_has_loaded_its_snapshot() {
     let mut cluster = three_nodes();
     cluster.compact(1, 20);
-    cluster.restart_without_outputs(1);
+    cluster.restart_unpolled(1);
     for _ in 0..10 {
-        let deadline = cluster.raft(1).deadline().expect("a node always has a deadline");
-        cluster.host(1).raft.handle(deadline, Input::Wake);
-        assert_eq!(cluster.raft(1).status().role, Role::Follower, "its members are in the snapshot");
+        let deadline = cluster.node(1).deadline().expect("a node always has a deadline");
+        cluster.node_mut(1).handle(deadline, Input::Wake);
+        assert_eq!(cluster.node(1).status().role, Role::Follower, "its members are in the snapshot");
     }
-    cluster.drain(1);
-    cluster.start_election(1);
-    assert_eq!(cluster.raft(1).status().role, Role::PreCandidate);
+    cluster.poll(1);
+    cluster.expire(1);
+    assert_eq!(cluster.node(1).status().role, Role::PreCandidate);
 }
 
 /// The snapshot contains the members, and takes time to load. Until then, the old voters could elect a second leader.
@@ -263,25 +262,24 @@ fn candidate_gives_up_when_it_installs_a_snapshot() {
     cluster.advance_dropping(SECOND / 10, cut(3));
     cluster.compact(1, 10);
     // Node 3 receives the snapshot, and its disk is slow.
-    cluster.unsynced.push(node(3));
+    cluster.host(3).is_disk_stalled = true;
     cluster.advance(SECOND / 5);
-    cluster.start_election(3);
-    assert_eq!(cluster.raft(3).status().role, Role::PreCandidate);
-    let (now, receipt) =
-        (cluster.now, cluster.sync_without_receipt(3).expect("it has received the snapshot"));
-    cluster.host(3).raft.handle(now, Input::Saved(receipt));
-    assert_eq!(cluster.raft(3).status().role, Role::Follower);
+    cluster.expire(3);
+    assert_eq!(cluster.node(3).status().role, Role::PreCandidate);
+    let receipt = cluster.sync_without_receipt(3).expect("it has received the snapshot");
+    cluster.handle(3, Input::Saved(receipt));
+    assert_eq!(cluster.node(3).status().role, Role::Follower);
 }
 
 #[test]
 fn change_waits_for_an_entry_of_the_leaders_own_term() {
     let mut cluster = three_nodes();
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     cluster.restart(3);
-    cluster.start_election(2);
+    cluster.expire(2);
     // The votes arrive, the first entry of the new leader does not.
     cluster.run_dropping(|envelope| matches!(envelope.message(), Message::AppendEntries { .. }));
-    assert_eq!(cluster.raft(2).status().role, Role::Leader);
+    assert_eq!(cluster.node(2).status().role, Role::Leader);
     let change = MembershipChange::AddLearner(node(4));
     assert_eq!(append(&mut cluster, 2, change), Err(Reason::Membership(ChangeRefusal::InProgress)));
     cluster.advance(SECOND / 5);
@@ -304,15 +302,15 @@ fn new_leader_leaves_a_joint_configuration_after_its_own_commit() {
     append(&mut cluster, 1, MembershipChange::RemoveVoter(node(new))).expect("the old voters stay the same");
     cluster.in_flight = replies;
     cluster.advance_dropping(SECOND / 5, has_change);
-    assert!(cluster.raft(3).status().commit >= joint.index);
-    assert_eq!(cluster.raft(3).status().last, write.index);
+    assert!(cluster.node(3).status().commit >= joint.index);
+    assert_eq!(cluster.node(3).status().last, write.index);
 
     // Nodes 2 and 4 elect node 3. Then {3 4} is a majority of the new voters, and {1 2} of the old ones.
     [2, new].into_iter().for_each(|id| cluster.restart(id));
-    let is_split = |envelope: &Envelope| (envelope.from.get() <= 2) != (envelope.to.get() <= 2);
-    cluster.start_election(3);
+    let is_split = |envelope: &Envelope| (envelope.from <= 2) != (envelope.to <= 2);
+    cluster.expire(3);
     cluster.run_dropping(|envelope| cut(1)(envelope) || is_split(envelope) && has_entries(envelope));
-    assert_eq!(cluster.raft(3).status().role, Role::Leader);
+    assert_eq!(cluster.node(3).status().role, Role::Leader);
     cluster.propose(3, 30);
     cluster.advance_dropping(5 * SECOND, is_split);
     assert_ne!(
@@ -331,7 +329,7 @@ fn joint_configuration_is_left_only_after_it_is_committed() {
     let mut cluster = three_nodes();
     let joint = append(&mut cluster, 1, MembershipChange::RemoveVoter(node(3))).expect("all nodes are up");
     cluster.advance_dropping(SECOND / 5, has_entries);
-    assert_eq!(cluster.raft(1).status().last, joint.index);
+    assert_eq!(cluster.node(1).status().last, joint.index);
 }
 
 #[test]
@@ -363,13 +361,13 @@ fn change_that_cannot_succeed_is_refused_with_its_reason() {
         ChangeRefusal::WrongRole(MemberRole::Stranger)
     );
     let learner = cluster.join();
-    cluster.host(learner).is_up = false;
+    cluster.host(learner).is_paused = true;
     cluster.change(1, MembershipChange::AddLearner(node(learner))).expect("the cluster has room");
     assert!(matches!(
         refusal(&mut cluster, MembershipChange::AddVoter(node(learner))),
         ChangeRefusal::LearnerBehind { missing_entries: 1.. }
     ));
-    cluster.host(2).is_up = false;
+    cluster.host(2).is_paused = true;
     cluster.advance(SECOND);
     assert_eq!(
         refusal(&mut cluster, MembershipChange::RemoveVoter(node(3))),
@@ -388,7 +386,7 @@ fn learner_that_waits_for_its_snapshot_does_not_become_a_voter() {
     let new = cluster.join();
     cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has room");
     cluster.advance(SECOND / 5);
-    assert!(cluster.raft(1).awaits_snapshot());
+    assert!(cluster.node(1).awaits_snapshot());
     assert!(matches!(
         cluster.change(1, MembershipChange::AddVoter(node(new))),
         Err(Reason::Membership(ChangeRefusal::LearnerBehind { missing_entries: 1.. }))
@@ -402,36 +400,35 @@ fn learner_that_waits_for_its_snapshot_does_not_become_a_voter() {
 #[test]
 fn chunk_for_a_removed_node_does_not_block_the_snapshot_of_a_new_one() {
     let mut cluster = three_nodes();
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     cluster.propose(1, 8);
     cluster.run();
     let snapshot = cluster.compact(1, 20);
     cluster.advance(SECOND);
     cluster.change(1, MembershipChange::RemoveVoter(node(3))).expect("nodes 1 and 2 are up");
     cluster.advance(2 * SECOND);
-    let now = cluster.now;
-    cluster.host(1).raft.handle_snapshot_chunk(now, node(3), snapshot, 0, &[0; 16]);
+    cluster.call(1, |raft, now| raft.handle_snapshot_chunk(now, node(3), snapshot, 0, &[0; 16]));
     cluster.propose(1, 9);
     let new = add_learner(&mut cluster, 1);
-    assert_eq!(cluster.raft(new).applied(), cluster.raft(1).applied());
+    assert_eq!(cluster.node(new).applied(), cluster.node(1).applied());
 }
 
 #[test]
 fn learner_neither_leads_nor_counts() {
     let mut cluster = three_nodes();
     let learner = add_learner(&mut cluster, 1);
-    cluster.host(2).is_up = false;
-    cluster.host(3).is_up = false;
-    let before = cluster.raft(1).status().commit;
+    cluster.host(2).is_paused = true;
+    cluster.host(3).is_paused = true;
+    let before = cluster.node(1).status().commit;
     cluster.propose(1, 8);
     cluster.advance(5 * SECOND);
-    assert_eq!(cluster.raft(1).status().commit, before);
+    assert_eq!(cluster.node(1).status().commit, before);
     assert_eq!(
-        cluster.raft(1).status().role,
+        cluster.node(1).status().role,
         Role::PreCandidate,
         "a learner does not keep a leader in office"
     );
-    assert_eq!(cluster.raft(learner).status().role, Role::Follower);
+    assert_eq!(cluster.node(learner).status().role, Role::Follower);
 }
 
 #[test]
@@ -442,7 +439,7 @@ fn learner_that_missed_its_promotion_votes() {
     cluster.advance_dropping(SECOND / 4, cut(new));
     assert!(!voters(&cluster, new).contains(&new));
     // Two of four voters are left that know of the change: the new node completes the quorum.
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     cluster.advance(5 * SECOND);
     let next = leader(&cluster);
     cluster.propose(next, 8);
@@ -453,14 +450,14 @@ fn learner_that_missed_its_promotion_votes() {
 #[test]
 fn removed_node_that_was_away_disturbs_nobody_and_learns_of_it() {
     let mut cluster = three_nodes();
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     cluster.advance(SECOND);
     cluster.change(1, MembershipChange::RemoveVoter(node(3))).expect("nodes 1 and 2 are up");
     cluster.advance(2 * SECOND);
-    let term = cluster.raft(1).status().term;
-    cluster.host(3).is_up = true;
+    let term = cluster.node(1).status().term;
+    cluster.host(3).is_paused = false;
     cluster.advance(10 * SECOND);
-    assert_eq!((leader(&cluster), cluster.raft(1).status().term), (1, term));
+    assert_eq!((leader(&cluster), cluster.node(1).status().term), (1, term));
     assert!(!voters(&cluster, 3).contains(&3));
 }
 
@@ -473,15 +470,15 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
     let voter = |id| WantedMember { id: node(id), role: WantedRole::Voter };
     let former = |id| WantedMember { id: node(id), role: WantedRole::Removed };
     // Node 1 leads and is to leave, node 3 is dead and is to leave.
-    cluster.host(3).is_up = false;
+    cluster.host(3).is_paused = true;
     let wanted = [former(1), voter(2), former(3), voter(new[0]), voter(new[1])];
     for _ in 0..100 {
         for id in 1..=5 {
             let now = cluster.now;
-            if cluster.host(id).raft.awaits_snapshot() {
+            if cluster.node_mut(id).awaits_snapshot() {
                 cluster.compact(id, 20);
             }
-            cluster.host(id).raft.change_towards(now, &wanted);
+            cluster.node_mut(id).change_towards(now, &wanted);
             cluster.wake(id);
         }
         cluster.advance(SECOND / 10);
@@ -491,8 +488,7 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
     }
     let leading = leader(&cluster);
     assert_eq!(voters(&cluster, leading), [2, 4, 5]);
-    let now = cluster.now;
-    assert!(!cluster.host(leading).raft.change_towards(now, &wanted), "no steps are left");
+    assert!(!cluster.call(leading, |raft, now| raft.change_towards(now, &wanted)), "no steps are left");
 }
 
 /// `quorate-sim --machine groups --seed 502535`: two leaders that had to leave returned the leadership to each other, before either
@@ -501,14 +497,14 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
 fn leader_that_leaves_transfers_the_leadership_to_a_node_that_stays() {
     let mut cluster = Cluster::new(5);
     cluster.elect(3);
-    (4..=5).for_each(|id| cluster.host(id).is_up = false);
+    (4..=5).for_each(|id| cluster.host(id).is_paused = true);
     cluster.propose(3, 7);
     cluster.advance(SECOND);
     let role = |id| if id == 1 { WantedRole::Voter } else { WantedRole::Removed };
     let wanted: Vec<_> = (1..=5).map(|id| WantedMember { id: node(id), role: role(id) }).collect();
     for _ in 0..50 {
         let (leading, now) = (leader(&cluster), cluster.now);
-        cluster.host(leading).raft.change_towards(now, &wanted);
+        cluster.node_mut(leading).change_towards(now, &wanted);
         cluster.wake(leading);
         cluster.advance(SECOND / 10);
     }
@@ -523,11 +519,10 @@ fn spare_has_the_log_and_replaces_a_dead_voter_at_once() {
     let work_towards = |cluster: &mut Cluster, roles: &[WantedMember]| {
         for _ in 0..30 {
             let leading = leader(cluster);
-            if cluster.host(leading).raft.awaits_snapshot() {
+            if cluster.node_mut(leading).awaits_snapshot() {
                 cluster.compact(leading, 20);
             }
-            let now = cluster.now;
-            cluster.host(leading).raft.change_towards(now, roles);
+            cluster.call(leading, |raft, now| raft.change_towards(now, roles));
             cluster.wake(leading);
             cluster.advance(SECOND / 10);
         }
@@ -538,8 +533,8 @@ fn spare_has_the_log_and_replaces_a_dead_voter_at_once() {
     cluster.propose(1, 8);
     cluster.advance(SECOND);
     assert_eq!(voters(&cluster, 1), [1, 2, 3]);
-    assert_eq!(cluster.raft(spare).applied(), cluster.raft(1).applied());
-    cluster.host(3).is_up = false;
+    assert_eq!(cluster.node(spare).applied(), cluster.node(1).applied());
+    cluster.host(3).is_paused = true;
     let replaced = [wanted(1, voter), wanted(2, voter), wanted(3, removed), wanted(spare, voter)];
     work_towards(&mut cluster, &replaced);
     assert_eq!(voters(&cluster, 1), [1, 2, spare]);
@@ -552,12 +547,12 @@ fn change_of_a_deposed_leader_does_not_undo_that_of_its_successor() {
     cluster.elect(1);
     let new = add_learner(&mut cluster, 1);
     let now = cluster.now;
-    let added = cluster.host(1).raft.change_membership(now, MembershipChange::AddVoter(node(new)));
+    let added = cluster.node_mut(1).change_membership(now, MembershipChange::AddVoter(node(new)));
     added.expect("it has the log");
     cluster.wake(1);
     // Only the new node receives the change. The others elect a leader that removes node 1.
     let is_cut = move |envelope: &Envelope| {
-        let is_old = |id| id == node(1) || id == node(new);
+        let is_old = |id| id == 1 || id == new;
         is_old(envelope.from) != is_old(envelope.to)
     };
     cluster.advance_dropping(3 * SECOND, is_cut);
@@ -566,18 +561,18 @@ fn change_of_a_deposed_leader_does_not_undo_that_of_its_successor() {
     cluster.propose(successor, 8);
     cluster.run_dropping(is_cut);
     let now = cluster.now;
-    let removed = cluster.host(successor).raft.change_membership(now, MembershipChange::RemoveVoter(node(1)));
+    let removed = cluster.node_mut(successor).change_membership(now, MembershipChange::RemoveVoter(node(1)));
     removed.expect("the other three are up");
     cluster.wake(successor);
     cluster.advance_dropping(SECOND, is_cut);
     assert_eq!(voters(&cluster, successor), [2, 3, 4]);
     // Nodes 1, 4 and 5 would be a majority of the five voters that node 1 knows.
-    cluster.host(2).is_up = false;
-    cluster.host(3).is_up = false;
+    cluster.host(2).is_paused = true;
+    cluster.host(3).is_paused = true;
     cluster.advance(5 * SECOND);
-    assert!([1, new].iter().all(|&id| cluster.raft(id).status().role != Role::Leader));
-    cluster.host(2).is_up = true;
-    cluster.host(3).is_up = true;
+    assert!([1, new].iter().all(|&id| cluster.node(id).status().role != Role::Leader));
+    cluster.host(2).is_paused = false;
+    cluster.host(3).is_paused = false;
     cluster.advance(5 * SECOND);
     let next = leader(&cluster);
     assert_eq!((voters(&cluster, next), cluster.values(next)), (vec![2, 3, 4], vec![8]));
@@ -598,7 +593,7 @@ fn joint_configuration_survives_a_restart_and_a_snapshot() {
         ];
         let now = cluster.now;
         for change in changes {
-            cluster.host(1).raft.change_membership(now, change).expect("all nodes are up");
+            cluster.node_mut(1).change_membership(now, change).expect("all nodes are up");
         }
         cluster.wake(1);
         // The followers learn with a write that the joint configuration is committed. The entry that ends it is lost.
@@ -606,19 +601,19 @@ fn joint_configuration_survives_a_restart_and_a_snapshot() {
         let write = cluster.propose(1, 8);
         cluster.in_flight = replies;
         cluster.advance_dropping(SECOND / 5, has_change);
-        assert!(cluster.raft(2).applied().index.next() >= write.index);
+        assert!(cluster.node(2).applied().index.next() >= write.index);
         for id in [2, 3, new[0], new[1]] {
             if has_snapshot {
                 cluster.compact(id, 20);
             }
             cluster.restart(id);
         }
-        cluster.host(1).is_up = false;
-        cluster.host(2).is_up = false;
+        cluster.host(1).is_paused = true;
+        cluster.host(2).is_paused = true;
         cluster.advance(5 * SECOND);
-        let leads = |id: u64| cluster.raft(id).status().role == Role::Leader;
+        let leads = |id: u64| cluster.node(id).status().role == Role::Leader;
         assert!(![3, new[0], new[1]].into_iter().any(leads), "node 3 is no majority of the old voters");
-        cluster.host(2).is_up = true;
+        cluster.host(2).is_paused = false;
         cluster.advance(5 * SECOND);
         assert_eq!(voters(&cluster, leader(&cluster)), [1, new[0], new[1]]);
     }
@@ -637,8 +632,8 @@ fn new_node_that_is_cut_off_before_its_snapshot_never_leads() {
     cluster
         .run_dropping(|envelope| matches!(envelope.message(), Message::InstallSnapshot { offset: 1.., .. }));
     cluster.advance_dropping(10 * SECOND, cut(new));
-    assert_eq!(cluster.raft(new).status().role, Role::Follower);
-    assert_eq!(cluster.raft(new).status().term, cluster.raft(1).status().term);
+    assert_eq!(cluster.node(new).status().role, Role::Follower);
+    assert_eq!(cluster.node(new).status().term, cluster.node(1).status().term);
     cluster.advance(SECOND);
-    assert_eq!(cluster.raft(new).applied(), cluster.raft(1).applied());
+    assert_eq!(cluster.node(new).applied(), cluster.node(1).applied());
 }

@@ -18,20 +18,20 @@ fn cluster_after_a_commit(propagation: CommitPropagation) -> Cluster {
 #[test]
 fn next_append_carries_the_commit_index() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
-    let before = cluster.sent_messages;
+    let before = cluster.sent.len();
     cluster.propose(1, 8);
     cluster.run();
-    assert_eq!((cluster.sent_messages - before, cluster.values(2)), (4, vec![7]));
+    assert_eq!((cluster.sent.len() - before, cluster.values(2)), (4, vec![7]));
 }
 
 #[test]
 fn last_commit_reaches_followers_after_the_delay() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
-    let before = cluster.sent_messages;
+    let before = cluster.sent.len();
     cluster.advance(DELAY);
     assert_eq!((cluster.values(2), cluster.values(3)), (vec![7], vec![7]));
-    assert_eq!(cluster.sent_messages - before, 2, "a notice has no reply");
-    assert!(cluster.raft(1).deadline() > Some(cluster.now.after(DELAY)), "the timer has stopped");
+    assert_eq!(cluster.sent.len() - before, 2, "a notice has no reply");
+    assert!(cluster.node(1).deadline() > Some(cluster.now.after(DELAY)), "the timer has stopped");
 }
 
 #[test]
@@ -55,37 +55,35 @@ fn piggybacked_commit_waits_for_the_heartbeat() {
 fn first_commit_of_a_leader_is_announced_at_once() {
     let mut cluster = Cluster::with(3, |config| config.commit_propagation = CommitPropagation::OnDemand);
     cluster.elect(1);
-    assert_eq!(cluster.raft(2).status().applied, Index::new(1));
+    assert_eq!(cluster.node(2).status().applied, Index::new(1));
 }
 
 /// A heartbeat commits only what the follower has acknowledged.
 #[test]
 fn reading_follower_gets_the_commit_at_once() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
-    cluster.unsynced.push(node(2));
+    cluster.host(2).is_disk_stalled = true;
     let entry = cluster.propose(1, 8);
     cluster.run();
-    let now = cluster.now;
-    cluster.host(2).raft.request_read_index(now);
-    cluster.drain(2);
+    cluster.call(2, |raft, now| raft.request_read_index(now));
+    cluster.poll(2);
     cluster.run();
-    assert_eq!(cluster.raft(2).status().commit, entry.index);
+    assert_eq!(cluster.node(2).status().commit, entry.index);
 }
 
 #[test]
 fn membership_change_is_announced_at_once() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
     cluster.change(1, MembershipChange::RemoveVoter(node(3))).expect("two voters remain");
-    assert_eq!(cluster.raft(2).status().applied, cluster.raft(1).status().last);
+    assert_eq!(cluster.node(2).status().applied, cluster.node(1).status().last);
 }
 
 #[test]
 fn leader_announces_its_commits_before_a_transfer() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
-    let now = cluster.now;
-    assert!(cluster.host(1).raft.transfer_leadership(now, node(2)));
-    cluster.drain(1);
-    cluster.run_dropping(|envelope| envelope.from != node(1));
+    assert!(cluster.call(1, |raft, now| raft.transfer_leadership(now, node(2))));
+    cluster.poll(1);
+    cluster.run_dropping(|envelope| envelope.from != 1);
     assert_eq!(cluster.values(3), [7]);
 }
 

@@ -9,7 +9,7 @@ use quorate::{DurableMachine, Position, RestoreError, SnapshotId, SnapshotResult
 /// Lets node 1 replace a voter with a new node, and returns its ID.
 fn replace(cluster: &mut Cluster, old: u64) -> u64 {
     cluster.change(1, RemoveVoter(node(old))).expect("the others are up");
-    cluster.host(old).is_up = false;
+    cluster.host(old).is_paused = true;
     let new = add_learner(cluster, 1);
     cluster.change(1, AddVoter(node(new))).expect("it has the log");
     new
@@ -26,7 +26,7 @@ fn restart_applies_changes_to_the_members_of_the_snapshot() {
     // With the first six voters, these would not fit.
     let new = [(); 3].map(|()| add_learner(&mut cluster, 1));
     cluster.restart(2);
-    let learners = cluster.raft(2).members().iter().filter(|member| member.role == MemberRole::Learner);
+    let learners = cluster.node(2).members().iter().filter(|member| member.role == MemberRole::Learner);
     assert_eq!(learners.count(), new.len());
     assert_eq!(voters(&cluster, 2), [1, 2]);
 }
@@ -36,14 +36,14 @@ fn snapshot_without_its_members_is_refused() {
     let mut cluster = three_nodes();
     replace(&mut cluster, 2);
     let (now, written) =
-        (cluster.now, SnapshotResult::Written(SnapshotId::new(cluster.raft(1).applied(), 20)));
-    assert!(cluster.host(1).raft.handle_snapshot_result(now, written).is_err(), "before it replaces the log");
+        (cluster.now, SnapshotResult::Written(SnapshotId::new(cluster.node(1).applied(), 20)));
+    assert!(cluster.node_mut(1).handle_snapshot_result(now, written).is_err(), "before it replaces the log");
     let snapshot = cluster.compact(1, 20);
-    cluster.restart_without_outputs(1);
+    cluster.restart_unpolled(1);
     let (now, result) = (cluster.now, SnapshotResult::Loaded { snapshot, bytes: &[] });
-    let loaded = cluster.host(1).raft.handle_snapshot_result(now, result);
+    let loaded = cluster.node_mut(1).handle_snapshot_result(now, result);
     assert!(matches!(loaded, Err(RestoreError::InvalidSettings(why)) if why.contains("members_at")));
-    cluster.drain(1);
+    cluster.poll(1);
     assert_eq!(voters(&cluster, 1), [1, 3, 4], "the node still waited for its snapshot");
 }
 
@@ -59,7 +59,7 @@ fn id_stays_used_when_strangers_take_all_places() {
         Message::RequestVote { term: Term::new(1), last_log: Position::ORIGIN, campaign: Campaign::PreVote };
     Node::encode_message(&request, &mut bytes).expect("a vector is never full");
     for stranger in 20..30 {
-        cluster.deliver(&Envelope { from: node(stranger), to: node(1), bytes: bytes.clone() });
+        cluster.deliver(&Envelope { from: stranger, to: 1, bytes: bytes.clone() });
     }
     let greatest = node(former);
     assert_eq!(
@@ -91,12 +91,12 @@ fn new_node_starts_from_a_snapshot_in_which_it_is_a_member() {
     let new = cluster.join();
     let added = cluster.change(1, AddLearner(node(new))).expect("the cluster has room");
     cluster.advance(SECOND / 5);
-    assert!(cluster.raft(1).awaits_snapshot());
-    assert_eq!(cluster.raft(new).snapshot(), None);
+    assert!(cluster.node(1).awaits_snapshot());
+    assert_eq!(cluster.node(new).snapshot(), None);
     cluster.compact(1, 20);
     cluster.advance(SECOND / 5);
-    assert_eq!(cluster.raft(new).snapshot().map(|snapshot| snapshot.last_included), Some(added));
-    assert!(!cluster.raft(1).awaits_snapshot());
+    assert_eq!(cluster.node(new).snapshot().map(|snapshot| snapshot.last_included), Some(added));
+    assert!(!cluster.node(1).awaits_snapshot());
 }
 
 /// Only node 2 knows that node 4 votes, and only node 4 has the entry of the last leader. No voter can win.
@@ -108,11 +108,11 @@ fn learner_with_the_newest_log_leads_if_a_candidate_needs_its_vote() {
     append(&mut cluster, 2, AddVoter(node(learner))).expect("it has the log");
     cluster.in_flight.clear();
     cluster.restart(3);
-    cluster.start_election(1);
+    cluster.expire(1);
     let is_append = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntries { .. });
-    cluster.run_dropping(|envelope| cut(2)(envelope) || is_append(envelope) && envelope.to == node(3));
-    assert_eq!(cluster.raft(1).status().role, Role::Leader);
-    cluster.host(1).is_up = false;
+    cluster.run_dropping(|envelope| cut(2)(envelope) || is_append(envelope) && envelope.to == 3);
+    assert_eq!(cluster.node(1).status().role, Role::Leader);
+    cluster.host(1).is_paused = true;
     cluster.advance(10 * SECOND);
     let next = leader(&cluster);
     assert_ne!(next, learner, "it steps down after its first commit");
@@ -125,6 +125,6 @@ fn learner_with_the_newest_log_leads_if_a_candidate_needs_its_vote() {
 fn learner_forgets_a_silent_leader() {
     let mut cluster = three_nodes();
     let learner = add_learner(&mut cluster, 1);
-    cluster.start_election(learner);
-    assert_eq!(cluster.raft(learner).status().leader, None, "it would ignore requests for votes otherwise");
+    cluster.expire(learner);
+    assert_eq!(cluster.node(learner).status().leader, None, "it would ignore requests for votes otherwise");
 }

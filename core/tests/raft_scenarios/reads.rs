@@ -10,18 +10,17 @@ fn new_leader_serves_reads_after_committing_in_its_term() {
     cluster.propose(1, 7);
     // Node 2 has the entry but does not know that it is committed.
     cluster.run_dropping(|envelope| {
-        envelope.to == node(2)
+        envelope.to == 2
             && matches!(envelope.message(), Message::AppendEntries { entries, .. } if entries.is_empty())
     });
     cluster.now = cluster.now.after(Duration::from_secs(1));
-    cluster.start_election(2);
+    cluster.expire(2);
     cluster.run_dropping(|envelope| matches!(envelope.message(), Message::AppendEntries { .. }));
-    assert_eq!(cluster.raft(2).status().role, Role::Leader);
-    let now = cluster.now;
-    cluster.host(2).raft.request(now, Request::Read).expect("reads are never refused");
+    assert_eq!(cluster.node(2).status().role, Role::Leader);
+    cluster.offer(2, Request::Read).expect("reads are never refused");
     cluster.wake(2);
     cluster.advance(Duration::from_millis(500));
-    let Some(Event::Readable { read_index, .. }) = cluster.host(2).readable.pop() else {
+    let Some(Event::Readable { read_index, .. }) = cluster.app(2).readable.pop() else {
         panic!("the read is confirmed")
     };
     assert!(read_index.get() >= 3, "the read index covers the first entry of the term: {read_index}");
@@ -32,21 +31,20 @@ fn new_leader_serves_reads_after_committing_in_its_term() {
 fn paused_leader_does_not_serve_stale_reads() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     cluster.advance(Duration::from_secs(2));
     let next = leader(&cluster).expect("another node leads");
     cluster.propose(next, 9);
     cluster.run();
-    cluster.host(1).is_up = true;
-    let now = cluster.now;
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.drain(1);
-    assert!(cluster.host(1).readable.is_empty());
+    cluster.host(1).is_paused = false;
+    cluster.offer(1, Request::Read).expect("reads are never refused");
+    cluster.poll(1);
+    assert!(cluster.app(1).readable.is_empty());
     cluster.advance(Duration::from_secs(2));
-    let Some(Event::Readable { read_index, .. }) = cluster.host(1).readable.pop() else {
+    let Some(Event::Readable { read_index, .. }) = cluster.app(1).readable.pop() else {
         panic!("the read is confirmed")
     };
-    assert!(cluster.raft(next).status().commit <= read_index);
+    assert!(cluster.node(next).status().commit <= read_index);
     assert_eq!(cluster.values(1), [9]);
 }
 
@@ -56,17 +54,16 @@ fn lost_read_index_message_is_retried() {
     for lost_answer in [false, true] {
         let mut cluster = Cluster::new(3);
         cluster.elect(1);
-        let now = cluster.now;
-        cluster.host(2).raft.request(now, Request::Read).expect("reads are never refused");
-        cluster.drain(2);
+        cluster.offer(2, Request::Read).expect("reads are never refused");
+        cluster.poll(2);
         cluster.run_dropping(|envelope| match envelope.message() {
             Message::ReadIndex { .. } => !lost_answer,
             Message::ReadIndexReply { .. } => lost_answer,
             _ => false,
         });
-        assert!(cluster.host(2).readable.is_empty());
+        assert!(cluster.app(2).readable.is_empty());
         cluster.advance(Duration::from_millis(300));
-        assert_eq!(cluster.host(2).readable.len(), 1);
+        assert_eq!(cluster.app(2).readable.len(), 1);
     }
 }
 
@@ -77,34 +74,33 @@ fn read_that_waits_for_a_removed_voter_is_answered_after_the_removal() {
     cluster.elect(1);
     let now = cluster.now;
     let removal = quorate::raft::MembershipChange::RemoveVoter(node(4));
-    cluster.host(1).raft.change_membership(now, removal).expect("all nodes are up");
+    cluster.node_mut(1).change_membership(now, removal).expect("all nodes are up");
     cluster.wake(1);
     for append in take_sent(&mut cluster, 1, 3) {
         cluster.deliver(&append);
     }
     let acknowledgements = take_sent(&mut cluster, 3, 1);
-    cluster.host(3).is_up = false;
-    cluster.host(4).is_up = false;
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
+    cluster.host(3).is_paused = true;
+    cluster.host(4).is_paused = true;
+    cluster.offer(1, Request::Read).expect("reads are never refused");
     cluster.wake(1);
     cluster.run();
-    assert!(cluster.host(1).readable.is_empty(), "nodes 1 and 2 are no majority of the old voters");
+    assert!(cluster.app(1).readable.is_empty(), "nodes 1 and 2 are no majority of the old voters");
     for acknowledgement in acknowledgements {
         cluster.deliver(&acknowledgement);
     }
     cluster.run();
-    assert_eq!(cluster.host(1).readable.len(), 1);
+    assert_eq!(cluster.app(1).readable.len(), 1);
 }
 
 #[test]
 fn read_survives_a_leader_change() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
-    cluster.host(2).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.host(1).is_up = false;
+    cluster.offer(2, Request::Read).expect("reads are never refused");
+    cluster.host(1).is_paused = true;
     cluster.advance(Duration::from_secs(3));
-    assert_eq!(cluster.host(2).readable.len(), 1);
+    assert_eq!(cluster.app(2).readable.len(), 1);
 }
 
 /// etcd-io/raft#105, openraft#1788: a restarted node served reads with an old commit index.
@@ -114,12 +110,11 @@ fn restarted_single_node_reads_all_acknowledged_writes() {
     cluster.elect(1);
     cluster.propose(1, 7);
     cluster.restart(1);
-    let now = cluster.now;
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.drain(1);
-    assert!(cluster.host(1).readable.is_empty());
+    cluster.offer(1, Request::Read).expect("reads are never refused");
+    cluster.poll(1);
+    assert!(cluster.app(1).readable.is_empty());
     cluster.advance(Duration::from_secs(1));
-    let Some(Event::Readable { read_index, .. }) = cluster.host(1).readable.pop() else {
+    let Some(Event::Readable { read_index, .. }) = cluster.app(1).readable.pop() else {
         panic!("the read is confirmed")
     };
     assert!(read_index.get() >= 2);
@@ -136,25 +131,24 @@ fn reply_to_an_earlier_heartbeat_does_not_confirm_a_read() {
     cluster.now = now;
     cluster.wake(1);
     let beats: Vec<_> = cluster.in_flight.drain(..).collect();
-    cluster.host(1).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.drain(1);
+    cluster.offer(1, Request::Read).expect("reads are never refused");
+    cluster.poll(1);
     cluster.in_flight.clear();
     for beat in beats {
         cluster.deliver(&beat);
     }
     cluster.run();
-    assert!(cluster.host(1).readable.is_empty(), "the heartbeats precede the read");
+    assert!(cluster.app(1).readable.is_empty(), "the heartbeats precede the read");
 }
 
 #[test]
 fn read_index_reply_from_a_non_leader_is_ignored() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    let now = cluster.now;
-    cluster.host(2).raft.request(now, Request::Read).expect("reads are never refused");
-    cluster.advance_dropping(Duration::from_millis(100), is_between(node(1), node(2)));
+    cluster.offer(2, Request::Read).expect("reads are never refused");
+    cluster.advance_dropping(Duration::from_millis(100), is_between(1, 2));
     deliver_as(&mut cluster, 3, 2, Message::ReadIndexReply { term: term(1), id: 1, index: Index::new(1) });
-    assert!(cluster.host(2).readable.is_empty());
+    assert!(cluster.app(2).readable.is_empty());
 }
 
 /// A durable checkpoint deletes all snapshots except one, so a chunk that was written before would be lost.
@@ -164,10 +158,10 @@ fn chunk_is_dropped_until_the_checkpoint_is_durable() {
     let entries: Vec<_> = (1..=20).map(|value| entry(1, value)).collect();
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &entries, 20));
     cluster.sync(2);
-    let (now, own) = (cluster.now, SnapshotId::new(position(1, 20), 8));
-    cluster.host(2).disk.snapshots.insert(support::key(own), vec![0; 8]);
-    cluster.host(2).raft.request(now, Request::Compact(own)).expect("the entries are applied");
-    cluster.drain(2);
+    let own = SnapshotId::new(position(1, 20), 8);
+    cluster.host(2).disk.save_snapshot(own, vec![0; 8]);
+    cluster.offer(2, Request::Compact(own)).expect("the entries are applied");
+    cluster.poll(2);
     let snapshot = SnapshotId::new(position(1, 90), 20);
     let chunk = |offset, bytes| Message::InstallSnapshot {
         term: term(1),
@@ -177,13 +171,10 @@ fn chunk_is_dropped_until_the_checkpoint_is_durable() {
         bytes,
     };
     deliver_as(&mut cluster, 1, 2, chunk(0, &[1; 16]));
-    assert!(
-        !cluster.host(2).disk.snapshots.contains_key(&support::key(snapshot)),
-        "the checkpoint is not durable"
-    );
+    assert!(cluster.host(2).disk.snapshot(snapshot).is_none(), "the checkpoint is not durable");
     cluster.sync(2);
     deliver_as(&mut cluster, 1, 2, chunk(0, &[1; 16]));
-    assert_eq!(cluster.host(2).disk.snapshots[&support::key(snapshot)].len(), 16);
+    assert_eq!(cluster.host(2).disk.snapshot(snapshot).expect("it is stored").len(), 16);
 }
 
 /// Snapshot chunks are stored beside the log. They may survive a crash that lost the record of their term.
@@ -207,7 +198,7 @@ fn empty_snapshot_catches_a_follower_up() {
     cluster.elect(1);
     for value in 1..=30 {
         cluster.propose(1, value);
-        cluster.run_dropping(|envelope| envelope.to == node(3));
+        cluster.run_dropping(|envelope| envelope.to == 3);
     }
     cluster.compact(1, 0);
     cluster.compact(2, 0);
@@ -258,11 +249,10 @@ fn empty_snapshot_is_installed_only_once_durable() {
         2,
         Message::InstallSnapshot { term: term(1), round: Round::default(), snapshot, offset: 0, bytes: &[] },
     );
-    let now = cluster.now;
-    cluster.host(2).raft.handle(now, Input::Saved(earlier));
-    assert_eq!(cluster.raft(2).status().commit, Index::new(0));
+    cluster.handle(2, Input::Saved(earlier));
+    assert_eq!(cluster.node(2).status().commit, Index::new(0));
     cluster.sync(2);
-    assert_eq!(cluster.raft(2).status().commit, Index::new(90));
+    assert_eq!(cluster.node(2).status().commit, Index::new(90));
 }
 
 #[test]
@@ -289,9 +279,9 @@ fn follower_with_a_full_log_is_retried_on_heartbeats() {
     cluster.compact(1, 16);
     cluster.compact(2, 16);
     propose(&mut cluster, 51..=95);
-    let sent = cluster.sent_messages;
+    let sent = cluster.sent.len();
     cluster.advance(Duration::from_secs(1));
-    assert!(cluster.sent_messages - sent < 300, "{} messages in a second", cluster.sent_messages - sent);
+    assert!(cluster.sent.len() - sent < 300, "{} messages in a second", cluster.sent.len() - sent);
     cluster.compact(3, 16);
     cluster.advance(Duration::from_secs(1));
     assert_eq!(cluster.values(3), (1..=95).collect::<Vec<_>>());
@@ -301,13 +291,12 @@ fn follower_with_a_full_log_is_retried_on_heartbeats() {
 #[test]
 fn read_index_is_no_entry_that_may_be_lost() {
     let mut cluster = Cluster::new(3);
-    cluster.start_election(1);
+    cluster.expire(1);
     let is_append = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntries { .. });
     cluster.run_dropping(is_append);
-    let now = cluster.now;
-    cluster.host(2).raft.request_read_index(now);
+    cluster.call(2, |raft, now| raft.request_read_index(now));
     cluster.advance_dropping(Duration::from_millis(100), is_append);
-    assert!(cluster.host(2).readable.is_empty(), "only the leader has its first entry");
+    assert!(cluster.app(2).readable.is_empty(), "only the leader has its first entry");
     cluster.advance(Duration::from_millis(100));
-    assert_eq!(cluster.host(2).readable.len(), 1);
+    assert_eq!(cluster.app(2).readable.len(), 1);
 }

@@ -51,13 +51,13 @@ fn lagging_behind(identify: fn(Position, &[u8]) -> SnapshotId, encodings: [&[u8]
     cluster.elect(1);
     for value in 1..=30 {
         cluster.propose(1, value);
-        cluster.run_dropping(|envelope| envelope.to == node(3));
+        cluster.run_dropping(|envelope| envelope.to == 3);
     }
     for (id, bytes) in (1..).zip(encodings) {
-        cluster.compact_to(id, identify(cluster.raft(id).applied(), bytes), bytes.to_vec());
+        cluster.compact_to(id, identify(cluster.node(id).applied(), bytes), bytes.to_vec());
     }
     cluster.propose(1, 31);
-    cluster.run_dropping(|envelope| envelope.to == node(3));
+    cluster.run_dropping(|envelope| envelope.to == 3);
     cluster
 }
 
@@ -88,7 +88,7 @@ fn begin_transfer(cluster: &mut Cluster) {
         Duration::from_millis(400),
         |envelope| matches!(envelope.message(), Message::InstallSnapshot { offset, .. } if offset > 60),
     );
-    assert_eq!(cluster.host(3).disk.snapshots.values().map(Vec::len).sum::<usize>(), 64);
+    assert_eq!(cluster.host(3).disk.snapshots.iter().map(|(_, bytes)| bytes.len()).sum::<usize>(), 64);
 }
 
 /// Runs until node 3 has caught up. Returns the bytes of its snapshot, and whether it was sent the second
@@ -101,18 +101,18 @@ fn finish_transfer(cluster: &mut Cluster) -> (Vec<u8>, bool) {
         false
     });
     assert_eq!(cluster.values(3), [31]);
-    let snapshot = cluster.raft(3).snapshot().expect("the snapshot is installed");
-    (cluster.host(3).disk.snapshots[&support::key(snapshot)].clone(), is_repeated.get())
+    let snapshot = cluster.node(3).snapshot().expect("the snapshot is installed");
+    (cluster.host(3).disk.snapshot(snapshot).expect("it is stored").to_vec(), is_repeated.get())
 }
 
 #[test]
 fn transfer_ends_when_its_snapshot_is_withheld() {
     let mut cluster = cluster_with_lagging_follower();
     begin_transfer(&mut cluster);
-    cluster.host(1).raft.withhold_snapshot();
+    cluster.node_mut(1).withhold_snapshot();
     cluster.advance(Duration::from_secs(5));
-    assert_eq!(cluster.raft(3).snapshot(), None);
-    assert!(cluster.raft(1).awaits_snapshot());
+    assert_eq!(cluster.node(3).snapshot(), None);
+    assert!(cluster.node(1).awaits_snapshot());
 }
 
 /// hashicorp#212: the leader changed during a transfer.
@@ -120,7 +120,7 @@ fn transfer_ends_when_its_snapshot_is_withheld() {
 fn new_leader_finishes_the_snapshot_transfer() {
     let mut cluster = cluster_with_lagging_follower();
     begin_transfer(&mut cluster);
-    cluster.host(1).is_up = false;
+    cluster.host(1).is_paused = true;
     assert_eq!(finish_transfer(&mut cluster), (vec![1; 160], false));
 }
 
@@ -131,7 +131,7 @@ fn follower_never_joins_the_encodings_of_two_leaders() {
         for restarts in [false, true] {
             let mut cluster = lagging_behind(identify, [&[1; 160], &[2; 160]]);
             begin_transfer(&mut cluster);
-            cluster.host(1).is_up = false;
+            cluster.host(1).is_paused = true;
             if restarts {
                 cluster.restart(3);
             }
@@ -144,10 +144,10 @@ fn follower_never_joins_the_encodings_of_two_leaders() {
 fn snapshot_that_fails_its_digest_is_received_again() {
     let mut cluster = cluster_with_lagging_follower();
     begin_transfer(&mut cluster);
-    cluster.host(3).disk.snapshots.values_mut().for_each(|bytes| bytes[20] ^= 1);
+    cluster.host(3).disk.snapshots.iter_mut().for_each(|(_, bytes)| bytes[20] ^= 1);
     cluster.restart(3);
     assert_eq!(finish_transfer(&mut cluster), (vec![1; 160], true));
-    assert_eq!(cluster.raft(3).counters().damaged_snapshots, 1);
+    assert_eq!(cluster.node(3).counters().damaged_snapshots, 1);
 }
 
 /// camunda#6092, RedisLabs/raft#49: a delayed snapshot truncated a log that was already ahead of it.
@@ -172,7 +172,7 @@ fn stale_snapshot_is_acknowledged_and_ignored() {
             bytes: &bytes,
         },
     );
-    assert_eq!(cluster.raft(2).status().last.get(), 20);
+    assert_eq!(cluster.node(2).status().last.get(), 20);
     let replies = take_sent(&mut cluster, 2, 1);
     assert!(
         replies.iter().any(
@@ -188,9 +188,8 @@ fn compaction_never_passes_last_applied() {
     cluster.elect(1);
     cluster.propose(1, 1);
     cluster.in_flight.clear();
-    let now = cluster.now;
     for at in [position(1, 2), position(1, 9), position(7, 1), position(0, 0)] {
-        let refusal = cluster.host(1).raft.request(now, Request::Compact(SnapshotId::new(at, 8)));
+        let refusal = cluster.offer(1, Request::Compact(SnapshotId::new(at, 8)));
         assert!(refusal.is_err(), "{at}");
     }
 }
@@ -280,7 +279,7 @@ fn invalid_chunks_are_counted_and_dropped() {
     for (offset, len) in [(0, 17), (10, 16), (u64::MAX, 5), (0, 0)] {
         deliver_as(&mut cluster, 1, 2, chunk(offset, len));
     }
-    assert_eq!(cluster.raft(2).counters().invalid_messages, 4);
+    assert_eq!(cluster.node(2).counters().invalid_messages, 4);
     assert!(cluster.host(2).disk.snapshots.is_empty());
 }
 
@@ -292,7 +291,7 @@ fn empty_snapshot_with_a_digest_is_invalid() {
         Message::InstallSnapshot { term: term(1), round: Round::default(), snapshot, offset: 0, bytes: &[] };
     deliver_as(&mut cluster, 1, 2, chunk);
     cluster.sync(2);
-    assert_eq!((cluster.raft(2).snapshot(), cluster.raft(2).counters().invalid_messages), (None, 1));
+    assert_eq!((cluster.node(2).snapshot(), cluster.node(2).counters().invalid_messages), (None, 1));
 }
 
 #[test]
@@ -301,7 +300,7 @@ fn follower_asks_for_nothing_while_it_writes_a_chunk() {
     deliver_as(&mut cluster, 1, 3, append_entries(1, Position::ORIGIN, &[], 0));
     cluster.sync(3);
     take_sent(&mut cluster, 3, 1);
-    cluster.unsynced.extend([node(3)]);
+    cluster.host(3).is_disk_stalled = true;
     let (snapshot, round) = (SnapshotId::new(position(1, 5), 8), Round::default());
     let chunk = Message::InstallSnapshot { term: term(1), round, snapshot, offset: 0, bytes: &[7; 4] };
     deliver_as(&mut cluster, 1, 3, chunk);

@@ -41,19 +41,19 @@ fn vote_in_an_already_known_term_waits_until_durable() {
 #[test]
 fn single_node_leads_only_after_its_vote_is_durable() {
     let mut cluster = Cluster::new(1);
-    cluster.unsynced.push(node(1));
-    cluster.start_election(1);
-    assert_eq!(cluster.raft(1).status().role, Role::Candidate);
+    cluster.host(1).is_disk_stalled = true;
+    cluster.expire(1);
+    assert_eq!(cluster.node(1).status().role, Role::Candidate);
     cluster.sync(1);
-    assert_eq!(cluster.raft(1).status().role, Role::Leader);
+    assert_eq!(cluster.node(1).status().role, Role::Leader);
 }
 
 #[test]
 fn candidate_requests_votes_only_after_its_term_is_durable() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
-    cluster.unsynced.push(node(1));
-    cluster.start_election(1);
-    assert_eq!(cluster.raft(1).status().role, Role::Candidate);
+    cluster.host(1).is_disk_stalled = true;
+    cluster.expire(1);
+    assert_eq!(cluster.node(1).status().role, Role::Candidate);
     assert!(
         cluster.in_flight.is_empty(),
         "after a crash, the node could request votes in the same term with another log"
@@ -81,7 +81,7 @@ fn node_with_a_live_leader_ignores_vote_requests() {
         );
         cluster.run();
     }
-    assert_eq!(cluster.raft(2).status().term.get(), 1);
+    assert_eq!(cluster.node(2).status().term.get(), 1);
     assert_eq!(leader(&cluster), Some(1));
 }
 
@@ -125,10 +125,10 @@ fn stepping_down_in_the_same_term_keeps_the_vote() {
     );
     cluster.sync(2);
     cluster.in_flight.clear();
-    cluster.start_election(2);
-    assert_eq!(cluster.raft(2).status().role, Role::PreCandidate);
+    cluster.expire(2);
+    assert_eq!(cluster.node(2).status().role, Role::PreCandidate);
     deliver_as(&mut cluster, 1, 2, append_entries(3, Position::ORIGIN, &[], 0));
-    assert_eq!(cluster.raft(2).status().role, Role::Follower);
+    assert_eq!(cluster.node(2).status().role, Role::Follower);
     cluster.now = cluster.now.after(Duration::from_secs(1));
     cluster.in_flight.clear();
     deliver_as(
@@ -153,7 +153,7 @@ fn vote_requires_an_up_to_date_log() {
             cluster.propose(1, value);
         }
         cluster.run();
-        assert_eq!(cluster.raft(2).status().last.get(), 4);
+        assert_eq!(cluster.node(2).status().last.get(), 4);
         cluster.now = cluster.now.after(Duration::from_secs(5));
         deliver_as(
             &mut cluster,
@@ -178,14 +178,14 @@ fn pre_vote_does_not_deadlock_logs_of_different_terms() {
     cluster.elect(1);
     for value in 1..=5 {
         cluster.propose(1, value);
-        cluster.run_dropping(|envelope| envelope.to == node(3));
+        cluster.run_dropping(|envelope| envelope.to == 3);
     }
     for id in [2, 3] {
         deliver_as(&mut cluster, 1, id, Message::HigherTerm { term: term(5) });
         cluster.sync(id);
     }
     cluster.restart(1);
-    cluster.host(2).is_up = false;
+    cluster.host(2).is_paused = true;
     cluster.advance(Duration::from_secs(6));
     assert_eq!(leader(&cluster), Some(1));
 }
@@ -195,9 +195,7 @@ fn pre_vote_does_not_deadlock_logs_of_different_terms() {
 fn followers_that_lost_their_leader_elect_another() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    cluster.advance_dropping(Duration::from_secs(3), |envelope| {
-        envelope.from == node(1) || envelope.to == node(1)
-    });
+    cluster.advance_dropping(Duration::from_secs(3), |envelope| envelope.from == 1 || envelope.to == 1);
     assert!(matches!(leader(&cluster), Some(2 | 3)));
 }
 
@@ -208,24 +206,24 @@ fn leader_without_a_quorum_is_replaced_despite_a_bridge() {
     cluster.elect(1);
     // Nodes 2, 3 and 4 are connected. Node 1 reaches only node 4, and node 5 is isolated.
     let is_dropped = |envelope: &Envelope| {
-        let pair = (envelope.from.get().min(envelope.to.get()), envelope.from.get().max(envelope.to.get()));
+        let pair = (envelope.from.min(envelope.to), envelope.from.max(envelope.to));
         pair.1 == 5 || matches!(pair, (1, 2 | 3))
     };
     cluster.advance_dropping(Duration::from_secs(3), is_dropped);
     assert!(matches!(leader(&cluster), Some(2..=4)));
-    assert_ne!(cluster.raft(1).status().role, Role::Leader);
+    assert_ne!(cluster.node(1).status().role, Role::Leader);
 }
 
 /// d-engine#340: a candidate ignored the leader of its term because their logs did not match.
 #[test]
 fn candidate_follows_the_leader_of_its_term_on_log_mismatch() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
-    cluster.start_election(2);
+    cluster.expire(2);
     cluster.in_flight.clear();
-    assert_eq!(cluster.raft(2).status().role, Role::Candidate);
+    assert_eq!(cluster.node(2).status().role, Role::Candidate);
     deliver_as(&mut cluster, 3, 2, append_entries(1, position(1, 40), &[], 0));
-    assert_eq!(cluster.raft(2).status().role, Role::Follower);
-    assert_eq!(cluster.raft(2).status().leader, Some(node(3)));
+    assert_eq!(cluster.node(2).status().role, Role::Follower);
+    assert_eq!(cluster.node(2).status().leader, Some(node(3)));
 }
 
 /// hashicorp#411: an isolated node raised its term and deposed a healthy leader when it returned.
@@ -233,12 +231,10 @@ fn candidate_follows_the_leader_of_its_term_on_log_mismatch() {
 fn rejoining_node_does_not_depose_the_leader() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    cluster.advance_dropping(Duration::from_secs(60), |envelope| {
-        envelope.from == node(3) || envelope.to == node(3)
-    });
-    let before = cluster.raft(1).status().term;
+    cluster.advance_dropping(Duration::from_secs(60), |envelope| envelope.from == 3 || envelope.to == 3);
+    let before = cluster.node(1).status().term;
     cluster.advance(Duration::from_secs(5));
-    assert_eq!((leader(&cluster), cluster.raft(1).status().term), (Some(1), before));
+    assert_eq!((leader(&cluster), cluster.node(1).status().term), (Some(1), before));
 }
 
 /// openraft#1385: a restarted leader continued to lead.
@@ -247,7 +243,7 @@ fn restarted_leader_becomes_follower() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.restart(1);
-    assert_eq!(cluster.raft(1).status().role, Role::Follower);
+    assert_eq!(cluster.node(1).status().role, Role::Follower);
 }
 
 #[test]
@@ -258,10 +254,10 @@ fn second_leader_of_a_term_is_rejected_and_counted() {
     cluster.run();
     deliver_as(&mut cluster, 3, 2, append_entries(1, position(1, 2), &[entry(1, 66)], 3));
     cluster.sync(2);
-    assert_eq!(cluster.raft(2).counters().invalid_messages, 1);
-    assert_eq!(cluster.raft(2).status().last.get(), 2);
+    assert_eq!(cluster.node(2).counters().invalid_messages, 1);
+    assert_eq!(cluster.node(2).status().last.get(), 2);
     deliver_as(&mut cluster, 3, 1, append_entries(1, position(1, 1), &[entry(1, 66)], 2));
-    assert_eq!(cluster.raft(1).counters().invalid_messages, 1);
+    assert_eq!(cluster.node(1).counters().invalid_messages, 1);
     assert_eq!(cluster.values(2), [1]);
 }
 
@@ -271,8 +267,8 @@ fn candidate_that_cannot_win_does_not_delay_other_elections() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
     cluster.elect(1);
     cluster.propose(1, 7);
-    cluster.run_dropping(|envelope| envelope.to == node(3));
-    cluster.host(1).is_up = false;
+    cluster.run_dropping(|envelope| envelope.to == 3);
+    cluster.host(1).is_paused = true;
     // Node 3 starts elections repeatedly, each time shortly before node 2 would.
     for number in 2..8 {
         cluster.advance(Duration::from_millis(250));
@@ -299,8 +295,8 @@ fn no_election_starts_after_the_maximum_term() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
     deliver_as(&mut cluster, 1, 2, Message::HigherTerm { term: term(u64::MAX) });
     cluster.sync(2);
-    cluster.start_election(2);
-    assert_eq!(cluster.raft(2).status().role, Role::Follower);
+    cluster.expire(2);
+    assert_eq!(cluster.node(2).status().role, Role::Follower);
     assert!(cluster.in_flight.is_empty());
 }
 
