@@ -2,6 +2,8 @@
 #![cfg(feature = "alloc")]
 
 mod bytes;
+#[path = "../support/driver.rs"]
+mod driver;
 mod isolation;
 mod preferred_leaders;
 mod quiescence;

@@ -1,27 +1,29 @@
 //! Groups of Raft without an application.
 
+use crate::driver::{App, Driver, Envelope, node};
 use quorate::groups::Groups;
 use quorate::multi_raft::{GroupMachine, Message, MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{self, Config, Event, Role, WantedMember, WantedRole};
 use quorate::space::Heap;
-use quorate::{DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Raft, StoredState};
+use quorate::{DurableMachine, GroupId, Input, Instant, Machine, Output, Raft, StoredState};
 use std::time::Duration;
 
 /// The members can change.
 type Space = Heap<5, 16, 16>;
 type Node = MultiRaft<Raft<u64, Space>>;
-type Envelope = (NodeId, NodeId, Vec<u8>);
+type Cluster = Driver<Node, Reads>;
 
-const NODES: [NodeId; 5] = [NodeId::new(1), NodeId::new(2), NodeId::new(3), NodeId::new(4), NodeId::new(5)];
 const GROUP: GroupId = GroupId::new(7);
 
-struct Cluster {
-    nodes: Vec<Node>,
-    up: Vec<bool>,
-    in_flight: Vec<Envelope>,
-    readable: Vec<NodeId>,
-    transfers: usize,
-    now: Instant,
+/// Number of reads that may be served.
+#[derive(Default)]
+struct Reads(usize);
+
+impl App<Node> for Reads {
+    fn on_event(&mut self, event: &WithGroup<Event<'_, u64>>) -> Option<Request<raft::Request<u64>>> {
+        self.0 += usize::from(matches!(event.inner, Event::Readable { .. }));
+        None
+    }
 }
 
 impl Cluster {
@@ -30,96 +32,21 @@ impl Cluster {
     }
 
     /// A quiescent group on `count` nodes.
-    fn with_nodes(
-        count: usize,
-        preferred_leader: Option<NodeId>,
-        adjust: impl Fn(&mut Config<Space>),
-    ) -> Self {
-        let ids = &NODES[..count];
-        let now = Instant::from_micros(1);
-        let node = |id: NodeId| {
+    fn with_nodes(count: u64, preferred_leader: Option<u64>, adjust: impl Fn(&mut Config<Space>)) -> Self {
+        let mut cluster = Self::of(count, |id, ids| {
             let mut config = Config::new(id, ids);
             adjust(&mut config);
-            let stored = StoredState { records: std::iter::empty(), snapshots: &[] };
-            let preferred_leaders = preferred_leader.map(|node| (GROUP, node)).into_iter().collect();
-            let settings = Settings { preferred_leaders, ..Settings::new([(GROUP, config)]) };
-            Node::restore(&settings, id.get(), now, stored).expect("they make sense")
-        };
-        let nodes = ids.iter().copied().map(node).collect();
-        let mut cluster = Self {
-            nodes,
-            up: vec![true; count],
-            transfers: 0,
-            in_flight: Vec::new(),
-            readable: Vec::new(),
-            now,
-        };
-        cluster.advance_dropping(Duration::from_secs(5), &|_| false);
-        assert!(cluster.nodes.iter().all(|node| node.is_quiescent(GROUP)));
+            let preferred_leaders = preferred_leader.map(|id| (GROUP, node(id))).into_iter().collect();
+            Settings { preferred_leaders, ..Settings::new([(GROUP, config)]) }
+        });
+        cluster.advance(Duration::from_secs(5));
+        assert!(cluster.up().all(|id| cluster.node(id).is_quiescent(GROUP)));
         cluster
     }
 
-    fn leader(&self) -> usize {
-        let leads = |node: &Node| node.get(GROUP).map(|raft| raft.status().role) == Some(Role::Leader);
-        self.nodes.iter().position(leads).expect("somebody leads")
-    }
-
-    fn drain(&mut self, at: usize) {
-        loop {
-            let mut receipt = None;
-            while let Some(output) = self.nodes[at].poll() {
-                match output {
-                    Output::Save(write) => receipt = write.commit(|_record| Ok::<_, ()>(())).ok(),
-                    Output::Send { to, message } => {
-                        if let Message::Group { message: raft::Message::TimeoutNow { .. }, .. } = &message {
-                            self.transfers += 1;
-                        }
-                        let mut bytes = Vec::new();
-                        Node::encode_message(&message, &mut bytes).expect("a vector is never full");
-                        self.in_flight.push((NODES[at], to, bytes));
-                    }
-                    Output::Event(WithGroup { inner: Event::Readable { .. }, .. }) => {
-                        self.readable.push(NODES[at]);
-                    }
-                    Output::Event(_) => {}
-                }
-            }
-            let Some(receipt) = receipt else { return };
-            self.nodes[at].handle(self.now, Input::Saved(receipt));
-        }
-    }
-
-    fn run_dropping(&mut self, is_dropped: &dyn Fn(&Envelope) -> bool) {
-        while !self.in_flight.is_empty() {
-            let flying = self.in_flight.remove(0);
-            let (from, to, bytes) = &flying;
-            let at = to.get() as usize - 1;
-            if self.up[at] && !is_dropped(&flying) {
-                let message = Node::decode_message(bytes).expect("what is sent can be read");
-                self.nodes[at].handle(self.now, Input::Message { from: *from, message });
-                self.drain(at);
-            }
-        }
-    }
-
-    fn advance_dropping(&mut self, duration: Duration, is_dropped: &dyn Fn(&Envelope) -> bool) {
-        let end = self.now.after(duration);
-        (0..self.up.len())
-            .filter(|&at| self.up[at])
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|at| self.drain(at));
-        self.run_dropping(is_dropped);
-        loop {
-            let up = (0..self.up.len()).filter(|&at| self.up[at]);
-            let next = up.filter_map(|at| Some((self.nodes[at].deadline()?, at))).min();
-            let Some((next, at)) = next.filter(|&(next, _)| next <= end) else { break };
-            self.now = self.now.max(next);
-            self.nodes[at].handle(self.now, Input::Wake);
-            self.drain(at);
-            self.run_dropping(is_dropped);
-        }
-        self.now = end;
+    fn leader(&self) -> u64 {
+        let role = |id| self.node(id).get(GROUP).map(|raft| raft.status().role);
+        self.up().find(|&id| role(id) == Some(Role::Leader)).expect("somebody leads")
     }
 }
 
@@ -127,32 +54,32 @@ impl Cluster {
 fn group_with_a_pending_read_stays_active() {
     let mut cluster = Cluster::quiescent(|_| {});
     let leader = cluster.leader();
-    let follower = (leader + 1) % 3;
+    let follower = leader % 3 + 1;
     let request = |request| Request { group: GROUP, request };
-    cluster.nodes[leader].request(cluster.now, request(raft::Request::Propose(1))).expect("it leads");
+    cluster.offer(leader, request(raft::Request::Propose(1))).expect("it leads");
     let asks = |envelope: &Envelope| {
-        let message = Node::decode_message(&envelope.2).expect("what is sent can be read");
+        let message = envelope.decode::<Node>();
         matches!(message, Message::Group { message: raft::Message::ReadIndex { .. }, .. })
     };
-    cluster.advance_dropping(Duration::from_millis(50), &asks);
-    cluster.nodes[follower].request(cluster.now, request(raft::Request::Read)).expect("there is room");
-    cluster.advance_dropping(Duration::from_millis(800), &asks);
-    assert!(!cluster.nodes[follower].is_quiescent(GROUP), "its requests for a read index are lost");
-    cluster.advance_dropping(Duration::from_secs(2), &|_| false);
-    assert_eq!(cluster.readable, [NODES[follower]]);
-    assert!(cluster.nodes.iter().all(|node| node.is_quiescent(GROUP)));
+    cluster.advance_dropping(Duration::from_millis(50), asks);
+    cluster.offer(follower, request(raft::Request::Read)).expect("there is room");
+    cluster.advance_dropping(Duration::from_millis(800), asks);
+    assert!(!cluster.node(follower).is_quiescent(GROUP), "its requests for a read index are lost");
+    cluster.advance(Duration::from_secs(2));
+    assert!(cluster.hosts.iter().all(|(&id, host)| host.app.0 == usize::from(id == follower)));
+    assert!(cluster.up().all(|id| cluster.node(id).is_quiescent(GROUP)));
 }
 
 #[test]
 fn group_with_an_uncommitted_entry_stays_active() {
     let mut cluster = Cluster::quiescent(|config| config.check_quorum = false);
     let leader = cluster.leader();
-    (0..3).filter(|&at| at != leader).for_each(|at| cluster.up[at] = false);
+    (1..=3).filter(|&at| at != leader).for_each(|at| cluster.host(at).is_paused = true);
     let request = Request { group: GROUP, request: raft::Request::Propose(1) };
-    cluster.nodes[leader].request(cluster.now, request).expect("it leads");
-    cluster.advance_dropping(Duration::from_secs(10), &|_| false);
+    cluster.offer(leader, request).expect("it leads");
+    cluster.advance(Duration::from_secs(10));
     assert_eq!(cluster.leader(), leader, "nothing makes it step down");
-    assert!(!cluster.nodes[leader].is_quiescent(GROUP));
+    assert!(!cluster.node(leader).is_quiescent(GROUP));
 }
 
 #[test]
@@ -160,19 +87,19 @@ fn follower_that_missed_the_commit_of_an_entry_cannot_quiesce() {
     let mut cluster = Cluster::quiescent(|_| {});
     let leader = cluster.leader();
     let can_quiesce = |cluster: &Cluster| {
-        let follower = cluster.nodes[(leader + 1) % 3].get(GROUP).expect("it is hosted");
+        let follower = cluster.node(leader % 3 + 1).get(GROUP).expect("it is hosted");
         follower.quiescent_state(&|_| false).is_some()
     };
     let is_heartbeat = |envelope: &Envelope| {
-        let message = Node::decode_message(&envelope.2).expect("what is sent can be read");
+        let message = envelope.decode::<Node>();
         let Message::Group { message, .. } = message else { return false };
         matches!(message, raft::Message::AppendEntries { entries, .. } if entries.is_empty())
     };
     let request = Request { group: GROUP, request: raft::Request::Propose(1) };
-    cluster.nodes[leader].request(cluster.now, request).expect("it leads");
-    cluster.advance_dropping(Duration::from_millis(10), &is_heartbeat);
+    cluster.offer(leader, request).expect("it leads");
+    cluster.advance_dropping(Duration::from_millis(10), is_heartbeat);
     assert!(!can_quiesce(&cluster), "it has the entry, and has not applied it");
-    cluster.advance_dropping(Duration::from_millis(100), &|_| false);
+    cluster.advance(Duration::from_millis(100));
     assert!(can_quiesce(&cluster));
 }
 
@@ -181,55 +108,50 @@ fn propose_now_and_then(cluster: &mut Cluster) {
     for value in 0..5 {
         let leader = cluster.leader();
         let request = Request { group: GROUP, request: raft::Request::Propose(value) };
-        cluster.nodes[leader].request(cluster.now, request).expect("it leads");
-        cluster.advance_dropping(Duration::from_secs(12), &|_| false);
-        assert!(cluster.nodes[leader].is_quiescent(GROUP));
+        cluster.offer(leader, request).expect("it leads");
+        cluster.advance(Duration::from_secs(12));
+        assert!(cluster.node(leader).is_quiescent(GROUP));
     }
 }
 
 #[test]
 fn leadership_is_not_transferred_to_an_absent_node() {
-    let mut cluster = Cluster::with_nodes(5, Some(NODES[4]), |_| {});
-    assert_eq!(cluster.leader(), 4);
-    cluster.up[4] = false;
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
-    cluster.transfers = 0;
-    // Its own state does not matter.
-    cluster.nodes[4] = Cluster::with_nodes(5, None, |_| {}).nodes.swap_remove(4);
-    let leader = cluster.leader();
-    assert_ne!(leader, 4);
+    let mut cluster = Cluster::with_nodes(5, Some(5), |_| {});
+    assert_eq!(cluster.leader(), 5);
+    cluster.host(5).is_paused = true;
+    cluster.advance(Duration::from_secs(5));
+    cluster.sent.clear();
     propose_now_and_then(&mut cluster);
-    assert_eq!(cluster.transfers, 0);
+    for sent in &cluster.sent {
+        let Message::Group { message, .. } = sent.decode::<Node>() else { continue };
+        assert!(!matches!(message, raft::Message::TimeoutNow { .. }));
+    }
 }
 
 #[test]
 fn leadership_transfer_needs_a_majority_that_includes_the_leader() {
-    let preferred_leader = 0;
-    let mut cluster = Cluster::with_nodes(3, Some(NODES[preferred_leader]), |_| {});
+    let preferred_leader = 1;
+    let mut cluster = Cluster::with_nodes(3, Some(preferred_leader), |_| {});
     assert_eq!(cluster.leader(), preferred_leader);
     // The preferred leader pauses, and another node takes over. Then the third node crashes.
-    cluster.up[preferred_leader] = false;
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
-    let leads = |at: &usize| {
-        let role = cluster.nodes[*at].get(GROUP).map(|raft| raft.status().role);
-        *at != preferred_leader && role == Some(Role::Leader)
-    };
-    let leader = (0..3).find(leads).expect("the others elected one");
-    cluster.up[preferred_leader] = true;
-    cluster.up[3 - preferred_leader - leader] = false;
-    cluster.advance_dropping(Duration::from_secs(60), &|_| false);
+    cluster.host(preferred_leader).is_paused = true;
+    cluster.advance(Duration::from_secs(5));
+    let leader = cluster.leader();
+    cluster.host(preferred_leader).is_paused = false;
+    cluster.host(6 - preferred_leader - leader).is_paused = true;
+    cluster.advance(Duration::from_secs(60));
     assert_eq!(cluster.leader(), preferred_leader);
-    assert!(cluster.nodes[leader].is_quiescent(GROUP) && cluster.nodes[preferred_leader].is_quiescent(GROUP));
+    assert!(cluster.node(leader).is_quiescent(GROUP) && cluster.node(preferred_leader).is_quiescent(GROUP));
 }
 
 /// Steers the group for five seconds.
-fn remove(cluster: &mut Cluster, leader: usize, removed: NodeId) {
+fn remove(cluster: &mut Cluster, leader: u64, removed: u64) {
     let role = |id| if id == removed { WantedRole::Removed } else { WantedRole::Voter };
-    let wanted = |id: NodeId| WantedMember { id, role: role(id) };
-    let wanted: Vec<_> = NODES[..cluster.up.len()].iter().copied().map(wanted).collect();
+    let wanted = |id| WantedMember { id: node(id), role: role(id) };
+    let wanted: Vec<_> = cluster.hosts.keys().copied().map(wanted).collect();
     for _ in 0..20 {
-        cluster.nodes[leader].steer(cluster.now, GROUP, &wanted);
-        cluster.advance_dropping(Duration::from_millis(250), &|_| false);
+        cluster.call(leader, |node, now| node.steer(now, GROUP, &wanted));
+        cluster.advance(Duration::from_millis(250));
     }
 }
 
@@ -241,20 +163,20 @@ fn leader_that_wakes_up_does_not_count_on_nodes_that_it_heard_before_it_quiesced
     // The group is awake for several election timeouts.
     for value in 0..10 {
         let request = Request { group: GROUP, request: raft::Request::Propose(value) };
-        cluster.nodes[leader].request(cluster.now, request).expect("it leads");
-        cluster.advance_dropping(Duration::from_millis(100), &|_| false);
+        cluster.offer(leader, request).expect("it leads");
+        cluster.advance(Duration::from_millis(100));
     }
-    cluster.advance_dropping(Duration::from_secs(1), &|_| false);
-    assert!(cluster.nodes[leader].is_quiescent(GROUP));
-    let (absent, removed) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.up[absent] = false;
-    cluster.advance_dropping(Duration::from_secs(20), &|_| false);
-    remove(&mut cluster, leader, NODES[removed]);
+    cluster.advance(Duration::from_secs(1));
+    assert!(cluster.node(leader).is_quiescent(GROUP));
+    let (absent, removed) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.host(absent).is_paused = true;
+    cluster.advance(Duration::from_secs(20));
+    remove(&mut cluster, leader, removed);
     assert_eq!(cluster.leader(), leader);
 
-    cluster.up[absent] = true;
-    remove(&mut cluster, leader, NODES[removed]);
-    let members = cluster.nodes[leader].get(GROUP).expect("it has the group").members();
+    cluster.host(absent).is_paused = false;
+    remove(&mut cluster, leader, removed);
+    let members = cluster.node(leader).get(GROUP).expect("it has the group").members();
     assert_eq!(members.iter().filter(|member| member.role.is_member()).count(), 2);
 }
 
@@ -265,33 +187,32 @@ fn leader_tells_a_removed_node_before_it_quiesces() {
     let mut cluster =
         Cluster::with_nodes(2, None, |config| config.election_timeout = Duration::from_millis(500));
     let leader = cluster.leader();
-    remove(&mut cluster, leader, NODES[1 - leader]);
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
-    assert!(cluster.nodes[leader].is_quiescent(GROUP));
+    remove(&mut cluster, leader, 3 - leader);
+    cluster.advance(Duration::from_secs(5));
+    assert!(cluster.node(leader).is_quiescent(GROUP));
 }
 
 #[test]
 fn former_member_is_not_asked_if_it_is_back() {
     let mut cluster = Cluster::quiescent(|_| {});
     let leader = cluster.leader();
-    let removed = (leader + 1) % 3;
-    cluster.up[removed] = false;
-    remove(&mut cluster, leader, NODES[removed]);
-    cluster.advance_dropping(Duration::from_secs(5), &|_| false);
+    let removed = leader % 3 + 1;
+    cluster.host(removed).is_paused = true;
+    remove(&mut cluster, leader, removed);
+    cluster.advance(Duration::from_secs(5));
     let end = cluster.now.after(Duration::from_secs(2));
     while cluster.now < end {
         cluster.now = cluster.now.after(Duration::from_millis(100));
-        cluster.nodes[leader].handle(cluster.now, Input::Wake);
-        cluster.drain(leader);
-        assert!(cluster.in_flight.iter().all(|flying| flying.1 != NODES[removed]));
-        cluster.run_dropping(&|_| false);
+        cluster.wake(leader);
+        assert!(cluster.in_flight.iter().all(|flying| flying.to != removed));
+        cluster.run();
     }
 }
 
 /// Otherwise a node that starts long after it was added would wait until its group has something to do.
 #[test]
 fn new_member_answers_a_leader_that_it_does_not_know() {
-    let (id, leader, now) = (NODES[3], NODES[0], Instant::from_micros(1));
+    let (id, leader, now) = (node(4), node(1), Instant::from_micros(1));
     let stored = StoredState { records: std::iter::empty(), snapshots: &[] };
     let mut node = Node::restore(&Settings::new([(GROUP, Config::joining(id))]), 1, now, stored)
         .expect("they make sense");
@@ -313,12 +234,11 @@ fn new_member_answers_a_leader_that_it_does_not_know() {
 fn removed_node_does_not_keep_its_group_awake() {
     let mut cluster = Cluster::quiescent(|_| {});
     let leader = cluster.leader();
-    let removed = NODES[(leader + 1) % 3];
+    let removed = leader % 3 + 1;
     remove(&mut cluster, leader, removed);
-    cluster.advance_dropping(Duration::from_secs(2), &|flying| flying.0 == removed);
+    cluster.advance_dropping(Duration::from_secs(2), |flying| flying.from == removed);
     let heartbeat = Message::Heartbeat { incarnation: 7, quiescent_count: 0 };
-    let now = cluster.now;
-    cluster.nodes[leader].handle(now, Input::Message { from: removed, message: heartbeat });
-    cluster.advance_dropping(Duration::from_secs(2), &|flying| flying.0 == removed);
-    assert!(cluster.nodes[leader].is_quiescent(GROUP));
+    cluster.receive(removed, leader, heartbeat);
+    cluster.advance_dropping(Duration::from_secs(2), |flying| flying.from == removed);
+    assert!(cluster.node(leader).is_quiescent(GROUP));
 }
