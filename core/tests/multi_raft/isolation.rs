@@ -1,6 +1,7 @@
 //! Groups keep out of each other's way.
 
 use super::support::*;
+use crate::driver::assert_outcome;
 use quorate::multi_raft::{Message, Refusal, Request};
 use quorate::replicated::{self, Outcome};
 use quorate::{DurableMachine, Input, Instant, Machine, Output};
@@ -26,7 +27,7 @@ fn each_group_has_its_own_state() {
 fn request_for_an_unknown_group_is_handed_back() {
     let mut cluster = Cluster::new(four_groups);
     let request = Request { group: group(9), request: add(7) };
-    let refusal = cluster.host(NODES[0]).node.request(Instant::from_micros(2), request);
+    let refusal = cluster.node_mut(NODES[0]).request(Instant::from_micros(2), request);
     let Err(Refusal::NotHosted(Request { group: back, request })) = refusal else { panic!("{refusal:?}") };
     assert_eq!(back, group(9));
     assert!(matches!(request, replicated::Request::Command(SumCommand::Add(7))));
@@ -36,8 +37,8 @@ fn request_for_an_unknown_group_is_handed_back() {
 fn message_for_an_unknown_group_is_dropped_and_counted() {
     let mut cluster = Cluster::new(four_groups);
     let message = replicated::Message::Forward(quorate::Batch::empty());
-    let input = Input::Message { from: NODES[1], message: Message::Group { group: group(9), message } };
-    let node = &mut cluster.host(NODES[0]).node;
+    let input = Input::Message { from: node(NODES[1]), message: Message::Group { group: group(9), message } };
+    let node = cluster.node_mut(NODES[0]);
     while node.poll().is_some() {}
     node.handle(Instant::from_micros(2), input);
     assert_eq!(node.counters().not_hosted, 1);
@@ -47,7 +48,7 @@ fn message_for_an_unknown_group_is_dropped_and_counted() {
 #[test]
 fn refusal_of_one_group_does_not_affect_others() {
     let mut cluster = Cluster::new(four_groups);
-    let node = &mut cluster.host(NODES[0]).node;
+    let node = cluster.node_mut(NODES[0]);
     let full = (0..100).find_map(|number| {
         let request = Request { group: group(2), request: add(number) };
         node.request(Instant::from_micros(2), request).err()
@@ -68,26 +69,24 @@ fn receipt_releases_only_its_own_groups_messages() {
     let id = id.expect("three cannot lead in three of four groups each");
     let followed: Vec<u64> = (0..4).filter(|&of| cluster.leader(of) != id).collect();
     // A follower that wakes up sends a message of its own.
-    followed.iter().for_each(|&of| _ = cluster.request(cluster.leader(of), of, add(1)));
+    followed.iter().for_each(|&of| _ = cluster.submit(cluster.leader(of), of, add(1)));
     cluster.advance(Duration::from_millis(10));
     for &of in &followed {
         let leader = cluster.leader(of);
-        cluster.request(leader, of, add(1));
+        cluster.submit(leader, of, add(1));
     }
     let envelope: Vec<_> = cluster.in_flight.drain(..).filter(|flying| flying.to == id).collect();
-    let now = cluster.now;
     for flying in &envelope {
-        let input = Input::Message { from: flying.from, message: flying.message() };
-        cluster.host(id).node.handle(now, input);
+        cluster.receive(flying.from, id, flying.message());
     }
     cluster.sent.clear();
-    assert!(cluster.drain_once(id));
+    cluster.poll(id);
     assert!(cluster.sent.is_empty(), "nothing is durable yet");
-    let receipts = std::mem::take(&mut cluster.host(id).receipts);
+    let receipts = cluster.take_receipts(id);
     for (_, receipt) in receipts.into_iter().filter(|(of, _)| *of == group(followed[1])) {
-        cluster.host(id).node.handle(now, Input::Saved(receipt));
+        cluster.handle(id, Input::Saved(receipt));
     }
-    cluster.drain_once(id);
+    cluster.poll(id);
     assert!(!cluster.sent.is_empty(), "what is durable is acknowledged");
     assert!(cluster.sent.iter().all(|sent| sent.is_of(followed[1])), "what is not durable is not");
 }
@@ -95,20 +94,19 @@ fn receipt_releases_only_its_own_groups_messages() {
 #[test]
 fn receipt_of_an_earlier_incarnation_is_dropped_and_counted() {
     let mut cluster = Cluster::new(four_groups);
-    let now = cluster.now;
     cluster.advance(Duration::from_secs(2));
     let leader = cluster.leader(0);
-    cluster.request(leader, 0, add(1));
+    cluster.submit(leader, 0, add(1));
     let id = cluster.followers(0)[0];
     let append = cluster.in_flight.iter().find(|flying| flying.to == id && flying.is_of(0)).cloned();
     let append = append.expect("it is sent on");
-    cluster.host(id).node.handle(now, Input::Message { from: append.from, message: append.message() });
-    cluster.drain_once(id);
-    let receipts = std::mem::take(&mut cluster.host(id).receipts);
+    cluster.receive(append.from, id, append.message());
+    cluster.poll(id);
+    let receipts = cluster.take_receipts(id);
     assert!(!receipts.is_empty());
     cluster.restart(id);
     for (_, receipt) in receipts {
-        cluster.host(id).node.handle(now, Input::Saved(receipt));
+        cluster.handle(id, Input::Saved(receipt));
     }
     assert_eq!(cluster.node(id).counters().foreign_receipts, 1);
 }
@@ -124,7 +122,7 @@ fn busy_groups_are_polled_round_robin() {
     };
     let led_groups: Vec<u64> = (0..4).filter(|&of| leaders[of as usize] == id).collect();
     let now = cluster.now;
-    let node = &mut cluster.host(id).node;
+    let node = cluster.node_mut(id);
     // One group has a lot to answer, another a single thing to send.
     for _ in 0..6 {
         let request = Request { group: group(led_groups[0]), request: add(1) };
@@ -153,17 +151,16 @@ fn snapshot_is_written_read_and_loaded_within_its_group() {
     let behind = cluster.followers(2)[0];
     let is_dropped = |envelope: &Envelope| envelope.to == behind || envelope.from == behind;
     for _ in 0..60 {
-        cluster.request(leader, 2, add(1));
-        cluster.advance_dropping(Duration::from_millis(20), &is_dropped);
+        cluster.submit(leader, 2, add(1));
+        cluster.advance_dropping(Duration::from_millis(20), is_dropped);
     }
-    let images: Vec<_> = cluster.hosts.iter().flat_map(|host| host.snapshot_writes.clone()).collect();
+    let images: Vec<_> = cluster.hosts.values().flat_map(|host| host.written_snapshots.clone()).collect();
     assert!(!images.is_empty() && images.iter().all(|of| of.group == group(2)), "{images:?}");
-    assert!(cluster.host(behind).snapshots.is_empty());
+    assert!(cluster.host(behind).disk.snapshots.is_empty());
     cluster.advance(Duration::from_secs(2));
     assert_eq!(cluster.node(behind).get(group(2)).map(|member| member.application().total), Some(60));
-    assert!(cluster.host(behind).snapshots.iter().all(|(of, _)| of.group == group(2)));
-    assert!(!cluster.host(behind).snapshots.is_empty(), "it was brought on by a snapshot");
-    cluster.crash(behind);
+    assert!(cluster.host(behind).disk.snapshots.iter().all(|(of, _)| of.group == group(2)));
+    assert!(!cluster.host(behind).disk.snapshots.is_empty(), "it was brought on by a snapshot");
     cluster.restart(behind);
     assert_eq!(cluster.total(behind, 2), 60);
     assert_eq!(cluster.total(behind, 1), 0);
@@ -173,7 +170,7 @@ fn snapshot_is_written_read_and_loaded_within_its_group() {
 fn snapshot_result_for_an_unknown_group_is_dropped() {
     let mut cluster = Cluster::new(four_groups);
     let of = quorate::SnapshotId::new(quorate::Position::ORIGIN, 3).in_group(group(9));
-    let node = &mut cluster.host(NODES[0]).node;
+    let node = cluster.node_mut(NODES[0]);
     node.handle_snapshot_result(Instant::from_micros(2), quorate::SnapshotResult::Written(of))
         .expect("it is of no use, and harmless");
     assert_eq!(node.counters().not_hosted, 1);
@@ -183,12 +180,10 @@ fn snapshot_result_for_an_unknown_group_is_dropped() {
 fn checkpoint_covers_every_group() {
     let mut cluster = Cluster::new(four_groups);
     cluster.advance(Duration::from_secs(2));
-    let (id, now) = (NODES[0], cluster.now);
-    cluster.host(id).node.checkpoint(now);
-    cluster.drain(id);
-    let records = &cluster.host(id).records;
+    let id = NODES[0];
+    cluster.act(id, |node, now| node.checkpoint(now));
+    let records = cluster.host(id).disk.records();
     assert_eq!(records.len(), 4, "of each group there is one record, and no more");
-    cluster.crash(id);
     cluster.restart(id);
     cluster.add(id, 3, 5);
     assert_eq!(cluster.total(id, 3), 5);
@@ -199,11 +194,10 @@ fn outcomes_carry_their_group() {
     let mut cluster = Cluster::new(four_groups);
     cluster.advance(Duration::from_secs(2));
     let id = NODES[1];
-    let tickets: Vec<_> = (0..4).map(|number| cluster.request(id, number, add(10 + number))).collect();
+    let tickets: Vec<_> = (0..4).map(|number| cluster.submit(id, number, add(10 + number))).collect();
     cluster.advance(SECOND);
     for (of, ticket) in (0..4).zip(tickets) {
         assert_eq!(ticket.0, group(of));
-        let outcome = cluster.host(id).outcomes.remove(&ticket);
-        assert!(matches!(outcome, Some(Outcome::Applied { reply, .. }) if reply == 10 + of), "{outcome:?}");
+        assert_outcome!(cluster, id, ticket, Outcome::Applied { reply, .. } if *reply == 10 + of);
     }
 }

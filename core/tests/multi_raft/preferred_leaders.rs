@@ -1,19 +1,19 @@
 //! Preferred leaders: a group transfers its leadership to them.
 
 use super::support::*;
+use crate::driver::assert_outcome;
 use quorate::multi_raft::{Message, Settings};
 use quorate::raft::Role;
 use quorate::replicated::{self, Outcome};
-use quorate::{Machine, NodeId};
 use std::time::Duration;
 
-fn preferred_leader(number: u64) -> NodeId {
+fn preferred_leader(number: u64) -> u64 {
     NODES[number as usize % NODES.len()]
 }
 
-fn six_groups(id: NodeId) -> Settings<replicated::Settings<Space>> {
+fn six_groups(id: u64) -> Settings<replicated::Settings<Space>> {
     Settings {
-        preferred_leaders: (0..6).map(|number| (group(number), preferred_leader(number))).collect(),
+        preferred_leaders: (0..6).map(|number| (group(number), node(preferred_leader(number)))).collect(),
         ..settings(id, 6)
     }
 }
@@ -50,8 +50,8 @@ fn leadership_transfer_needs_no_timeout() {
     assert_preferred_leaders(&cluster);
 }
 
-fn leader_if_any(cluster: &Cluster, number: u64) -> Option<NodeId> {
-    let leads = |id: &NodeId| cluster.status(*id, number).role == Role::Leader;
+fn leader_if_any(cluster: &Cluster, number: u64) -> Option<u64> {
+    let leads = |id: &u64| cluster.status(*id, number).role == Role::Leader;
     NODES.into_iter().filter(leads).max_by_key(|&id| cluster.status(id, number).term)
 }
 
@@ -77,7 +77,7 @@ fn restarted_preferred_leader_leads_again() {
 /// A cluster without transfers, and a group in it that another node than the preferred one leads.
 fn misplaced_group() -> (Cluster, u64) {
     let mut cluster = Cluster::new(six_groups);
-    cluster.advance_dropping(5 * SECOND, &Envelope::is_timeout_now);
+    cluster.advance_dropping(5 * SECOND, Envelope::is_timeout_now);
     let number = (0..6).find(|&number| cluster.leader(number) != preferred_leader(number));
     (cluster, number.expect("some groups elected another leader"))
 }
@@ -86,7 +86,7 @@ fn misplaced_group() -> (Cluster, u64) {
 fn busy_group_moves_to_its_preferred_leader() {
     let (mut cluster, number) = misplaced_group();
     for _ in 0..800 {
-        cluster.request(NODES[0], number, add(1));
+        cluster.submit(NODES[0], number, add(1));
         cluster.advance(Duration::from_millis(20));
         assert!(!cluster.node(NODES[0]).is_quiescent(group(number)));
     }
@@ -99,7 +99,7 @@ fn busy_group_moves_to_its_preferred_leader() {
 fn group_that_wakes_every_few_seconds_moves_to_its_preferred_leader() {
     let (mut cluster, number) = misplaced_group();
     for _ in 0..5 {
-        cluster.request(NODES[0], number, add(1));
+        cluster.submit(NODES[0], number, add(1));
         cluster.advance(4 * SECOND);
         assert!(cluster.node(NODES[0]).is_quiescent(group(number)));
     }
@@ -114,10 +114,9 @@ fn absent_preferred_leader_does_not_delay_commands() {
     for _ in 0..3 {
         cluster.advance(11 * SECOND);
         for _ in 0..3 {
-            let ticket = cluster.request(leader, number, add(1));
-            cluster.run_dropping(&|_| false);
-            let outcome = cluster.host(leader).outcomes.remove(&ticket);
-            assert!(matches!(outcome, Some(Outcome::Applied { .. })), "{outcome:?}");
+            let ticket = cluster.submit(leader, number, add(1));
+            cluster.run();
+            assert_outcome!(cluster, leader, ticket, Outcome::Applied { .. });
         }
     }
     cluster.advance(SECOND);
@@ -129,13 +128,12 @@ fn absent_preferred_leader_does_not_delay_commands() {
 #[test]
 fn lost_leadership_transfer_still_ends_with_a_leader() {
     let mut cluster = Cluster::new(six_groups);
-    cluster.advance_dropping(10 * SECOND, &Envelope::is_timeout_now);
+    cluster.advance_dropping(10 * SECOND, Envelope::is_timeout_now);
     for number in 0..6 {
         let id = cluster.leader(number);
-        let ticket = cluster.request(id, number, add(1));
-        cluster.advance_dropping(2 * SECOND, &Envelope::is_timeout_now);
-        let outcome = cluster.host(id).outcomes.remove(&ticket);
-        assert!(matches!(outcome, Some(Outcome::Applied { .. })), "{outcome:?}");
+        let ticket = cluster.submit(id, number, add(1));
+        cluster.advance_dropping(2 * SECOND, Envelope::is_timeout_now);
+        assert_outcome!(cluster, id, ticket, Outcome::Applied { .. });
     }
     cluster.advance(60 * SECOND);
     cluster.assert_quiescent();
@@ -155,7 +153,7 @@ fn leadership_transfer_is_retried_after_a_pause() {
             }
         ) && envelope.from == NODES[0]
     };
-    cluster.advance_dropping(9 * SECOND, &is_dropped);
+    cluster.advance_dropping(9 * SECOND, is_dropped);
     let transfers = cluster.sent.iter().filter(|sent| sent.is_of(0) && sent.is_timeout_now()).count();
     assert!((1..=3).contains(&transfers), "{transfers}: at most one from each leader");
     cluster.advance(60 * SECOND);
@@ -169,8 +167,7 @@ fn requests_during_leadership_transfer_complete() {
     for round in 0..400_u64 {
         let (id, number) = (NODES[round as usize % 3], round % 6);
         let request = quorate::multi_raft::Request { group: group(number), request: add(1) };
-        let now = cluster.now;
-        if let Ok(ticket) = cluster.host(id).node.request(now, request) {
+        if let Ok(ticket) = cluster.offer(id, request) {
             tickets.push((id, ticket));
         }
         cluster.drain(id);
@@ -190,13 +187,11 @@ fn node_that_resigns_leads_no_group_for_a_while() {
     let mut cluster = Cluster::quiescent(six_groups);
     // Busy groups could transfer at any time.
     for step in 0..3_600 {
-        cluster.request(NODES[1], step % 6, add(1));
+        cluster.submit(NODES[1], step % 6, add(1));
         cluster.advance(Duration::from_millis(4));
     }
-    let now = cluster.now;
     cluster.sent.clear();
-    cluster.host(NODES[0]).node.transfer_leaderships(now, None);
-    cluster.drain(NODES[0]);
+    cluster.act(NODES[0], |node, now| node.transfer_leaderships(now, None));
     cluster.advance(SECOND);
     assert!((0..6).all(|number| cluster.leader(number) != NODES[0]));
     assert!(
@@ -210,12 +205,10 @@ fn node_that_resigns_leads_no_group_for_a_while() {
 #[test]
 fn nodes_that_resign_together_do_not_lead() {
     let mut cluster = Cluster::quiescent(six_groups);
-    let now = cluster.now;
     // A follower refuses in quiescent groups, too.
     for id in [NODES[1], NODES[0], NODES[1], NODES[0], NODES[1]] {
-        cluster.host(id).node.transfer_leaderships(now, None);
-        cluster.drain(id);
-        cluster.run_dropping(&|_| false);
+        cluster.act(id, |node, now| node.transfer_leaderships(now, None));
+        cluster.run();
     }
     assert!((0..6).all(|number| cluster.leader(number) == NODES[2]));
 }

@@ -1,20 +1,21 @@
 //! Quiescent groups, and the events that wake them.
 
 use super::support::*;
+use crate::driver::assert_outcome;
 use quorate::groups::Groups;
 use quorate::multi_raft::{Message, QuiescentGroup, Settings};
-use quorate::raft::{Role, WantedMember, WantedRole};
+use quorate::raft::{self, Role, WantedMember, WantedRole};
 use quorate::replicated::{self, Outcome};
-use quorate::{Batch, DurableMachine, Index, Input, Machine, NodeId, Position, Term};
+use quorate::{Batch, DurableMachine, Index, Machine, Position, Term};
 use std::time::Duration;
 
 /// Leaders of the four groups.
-fn leaders(cluster: &Cluster) -> Vec<NodeId> {
+fn leaders(cluster: &Cluster) -> Vec<u64> {
     (0..4).map(|number| cluster.leader(number)).collect()
 }
 
 /// A node that leads a group, and the group.
-fn led_group(cluster: &Cluster) -> (NodeId, u64) {
+fn led_group(cluster: &Cluster) -> (u64, u64) {
     (cluster.leader(0), 0)
 }
 
@@ -22,15 +23,15 @@ fn led_group(cluster: &Cluster) -> (NodeId, u64) {
 fn quiescent_group_sends_nothing_and_sets_no_timer() {
     let mut cluster = Cluster::quiescent(four_groups);
     let leaders = leaders(&cluster);
-    let before: Vec<_> = cluster.hosts.iter().map(|host| host.wake_count).collect();
+    let before: Vec<_> = cluster.hosts.values().map(|host| host.wake_count).collect();
     cluster.advance(10 * SECOND);
     cluster.assert_quiescent();
     assert!(cluster.sent.iter().all(Envelope::is_heartbeat), "only nodes send heartbeats");
-    for (host, before) in cluster.hosts.iter().zip(before) {
-        let (wakes, leads) = (host.wake_count - before, leaders.contains(&host.id));
-        assert_eq!(wakes, if leads { 100 } else { 0 }, "{} leads: {leads}", host.id);
-        let heartbeats = cluster.sent.iter().filter(|sent| sent.from == host.id).count();
-        let others = NODES.into_iter().filter(|id| *id != host.id && (leads || leaders.contains(id)));
+    for ((&own, host), before) in cluster.hosts.iter().zip(before) {
+        let (wakes, leads) = (host.wake_count - before, leaders.contains(&own));
+        assert_eq!(wakes, if leads { 100 } else { 0 }, "node {own} leads: {leads}");
+        let heartbeats = cluster.sent.iter().filter(|sent| sent.from == own).count();
+        let others = NODES.into_iter().filter(|id| *id != own && (leads || leaders.contains(id)));
         assert_eq!(heartbeats, 100 * others.count(), "one to each follower, and one to answer each leader");
     }
 }
@@ -40,14 +41,14 @@ fn no_heartbeats_without_quiescent_groups() {
     let mut cluster = Cluster::new(|id| Settings { idle_timeout: Duration::MAX, ..settings(id, 4) });
     cluster.advance(10 * SECOND);
     assert!(!cluster.sent.iter().any(|sent| sent.is_heartbeat() || sent.is_quiesce()));
-    assert!(cluster.hosts.iter().all(|host| host.node.quiescent_count() == 0));
+    assert!(cluster.up().all(|id| cluster.node(id).quiescent_count() == 0));
 }
 
 #[test]
 fn group_quiesces_after_the_idle_timeout() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
-    cluster.request(leader, number, add(1));
+    cluster.submit(leader, number, add(1));
     cluster.advance(Duration::from_millis(119));
     assert!(!cluster.node(leader).is_quiescent(group(number)));
     cluster.advance(Duration::from_millis(120));
@@ -58,8 +59,8 @@ fn group_quiesces_after_the_idle_timeout() {
 fn request_wakes_only_its_group() {
     let mut cluster = Cluster::quiescent(four_groups);
     for id in NODES {
-        let ticket = cluster.request(id, 2, add(1));
-        cluster.run_dropping(&|_| false);
+        let ticket = cluster.submit(id, 2, add(1));
+        cluster.run();
         assert!(
             cluster.host(id).outcomes.contains_key(&ticket),
             "it is done as fast as by one that is awake"
@@ -76,10 +77,9 @@ fn request_wakes_only_its_group() {
 fn quiescent_group_answers_a_query() {
     let mut cluster = Cluster::quiescent(four_groups);
     for id in NODES {
-        let ticket = cluster.request(id, 1, replicated::Request::Query(()));
-        cluster.run_dropping(&|_| false);
-        let outcome = cluster.host(id).outcomes.remove(&ticket);
-        assert!(matches!(outcome, Some(Outcome::Queried(0))), "{outcome:?}");
+        let ticket = cluster.submit(id, 1, replicated::Request::Query(()));
+        cluster.run();
+        assert_outcome!(cluster, id, ticket, Outcome::Queried(0));
         cluster.advance(SECOND);
         cluster.assert_quiescent();
     }
@@ -95,9 +95,8 @@ fn refused_request_does_not_wake_the_group() {
         });
         settings
     });
-    let now = cluster.now;
     let request = quorate::multi_raft::Request { group: group(1), request: add(1) };
-    cluster.host(NODES[0]).node.request(now, request).expect_err("it is too large");
+    cluster.offer(NODES[0], request).expect_err("it is too large");
     cluster.assert_quiescent();
 }
 
@@ -105,11 +104,11 @@ fn refused_request_does_not_wake_the_group() {
 fn group_with_an_application_deadline_stays_active() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
-    cluster.request(leader, number, replicated::Request::Command(SumCommand::Alarm(3 * SECOND)));
+    cluster.submit(leader, number, replicated::Request::Command(SumCommand::Alarm(3 * SECOND)));
     cluster.advance(2 * SECOND);
     assert!(NODES.into_iter().all(|id| !cluster.node(id).is_quiescent(group(number))));
     cluster.advance(2 * SECOND);
-    assert!(cluster.hosts.iter().all(|host| host.notices.len() == 1), "it rang everywhere");
+    assert!(cluster.hosts.values().all(|host| host.app.0 == 1), "it rang everywhere");
     cluster.advance(SECOND);
     cluster.assert_quiescent();
 }
@@ -131,8 +130,8 @@ fn woken_leader_has_an_election_timeout_to_hear_from_a_quorum() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
     let term = cluster.status(leader, number).term;
-    cluster.request(leader, number, add(1));
-    cluster.advance_dropping(Duration::from_millis(200), &|_| true);
+    cluster.submit(leader, number, add(1));
+    cluster.advance_dropping(Duration::from_millis(200), |_| true);
     assert_eq!(cluster.status(leader, number).role, Role::Leader);
     cluster.advance(SECOND);
     assert_eq!((cluster.leader(number), cluster.status(leader, number).term), (leader, term));
@@ -159,7 +158,7 @@ fn leader_keeps_its_term_after_quiescence() {
         let (leader, number) = led_group(&cluster);
         let before = cluster.status(leader, number);
         cluster.advance(Duration::from_millis(700 + 7 * round));
-        cluster.request(leader, number, add(1));
+        cluster.submit(leader, number, add(1));
         cluster.advance(SECOND);
         cluster.assert_quiescent();
         let after = cluster.status(leader, number);
@@ -226,7 +225,7 @@ fn restarted_follower_finds_the_quiescent_leader() {
         cluster.advance(5 * SECOND);
         cluster.assert_quiescent();
         for (of, before) in (0..4).zip(statuses) {
-            assert_eq!(cluster.status(before.id, of).term, before.term, "nobody was deposed");
+            assert_eq!(cluster.status(before.id.get(), of).term, before.term, "nobody was deposed");
             assert_eq!(cluster.status(id, of).leader, Some(before.id));
         }
     }
@@ -236,7 +235,6 @@ fn restarted_follower_finds_the_quiescent_leader() {
 fn quick_restart_of_the_leader_triggers_an_election() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (id, number) = led_group(&cluster);
-    cluster.crash(id);
     cluster.restart(id);
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
@@ -249,9 +247,8 @@ fn heartbeat_of_a_new_incarnation_wakes_led_groups() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
     let follower = cluster.followers(number)[0];
-    let now = cluster.now;
     let message = Message::Heartbeat { incarnation: 77, quiescent_count: 4 };
-    cluster.host(follower).node.handle(now, Input::Message { from: leader, message });
+    cluster.receive(leader, follower, message);
     for other in 0..4 {
         let expected = cluster.leader(other) != leader && cluster.leader(other) != follower;
         assert_eq!(cluster.node(follower).is_quiescent(group(other)), expected, "group {other}");
@@ -265,24 +262,18 @@ fn heartbeat_of_a_new_incarnation_wakes_followed_groups() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
     let follower = cluster.followers(number)[0];
-    let now = cluster.now;
-    let heartbeat = |incarnation| Input::Message {
-        from: follower,
-        message: Message::Heartbeat { incarnation, quiescent_count: 4 },
-    };
-    let node = &mut cluster.host(leader).node;
-    node.handle(now, heartbeat(1));
-    node.handle(now, heartbeat(2));
-    assert!(!node.is_quiescent(group(number)), "it may know nobody");
+    for incarnation in [1, 2] {
+        cluster.receive(follower, leader, Message::Heartbeat { incarnation, quiescent_count: 4 });
+    }
+    assert!(!cluster.node(leader).is_quiescent(group(number)), "it may know nobody");
 }
 
 #[test]
 fn former_members_make_room_for_a_new_one() {
     let mut cluster = Cluster::quiescent(four_groups);
-    let now = cluster.now;
     for former in 4..=1_000 {
         let message = Message::Heartbeat { incarnation: 1, quiescent_count: 0 };
-        cluster.host(NODES[0]).node.handle(now, Input::Message { from: NodeId::new(former), message });
+        cluster.receive(former, NODES[0], message);
     }
     assert_eq!(cluster.node(NODES[0]).counters().unknown_nodes, 0);
     cluster.advance(5 * SECOND);
@@ -296,14 +287,13 @@ fn repeated_count_mismatch_wakes_the_group() {
     let follower = cluster.followers(number)[0];
     let incarnation = cluster.sent_incarnation(leader).expect("it sends heartbeats");
     let led = (0..4).filter(|&of| cluster.leader(of) == leader).count() as u64;
-    let now = cluster.now;
     for _ in 0..4 {
         let message = Message::Heartbeat { incarnation, quiescent_count: led - 1 };
-        cluster.host(follower).node.handle(now, Input::Message { from: leader, message });
+        cluster.receive(leader, follower, message);
         assert!(cluster.node(follower).is_quiescent(group(number)), "what wakes it may be on its way");
     }
     let message = Message::Heartbeat { incarnation, quiescent_count: led - 1 };
-    cluster.host(follower).node.handle(now, Input::Message { from: leader, message });
+    cluster.receive(leader, follower, message);
     assert!(!cluster.node(follower).is_quiescent(group(number)));
 }
 
@@ -315,20 +305,19 @@ fn partitioned_quiescent_leader_serves_no_stale_read() {
     let leads = |cluster: &Cluster, id| cluster.status(id, number).role == Role::Leader;
     let has_new = |cluster: &Cluster| NODES.into_iter().find(|&id| id != old && leads(cluster, id));
     while has_new(&cluster).is_none() {
-        cluster.advance_dropping(Duration::from_millis(10), &is_dropped);
+        cluster.advance_dropping(Duration::from_millis(10), is_dropped);
     }
     let new = has_new(&cluster).expect("the others elected one");
-    let ticket = cluster.request(new, number, add(9));
-    cluster.run_dropping(&is_dropped);
+    let ticket = cluster.submit(new, number, add(9));
+    cluster.run_dropping(is_dropped);
     assert!(cluster.host(new).outcomes.contains_key(&ticket));
     assert!(leads(&cluster, old) && cluster.node(old).is_quiescent(group(number)), "it has not noticed yet");
     // A read there wakes it, and finds nobody to confirm it.
-    let ticket = cluster.request(old, number, replicated::Request::Query(()));
-    cluster.advance_dropping(Duration::from_millis(100), &is_dropped);
+    let ticket = cluster.submit(old, number, replicated::Request::Query(()));
+    cluster.advance_dropping(Duration::from_millis(100), is_dropped);
     assert!(!cluster.host(old).outcomes.contains_key(&ticket));
     cluster.advance(Duration::from_secs(2));
-    let outcome = cluster.host(old).outcomes.remove(&ticket);
-    assert!(matches!(outcome, Some(Outcome::Queried(9))), "{outcome:?}");
+    assert_outcome!(cluster, old, ticket, Outcome::Queried(9));
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
 }
@@ -338,32 +327,28 @@ fn quiescent_leader_without_a_quorum_steps_down() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (old, number) = led_group(&cluster);
     let is_dropped = move |envelope: &Envelope| envelope.from == old || envelope.to == old;
-    cluster.advance_dropping(Duration::from_millis(1_300), &is_dropped);
+    cluster.advance_dropping(Duration::from_millis(1_300), is_dropped);
     assert_ne!(cluster.status(old, number).role, Role::Leader);
     let new = cluster.leader(number);
     cluster.advance(3 * SECOND);
     cluster.assert_quiescent();
-    assert_eq!(cluster.status(old, number).leader, Some(new));
+    assert_eq!(cluster.status(old, number).leader, Some(node(new)));
 }
 
 /// Two followers have nothing to say to each other after an election.
 #[test]
 fn followers_do_not_take_each_other_for_silent() {
     for idle_timeout in [Duration::from_millis(120), Duration::MAX] {
-        let mut cluster = Cluster::new(|id| settings(id, 1));
-        for host in &mut cluster.hosts {
-            let settings = Settings { idle_timeout, ..settings(host.id, 1) };
-            host.node =
-                restore(&settings, host.id.get(), cluster.now, &[], &[]).expect("the settings make sense");
-        }
+        let mut cluster = Cluster::new(|id| Settings { idle_timeout, ..settings(id, 1) });
         cluster.advance(5 * SECOND);
         let (leader, [asking, _]) = (cluster.leader(0), cluster.followers(0));
         // It asks the other follower for its vote, who refuses.
-        cluster.advance_dropping(SECOND, &|envelope| envelope.is_between(leader, asking));
+        cluster.advance_dropping(SECOND, |envelope| envelope.is_between(leader, asking));
         cluster.advance(60 * SECOND);
-        for host in &cluster.hosts {
-            let silent: Vec<_> = host.node.silent_peers().filter(|(_, silence)| *silence > SECOND).collect();
-            assert_eq!(silent, [], "as {} sees it", host.id);
+        for own in NODES {
+            let silent: Vec<_> =
+                cluster.node(own).silent_peers().filter(|(_, silence)| *silence > SECOND).collect();
+            assert_eq!(silent, [], "as node {own} sees it");
         }
     }
 }
@@ -374,8 +359,8 @@ fn lost_quiesce_to_one_follower_keeps_the_leader() {
     let (leader, number) = led_group(&cluster);
     let [first, second] = cluster.followers(number);
     let term = cluster.status(leader, number).term;
-    cluster.request(leader, number, add(1));
-    cluster.advance_dropping(Duration::from_millis(300), &|envelope| {
+    cluster.submit(leader, number, add(1));
+    cluster.advance_dropping(Duration::from_millis(300), |envelope| {
         envelope.is_quiesce() && envelope.to == first
     });
     assert!(
@@ -391,8 +376,8 @@ fn lost_quiesce_to_one_follower_keeps_the_leader() {
 fn lost_quiesce_to_all_followers_ends_quiescent_again() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
-    cluster.request(leader, number, add(1));
-    cluster.advance_dropping(Duration::from_millis(300), &Envelope::is_quiesce);
+    cluster.submit(leader, number, add(1));
+    cluster.advance_dropping(Duration::from_millis(300), Envelope::is_quiesce);
     assert!(cluster.node(leader).is_quiescent(group(number)));
     assert!(cluster.followers(number).into_iter().all(|id| !cluster.node(id).is_quiescent(group(number))));
     cluster.advance(5 * SECOND);
@@ -419,24 +404,23 @@ fn follower_quiesces_only_in_the_leaders_state() {
         (term, at(term - 1, last)),
     ];
     for (say, (term, last)) in wrong.into_iter().enumerate() {
-        let now = cluster.now;
         // The request wakes the group.
-        let ticket = cluster.request(follower, number, replicated::Request::Query(()));
-        cluster.run_dropping(&|_| false);
+        let ticket = cluster.submit(follower, number, replicated::Request::Query(()));
+        cluster.run();
         assert!(cluster.host(follower).outcomes.remove(&ticket).is_some());
         let groups = [QuiescentGroup { group: group(number), term: Term::new(term), last }];
         let message = Message::Quiesce { incarnation, groups: Batch::from_slice(&groups) };
-        cluster.host(follower).node.handle(now, Input::Message { from: leader, message });
+        cluster.receive(leader, follower, message);
         cluster.drain(follower);
         assert!(!cluster.node(follower).is_quiescent(group(number)), "{say}");
     }
     let groups = [QuiescentGroup { group: group(number), term: status.term, last: at(term, last) }];
     let message = || Message::Quiesce { incarnation, groups: Batch::from_slice(&groups) };
-    let (now, other) = (cluster.now, cluster.followers(number)[1]);
-    cluster.host(follower).node.handle(now, Input::Message { from: other, message: message() });
+    let other = cluster.followers(number)[1];
+    cluster.receive(other, follower, message());
     cluster.drain(follower);
     assert!(!cluster.node(follower).is_quiescent(group(number)), "somebody else says so");
-    cluster.host(follower).node.handle(now, Input::Message { from: leader, message: message() });
+    cluster.receive(leader, follower, message());
     cluster.drain(follower);
     assert!(cluster.node(follower).is_quiescent(group(number)));
 }
@@ -446,13 +430,13 @@ fn late_quiesce_does_not_hold_back_a_follower() {
     let mut cluster = Cluster::quiescent(four_groups);
     let (leader, number) = led_group(&cluster);
     let follower = cluster.followers(number)[0];
-    cluster.request(leader, number, add(1));
+    cluster.submit(leader, number, add(1));
     cluster.advance(SECOND);
     let quiesces: Vec<_> =
         cluster.sent.iter().filter(|sent| sent.is_quiesce() && sent.to == follower).cloned().collect();
-    cluster.request(leader, number, add(1));
+    cluster.submit(leader, number, add(1));
     let entry_is_lost = move |envelope: &Envelope| envelope.to == follower && envelope.is_of(number);
-    cluster.advance_dropping(Duration::from_millis(10), &entry_is_lost);
+    cluster.advance_dropping(Duration::from_millis(10), entry_is_lost);
     quiesces.iter().for_each(|quiesce| cluster.deliver(quiesce));
     assert!(cluster.node(follower).is_quiescent(group(number)), "it has heard nothing else");
     cluster.advance(5 * SECOND);
@@ -468,7 +452,7 @@ fn pre_vote_wakes_the_group_and_keeps_the_leader() {
     let term = cluster.status(leader, number).term;
     // It is cut off from its leader's node alone, for longer than it waits for it.
     let is_dropped = move |envelope: &Envelope| envelope.is_between(leader, first);
-    cluster.advance_dropping(Duration::from_millis(900), &is_dropped);
+    cluster.advance_dropping(Duration::from_millis(900), is_dropped);
     assert!(!cluster.node(first).is_quiescent(group(number)));
     assert!(!cluster.node(second).is_quiescent(group(number)), "it received a request for a vote");
     assert_eq!(cluster.status(leader, number).term, term);
@@ -482,11 +466,10 @@ fn partial_partition_ends_with_a_leader() {
     let (leader, number) = led_group(&cluster);
     let [first, second] = cluster.followers(number);
     let is_dropped = move |envelope: &Envelope| envelope.is_between(leader, first);
-    cluster.advance_dropping(10 * SECOND, &is_dropped);
-    let ticket = cluster.request(second, number, add(1));
-    cluster.advance_dropping(3 * SECOND, &is_dropped);
-    let outcome = cluster.host(second).outcomes.remove(&ticket);
-    assert!(matches!(outcome, Some(Outcome::Applied { .. })), "{outcome:?}");
+    cluster.advance_dropping(10 * SECOND, is_dropped);
+    let ticket = cluster.submit(second, number, add(1));
+    cluster.advance_dropping(3 * SECOND, is_dropped);
+    assert_outcome!(cluster, second, ticket, Outcome::Applied { .. });
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
 }
@@ -496,10 +479,10 @@ fn paused_node_rejoins() {
     let mut cluster = Cluster::quiescent(four_groups);
     for id in NODES {
         // Nothing reaches it, and it is not woken.
-        cluster.host(id).up = false;
+        cluster.host(id).is_paused = true;
         let paused = move |envelope: &Envelope| envelope.to == id;
-        cluster.advance_dropping(10 * SECOND, &paused);
-        cluster.host(id).up = true;
+        cluster.advance_dropping(10 * SECOND, paused);
+        cluster.host(id).is_paused = false;
         cluster.advance(5 * SECOND);
         cluster.assert_quiescent();
         for number in 0..4 {
@@ -538,16 +521,13 @@ fn quiesce_messages_are_bounded() {
     let mut answers = Vec::new();
     for round in 0..60 {
         cluster.now = cluster.now.after(Duration::from_millis(70));
-        let now = cluster.now;
-        cluster.host(NODES[0]).node.handle(now, Input::Wake);
-        cluster.drain(NODES[0]);
+        cluster.wake(NODES[0]);
         while let Some(envelope) = cluster.in_flight.pop() {
             if envelope.to == NODES[0] { answers.push(envelope) } else { cluster.deliver(&envelope) }
         }
         if round % 3 == 2 {
-            let node = &mut cluster.host(NODES[0]).node;
             for answer in answers.drain(..) {
-                node.handle(now, Input::Message { from: answer.from, message: answer.message() });
+                cluster.receive(answer.from, NODES[0], answer.message());
             }
             cluster.drain(NODES[0]);
         }
@@ -566,16 +546,19 @@ fn quiesce_messages_are_bounded() {
 fn quiescent_group_checkpoints_without_waking() {
     let mut cluster = Cluster::quiescent(four_groups);
     for (id, number) in [(cluster.leader(2), 2), (cluster.followers(2)[0], 2)] {
-        let (now, records) = (cluster.now, cluster.host(id).records.len());
-        cluster.host(id).node.checkpoint_group(now, group(number));
-        cluster.host(id).node.checkpoint_group(now, group(99));
-        cluster.drain(id);
+        let (now, records) = (cluster.now, cluster.host(id).disk.records().len());
+        cluster.node_mut(id).checkpoint_group(now, group(number));
+        cluster.act(id, |node, now| node.checkpoint_group(now, group(99)));
         assert!(cluster.in_flight.is_empty(), "a checkpoint needs no messages");
         cluster.assert_quiescent();
-        let kept = cluster.host(id).records.iter().filter(|record| group_of(record) == group(number)).count();
+        let kept =
+            cluster.host(id).disk.records().iter().filter(|record| record.group == group(number)).count();
         assert_eq!(kept, 1);
-        assert!(cluster.host(id).records.len() < records, "the records of others stay, its earlier ones go");
-        let last = cluster.host(id).records.last().map(|record| group_of(record));
+        assert!(
+            cluster.host(id).disk.records().len() < records,
+            "the records of others stay, its earlier ones go"
+        );
+        let last = cluster.host(id).disk.records().last().map(|record| record.group);
         assert_eq!(last, Some(group(number)));
     }
     assert_eq!(cluster.add(NODES[0], 2, 4), 4);
@@ -585,11 +568,10 @@ fn quiescent_group_checkpoints_without_waking() {
 fn request_to_a_quiescent_group_survives_message_loss() {
     let mut cluster = Cluster::quiescent(four_groups);
     for id in NODES {
-        let ticket = cluster.request(id, 1, add(1));
-        cluster.advance_dropping(Duration::from_millis(200), &|_| true);
+        let ticket = cluster.submit(id, 1, add(1));
+        cluster.advance_dropping(Duration::from_millis(200), |_| true);
         cluster.advance(2 * SECOND);
-        let outcome = cluster.host(id).outcomes.remove(&ticket);
-        assert!(matches!(outcome, Some(Outcome::Applied { .. })), "{outcome:?}");
+        assert_outcome!(cluster, id, ticket, Outcome::Applied { .. });
     }
 }
 
@@ -597,7 +579,7 @@ fn request_to_a_quiescent_group_survives_message_loss() {
 fn deadline_reflects_requests_since_the_last_poll() {
     let mut cluster = Cluster::quiescent(four_groups);
     let follower = cluster.followers(0)[0];
-    let (now, node) = (cluster.now, &mut cluster.host(follower).node);
+    let (now, node) = (cluster.now, cluster.node_mut(follower));
     let before = node.deadline();
     let request = quorate::multi_raft::Request { group: group(0), request: replicated::Request::Query(()) };
     node.request(now, request).expect("there is room");
@@ -616,25 +598,13 @@ fn leader_without_quorum_steps_down_instead_of_quiescing() {
     });
     let leader = cluster.leader(0);
     let led_groups: Vec<_> = (0..16).filter(|&number| cluster.leader(number) == leader).collect();
-    let asks = |of| {
-        let last = cluster.status(leader, of).last;
-        let term = cluster.status(leader, of).term;
-        let last_log = Position { term, index: last };
-        encode_raft_message(
-            of,
-            quorate::raft::Message::RequestVote {
-                term: term.next(),
-                last_log,
-                campaign: quorate::raft::Campaign::PreVote,
-            },
-        )
-    };
-    let asks: Vec<_> = led_groups.iter().map(|&of| asks(of)).collect();
     let others: Vec<_> = NODES.into_iter().filter(|&id| id != leader).collect();
-    let now = cluster.now;
-    for bytes in asks {
-        let message = Node::decode_message(&bytes).expect("it is one");
-        cluster.host(leader).node.handle(now, Input::Message { from: others[0], message });
+    for &of in &led_groups {
+        let raft::Status { term, last, .. } = cluster.status(leader, of);
+        let (last_log, campaign) = (Position { term, index: last }, raft::Campaign::PreVote);
+        let message =
+            replicated::Message::Raft(raft::Message::RequestVote { term: term.next(), last_log, campaign });
+        cluster.receive(others[0], leader, Message::Group { group: group(of), message });
     }
     others.iter().for_each(|&id| cluster.crash(id));
     cluster.advance(2 * SECOND);
@@ -650,18 +620,13 @@ fn leader_stays_active_until_followers_are_durable() {
     let (leader, number) = led_group(&cluster);
     let slow = cluster.followers(number)[0];
     cluster.host(slow).is_disk_stalled = true;
-    cluster.request(leader, number, add(1));
+    cluster.submit(leader, number, add(1));
     cluster.advance(3 * SECOND);
     assert!(
         !cluster.node(leader).is_quiescent(group(number)),
         "one of its followers does not have it for good"
     );
     cluster.host(slow).is_disk_stalled = false;
-    cluster.drain(slow);
-    let now = cluster.now;
-    for (_, receipt) in std::mem::take(&mut cluster.host(slow).receipts) {
-        cluster.host(slow).node.handle(now, Input::Saved(receipt));
-    }
     cluster.advance(3 * SECOND);
     cluster.assert_quiescent();
 }
@@ -678,9 +643,9 @@ fn leader_stays_active_until_followers_know_the_commit() {
     let (leader, number) = led_group(&cluster);
     cluster.add(leader, number, 1);
     cluster.assert_quiescent();
-    cluster.request(leader, number, add(1));
+    cluster.submit(leader, number, add(1));
     let [first, second] = cluster.followers(number);
-    cluster.run_dropping(&|envelope| envelope.to == leader && envelope.from == second);
+    cluster.run_dropping(|envelope| envelope.to == leader && envelope.from == second);
     // It hears the last answer twice, which is twice that it has nothing to do.
     let answer = cluster.sent.iter().rfind(|sent| sent.from == second && sent.is_of(number)).cloned();
     let answer = answer.expect("it answered");
@@ -703,15 +668,12 @@ fn follower_with_an_unforwarded_command_stays_active() {
     let is_lost = |envelope: &Envelope| {
         matches!(envelope.message(), Message::Group { message: replicated::Message::Forward(_), .. })
     };
-    cluster.request(leader, number, add(1));
-    let ticket = cluster.request(follower, number, add(1));
-    cluster.advance_dropping(Duration::from_millis(900), &is_lost);
+    cluster.submit(leader, number, add(1));
+    let ticket = cluster.submit(follower, number, add(1));
+    cluster.advance_dropping(Duration::from_millis(900), is_lost);
     assert!(!cluster.node(follower).is_quiescent(group(number)));
     cluster.advance(2 * SECOND);
-    assert!(matches!(
-        cluster.host(follower).outcomes.remove(&ticket),
-        Some(Outcome::Applied { reply: 2, .. })
-    ));
+    assert_outcome!(cluster, follower, ticket, Outcome::Applied { reply: 2, .. });
 }
 
 #[test]
@@ -721,17 +683,15 @@ fn snapshot_chunk_for_a_crashed_node_wakes_nobody() {
     let dead = cluster.followers(number)[0];
     cluster.crash(dead);
     for _ in 0..40 {
-        cluster.request(leader, number, add(1));
+        cluster.submit(leader, number, add(1));
         cluster.advance(Duration::from_millis(20));
     }
     cluster.advance(5 * SECOND);
     assert!(cluster.node(leader).is_quiescent(group(number)));
-    let (snapshot, _) = cluster.host(leader).snapshots.last().cloned().expect("its log was compacted");
+    let (snapshot, _) = cluster.host(leader).disk.snapshots.last().cloned().expect("its log was compacted");
     assert_eq!(snapshot.group, group(number));
-    let now = cluster.now;
-    let done = quorate::SnapshotResult::Read { to: dead, snapshot, offset: 0, bytes: &[1; 16] };
-    cluster.host(leader).node.handle_snapshot_result(now, done).expect("it is not needed now");
-    cluster.drain(leader);
+    let done = quorate::SnapshotResult::Read { to: node(dead), snapshot, offset: 0, bytes: &[1; 16] };
+    cluster.act(leader, |node, now| node.handle_snapshot_result(now, done).expect("it is not needed now"));
     assert!(cluster.node(leader).is_quiescent(group(number)));
     cluster.restart(dead);
     cluster.advance(5 * SECOND);
@@ -740,7 +700,7 @@ fn snapshot_chunk_for_a_crashed_node_wakes_nobody() {
 }
 
 /// A cluster in which a short loss of messages causes no election, and makes no node silent.
-fn patient(id: NodeId) -> Settings<replicated::Settings<Space>> {
+fn patient(id: u64) -> Settings<replicated::Settings<Space>> {
     let mut settings = Settings { liveness_timeout: 2 * SECOND, ..settings(id, 1) };
     settings.groups.iter_mut().for_each(|(_, settings)| settings.raft.election_timeout = SECOND);
     settings
@@ -757,8 +717,8 @@ fn has_entries(envelope: &Envelope) -> bool {
 fn leader_stays_active_while_a_follower_answers_but_lacks_an_entry() {
     let mut cluster = Cluster::quiescent(patient);
     let (leader, behind) = (cluster.leader(0), cluster.followers(0)[0]);
-    cluster.request(leader, 0, add(1));
-    cluster.advance_dropping(SECOND, &|envelope| envelope.to == behind && has_entries(envelope));
+    cluster.submit(leader, 0, add(1));
+    cluster.advance_dropping(SECOND, |envelope| envelope.to == behind && has_entries(envelope));
     assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
@@ -768,9 +728,9 @@ fn leader_stays_active_while_a_follower_answers_but_lacks_an_entry() {
 fn leader_stays_active_while_a_reply_is_on_its_way() {
     let mut cluster = Cluster::quiescent(patient);
     let (leader, slow) = (cluster.leader(0), cluster.followers(0)[0]);
-    cluster.request(leader, 0, add(1));
+    cluster.submit(leader, 0, add(1));
     cluster.advance(SECOND / 10);
-    cluster.advance_dropping(SECOND, &|envelope| envelope.from == slow && envelope.is_of(0));
+    cluster.advance_dropping(SECOND, |envelope| envelope.from == slow && envelope.is_of(0));
     assert!(!cluster.sent.iter().any(Envelope::is_quiesce));
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
@@ -780,11 +740,12 @@ fn leader_stays_active_while_a_reply_is_on_its_way() {
 fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
     let mut cluster = Cluster::quiescent(patient);
     let (leader, removed) = (cluster.leader(0), cluster.followers(0)[0]);
-    let wanted =
-        |id| WantedMember { id, role: if id == removed { WantedRole::Removed } else { WantedRole::Voter } };
+    let wanted = |id| WantedMember {
+        id: node(id),
+        role: if id == removed { WantedRole::Removed } else { WantedRole::Voter },
+    };
     for _ in 0..4 {
-        let now = cluster.now;
-        cluster.host(leader).node.steer(now, group(0), &NODES.map(wanted));
+        cluster.call(leader, |node, now| node.steer(now, group(0), &NODES.map(wanted)));
         cluster.advance(SECOND / 4);
     }
     cluster.advance(5 * SECOND);

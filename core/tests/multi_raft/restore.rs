@@ -1,12 +1,18 @@
 //! Settings, and what a node finds on its disk.
 
 use super::support::*;
+use crate::driver::disk::Disk;
 use quorate::multi_raft::Settings;
-use quorate::{Instant, NodeId, RestoreError};
+use quorate::{DurableMachine, Instant, RestoreError};
 use std::time::Duration;
 
-fn restore_error(settings: &Settings<quorate::replicated::Settings<Space>>) -> Option<RestoreError> {
-    restore(settings, 1, Instant::default(), &[], &[]).err()
+fn restore_error(settings: &<Node as DurableMachine>::Settings) -> Option<RestoreError> {
+    Disk::default().restore::<Node>(settings, 1, Instant::default()).err()
+}
+
+/// The error of a node with two groups that finds this disk.
+fn disk_error(disk: &Disk) -> Option<RestoreError> {
+    disk.restore::<Node>(&settings(NODES[0], 2), 7, Instant::default()).err()
 }
 
 #[test]
@@ -36,7 +42,7 @@ fn invalid_settings_are_rejected() {
         restore_error(&hasty),
         Some(RestoreError::InvalidSettings("the liveness timeout is shorter than three heartbeat intervals"))
     );
-    let stranger = Settings { groups: vec![(group(1), group_settings(NodeId::new(9)))], ..sound() };
+    let stranger = Settings { groups: vec![(group(1), group_settings(9))], ..sound() };
     assert!(
         matches!(restore_error(&stranger), Some(RestoreError::InvalidSettings(_))),
         "what a group does not take, its node does not"
@@ -68,10 +74,10 @@ fn records_of_an_unconfigured_group_are_rejected() {
     let mut cluster = Cluster::new(|id| settings(id, 3));
     cluster.advance(Duration::from_secs(2));
     let host = cluster.host(NODES[0]);
-    let found = restore(&settings(NODES[0], 2), 7, Instant::default(), &host.records, &[]).err();
+    let found = disk_error(&host.disk);
     assert_eq!(found, Some(RestoreError::InvalidSettings("there are records of a group that is not listed")));
     let of = quorate::SnapshotId::new(quorate::Position::ORIGIN, 0).in_group(group(2));
-    let found = restore(&settings(NODES[0], 2), 7, Instant::default(), &[], &[(of, Vec::new())]).err();
+    let found = disk_error(&Disk { snapshots: vec![(of, Vec::new())], ..Disk::default() });
     assert_eq!(
         found,
         Some(RestoreError::InvalidSettings("there are snapshots of a group that is not listed"))
@@ -81,7 +87,7 @@ fn records_of_an_unconfigured_group_are_rejected() {
 #[test]
 fn malformed_record_is_rejected() {
     for record in [&[][..], &[1], &[2, 0, 1], &[1, 0, 1, 9]] {
-        let found = restore(&settings(NODES[0], 2), 7, Instant::default(), &[record.to_vec()], &[]).err();
+        let found = disk_error(&Disk::with_records([record.to_vec()]));
         assert!(matches!(found, Some(RestoreError::Malformed(_))), "{record:?}: {found:?}");
     }
 }
