@@ -2,6 +2,7 @@
 
 use crate::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 use crate::cluster::{group, pay};
+use crate::driver::disk::encoded;
 use quorate::codec::{decode_exact, encode};
 use quorate::transaction::{Command, Participant, Reply};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
@@ -10,9 +11,7 @@ type BankCommand = Command<Pay, BankWriteSet>;
 type BankReply = Reply<i64, Vec<i64>, Overdrawn>;
 
 fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encode(value, &mut bytes).expect("a vector has no limit");
-    bytes
+    encoded(|sink| encode(value, sink))
 }
 
 const fn tx(number: u64) -> TxId {
@@ -111,9 +110,7 @@ fn with_pending_transactions() -> Participant<Bank> {
 }
 
 fn snapshot(participant: &Participant<Bank>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    participant.write_snapshot(&mut bytes).expect("a vector has no limit");
-    bytes
+    encoded(|sink| participant.write_snapshot(sink))
 }
 
 #[test]

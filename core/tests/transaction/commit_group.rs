@@ -2,6 +2,7 @@
 
 use crate::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 use crate::cluster::{group, pay};
+use crate::driver::disk::encoded;
 use quorate::transaction::{Command, Notification, Participant, Query, QueryReply, Reply, Transactional};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
 
@@ -227,9 +228,7 @@ fn commit_decision_is_kept_until_the_end_record() {
 }
 
 fn snapshot(participant: &Participant<Bank>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    participant.write_snapshot(&mut bytes).expect("a vector has no limit");
-    bytes
+    encoded(|sink| participant.write_snapshot(sink))
 }
 
 #[test]

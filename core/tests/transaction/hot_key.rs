@@ -2,12 +2,13 @@
 
 use crate::bank::{BankWriteSet, Pay};
 use crate::cluster::{Cluster, group, pay};
+use crate::driver::assert_outcome;
 use quorate::transaction::{Outcome, Request, Ticket};
 
 /// Clients of all nodes. Each sends its next command when it has the reply to the last one.
 struct Clients {
     cluster: Cluster,
-    pending: Vec<(usize, Ticket)>,
+    pending: Vec<(u64, Ticket)>,
 }
 
 impl Clients {
@@ -15,18 +16,16 @@ impl Clients {
     fn after_a_transaction() -> Self {
         let mut cluster = Cluster::new(3, 2);
         let ticket = cluster.transact(1, &[(0, pay(1, -1)), (1, pay(1, 1))]);
-        while cluster.machine(0).in_doubt().next().is_none() {
-            assert!(cluster.deliver_first(), "it is prepared before the last message");
-        }
+        cluster.deliver_until(|cluster| cluster.node(0).in_doubt().next().is_some());
         let pending = (0..30).map(|client| (client % 3, Self::request(&mut cluster, client % 3))).collect();
         let mut clients = Self { cluster, pending };
         clients.run(1_000);
         assert!(matches!(clients.cluster.outcome(1, ticket), Some(Outcome::Committed { .. })));
-        assert!((0..3).all(|at| clients.cluster.machine(at).counters().commands_queued > 0));
+        assert!((0..3).all(|at| clients.cluster.node(at).counters().commands_queued > 0));
         clients
     }
 
-    fn request(cluster: &mut Cluster, at: usize) -> Ticket {
+    fn request(cluster: &mut Cluster, at: u64) -> Ticket {
         cluster.request(at, Request::Command { group: group(0), command: Pay { account: 1, amount: 1 } })
     }
 
@@ -34,12 +33,12 @@ impl Clients {
     fn run(&mut self, millis: u64) -> (u64, u64) {
         let Self { cluster, pending } = self;
         let last = |cluster: &Cluster| {
-            let group = cluster.machine(0).groups().get(group(0)).expect("it is hosted");
+            let group = cluster.node(0).groups().get(group(0)).expect("it is hosted");
             group.status().last.get()
         };
         let (first, mut completed) = (last(cluster), 0);
         for _ in 0..millis / 10 {
-            cluster.advance(10);
+            cluster.run_millis(10);
             for (at, ticket) in pending.iter_mut() {
                 match cluster.outcome(*at, *ticket) {
                     Some(Outcome::Applied { .. }) => *ticket = Self::request(cluster, *at),
@@ -75,15 +74,13 @@ fn with_queued_command() -> Cluster {
     let write_sets = [(0, pay(1, -1)), (1, pay(1, 1))];
     // Opens the sessions.
     cluster.transact(1, &write_sets);
-    cluster.advance(200);
+    cluster.run_millis(200);
     cluster.transact(1, &write_sets);
-    while cluster.machine(0).in_doubt().next().is_none() {
-        assert!(cluster.deliver_first(), "it is prepared before the last message");
-    }
-    cluster.delayed_links.push((1, 0));
+    cluster.deliver_until(|cluster| cluster.node(0).in_doubt().next().is_some());
+    cluster.cuts.push((1, 0));
     Clients::request(&mut cluster, 2);
-    cluster.deliver_all();
-    assert_eq!(cluster.machine(2).counters().commands_queued, 1);
+    cluster.run();
+    assert_eq!(cluster.node(2).counters().commands_queued, 1);
     cluster
 }
 
@@ -92,11 +89,10 @@ fn queries_do_not_wait_for_a_queued_command() {
     let mut cluster = with_queued_command();
     cluster.crash(2);
     cluster.deliver_delayed();
-    cluster.advance(100);
+    cluster.run_millis(100);
     let query = cluster.request(1, Request::Query { group: group(0), query: 1 });
-    cluster.advance(50);
-    let outcome = cluster.outcome(1, query);
-    assert!(matches!(outcome, Some(Outcome::Queried(98))), "{outcome:?}");
+    cluster.run_millis(50);
+    assert_outcome!(cluster, 1, query, Outcome::Queried(98));
 }
 
 #[test]
@@ -106,12 +102,8 @@ fn commands_that_are_held_back_keep_their_order() {
     let second = Request::Command { group: group(0), command: Pay { account: 2, amount: 1 } };
     let second = cluster.request(2, second);
     cluster.deliver_delayed();
-    cluster.advance(200);
-    assert_eq!(cluster.machine(2).counters().commands_held, 2);
-    let outcome = cluster.outcome(2, first);
-    assert!(
-        matches!(outcome, Some(Outcome::Committed { results }) if *results == [[99, 100]]),
-        "{outcome:?}"
-    );
-    assert!(matches!(cluster.outcome(2, second), Some(Outcome::Applied { reply: 101, .. })));
+    cluster.run_millis(200);
+    assert_eq!(cluster.node(2).counters().commands_held, 2);
+    assert_outcome!(cluster, 2, first, Outcome::Committed { results } if *results == [[99, 100]]);
+    assert_outcome!(cluster, 2, second, Outcome::Applied { reply: 101, .. });
 }

@@ -2,6 +2,7 @@
 
 use crate::bank::{Bank, BankWriteSet, Pay};
 use crate::cluster::{group, pay};
+use crate::driver::disk::encoded;
 use quorate::codec::encode;
 use quorate::transaction::{Command, Participant, Reply};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
@@ -33,9 +34,7 @@ fn prepared() -> Participant<Bank> {
 }
 
 fn snapshot(of: &impl Application) -> Vec<u8> {
-    let mut snapshot = Vec::new();
-    of.write_snapshot(&mut snapshot).expect("a vector has no limit");
-    snapshot
+    encoded(|sink| of.write_snapshot(sink))
 }
 
 #[test]

@@ -5,13 +5,15 @@ mod bank;
 mod bytes;
 mod cluster;
 mod commit_group;
+#[path = "../support/driver.rs"]
+mod driver;
 mod hot_key;
 mod invalid_snapshots;
 mod scenarios;
 
 use bank::{BankWriteSet, Overdrawn, Pay};
 use cluster::{Cluster, group, pay};
-use quorate::Machine;
+use driver::assert_outcome;
 use quorate::transaction::{Failure, Outcome, Reason, Request};
 
 #[test]
@@ -25,11 +27,9 @@ fn preferred_leaders_are_spread_over_the_nodes() {
 fn multi_group_transfer_commits_in_both_groups() {
     let mut cluster = Cluster::new(3, 3);
     let ticket = cluster.transact(1, &[(0, pay(1, -30)), (2, pay(2, 30))]);
-    cluster.deliver_all();
-    assert!(
-        matches!(cluster.outcome(1, ticket), Some(Outcome::Committed { results }) if *results == [[70], [130]])
-    );
-    cluster.advance(1_000);
+    cluster.run();
+    assert_outcome!(cluster, 1, ticket, Outcome::Committed { results } if *results == [[70], [130]]);
+    cluster.run_millis(1_000);
     for at in 0..3 {
         assert_eq!((cluster.balance(at, 0, 1), cluster.balance(at, 2, 2)), (70, 130));
     }
@@ -40,10 +40,10 @@ fn multi_group_transfer_commits_in_both_groups() {
 fn abort_vote_of_one_group_aborts_all() {
     let mut cluster = Cluster::new(3, 3);
     let ticket = cluster.transact(0, &[(0, pay(1, 130)), (1, pay(2, -130))]);
-    cluster.deliver_all();
+    cluster.run();
     let outcome = cluster.outcome(0, ticket);
     assert!(matches!(outcome, Some(Outcome::Aborted { group: at, reason: Overdrawn }) if *at == group(1)));
-    cluster.advance(1_000);
+    cluster.run_millis(1_000);
     assert_eq!((cluster.balance(2, 0, 1), cluster.balance(2, 1, 2)), (100, 100));
     assert!(cluster.is_idle());
 }
@@ -56,25 +56,13 @@ fn queued_requests_run_after_the_transaction() {
         cluster.request(0, Request::Command { group: group(0), command: Pay { account: 1, amount: 1 } });
     let query = cluster.request(0, Request::Query { group: group(0), query: 1 });
     let again = cluster.transact(2, &[(1, pay(2, 5)), (0, pay(1, -5))]);
-    cluster.advance(2_000);
-    assert!(matches!(cluster.outcome(0, ticket), Some(Outcome::Committed { .. })));
-    assert!(
-        matches!(cluster.outcome(0, command), Some(Outcome::Applied { .. })),
-        "{:?}",
-        cluster.outcome(0, command)
-    );
-    assert!(
-        matches!(cluster.outcome(0, query), Some(Outcome::Queried(_))),
-        "{:?}",
-        cluster.outcome(0, query)
-    );
-    assert!(
-        matches!(cluster.outcome(2, again), Some(Outcome::Committed { .. })),
-        "{:?}",
-        cluster.outcome(2, again)
-    );
+    cluster.run_millis(2_000);
+    assert_outcome!(cluster, 0, ticket, Outcome::Committed { .. });
+    assert_outcome!(cluster, 0, command, Outcome::Applied { .. });
+    assert_outcome!(cluster, 0, query, Outcome::Queried(_));
+    assert_outcome!(cluster, 2, again, Outcome::Committed { .. });
     assert_eq!((cluster.balance(1, 0, 1), cluster.balance(1, 1, 2)), (66, 135));
-    cluster.advance(1_000);
+    cluster.run_millis(1_000);
     assert!(cluster.is_idle());
 }
 
@@ -84,19 +72,18 @@ fn conflicting_transactions_all_commit() {
     let mut tickets = Vec::new();
     for round in 0..10 {
         for at in 0..3 {
-            let (from, to) = ((at as u64 + round) % 3, (at as u64 + round + 1) % 3);
+            let (from, to) = ((at + round) % 3, (at + round + 1) % 3);
             tickets.push((at, cluster.transact(at, &[(from, pay(0, -1)), (to, pay(0, 1))])));
             cluster
                 .request(at, Request::Command { group: group(from), command: Pay { account: 0, amount: 0 } });
         }
     }
-    cluster.advance(5_000);
+    cluster.run_millis(5_000);
     for (at, ticket) in tickets {
-        let outcome = cluster.outcome(at, ticket);
-        assert!(matches!(outcome, Some(Outcome::Committed { .. })), "{outcome:?}");
+        assert_outcome!(cluster, at, ticket, Outcome::Committed { .. });
     }
     assert_eq!((0..3).map(|number| cluster.balance(0, number, 0)).sum::<i64>(), 300);
-    cluster.advance(1_000);
+    cluster.run_millis(1_000);
     assert!(cluster.is_idle());
 }
 
@@ -105,7 +92,7 @@ fn conflicting_transactions_all_commit() {
 fn assert_atomic(
     cluster: &mut Cluster,
     ticket: quorate::transaction::Ticket,
-    up: &[usize],
+    up: &[u64],
     when: &str,
 ) -> bool {
     let balances = (cluster.balance(up[0], 1, 1), cluster.balance(up[0], 2, 2));
@@ -126,7 +113,7 @@ fn assert_atomic(
 }
 
 /// Runs a transfer for each node and each number of messages after which the node crashes.
-fn crash_after_each_message(back_after: u64, mut check: impl FnMut(&mut Cluster, usize, bool)) {
+fn crash_after_each_message(back_after: u64, mut check: impl FnMut(&mut Cluster, u64, bool)) {
     for victim in 0..3 {
         for count in 0..70 {
             let mut cluster = Cluster::new(3, 3);
@@ -135,12 +122,12 @@ fn crash_after_each_message(back_after: u64, mut check: impl FnMut(&mut Cluster,
                 cluster.deliver_first();
             }
             cluster.crash(victim);
-            cluster.advance(back_after);
+            cluster.run_millis(back_after);
             if back_after < 10_000 {
-                cluster.start(victim);
+                cluster.restart(victim);
             }
-            cluster.advance(10_000);
-            let up: Vec<_> = (0..3).filter(|&at| cluster.nodes[at].machine.is_some()).collect();
+            cluster.run_millis(10_000);
+            let up: Vec<_> = cluster.up().collect();
             let when = format!("node {victim} after {count} messages");
             let is_done = assert_atomic(&mut cluster, ticket, &up, &when);
             check(&mut cluster, victim, is_done);
@@ -153,19 +140,15 @@ fn transaction_is_atomic_whichever_node_crashes() {
     let mut ends = [0; 2];
     crash_after_each_message(10_000, |cluster, victim, is_done| {
         ends[usize::from(is_done)] += 1;
-        cluster.start(victim);
-        cluster.advance(3_000);
+        cluster.restart(victim);
+        cluster.run_millis(3_000);
         let ticket = cluster.transact(
             0,
             &[(1, BankWriteSet::ReadBalances(vec![1])), (2, BankWriteSet::ReadBalances(vec![2]))],
         );
-        cluster.advance(100);
+        cluster.run_millis(100);
         let results = if is_done { [[70], [130]] } else { [[100], [100]] };
-        let outcome = cluster.outcome(0, ticket);
-        assert!(
-            matches!(outcome, Some(Outcome::Committed { results: reported }) if *reported == results),
-            "{outcome:?}"
-        );
+        assert_outcome!(cluster, 0, ticket, Outcome::Committed { results: reported } if *reported == results);
     });
     assert!(ends[0] > 5 && ends[1] > 5, "both ends are met: {ends:?}");
 }
@@ -185,9 +168,9 @@ fn transaction_is_atomic_after_all_nodes_restart() {
         }
         let was_reported = matches!(cluster.outcome(0, ticket), Some(Outcome::Committed { .. }));
         (0..3).for_each(|at| cluster.crash(at));
-        cluster.wire.clear();
-        (0..3).for_each(|at| cluster.start(at));
-        cluster.advance(10_000);
+        cluster.in_flight.clear();
+        (0..3).for_each(|at| cluster.restart(at));
+        cluster.run_millis(10_000);
         let is_done = assert_atomic(&mut cluster, ticket, &[0, 1, 2], &format!("after {count} messages"));
         assert!(is_done || !was_reported, "after {count} messages: reported, but not applied");
     }
@@ -197,14 +180,13 @@ fn transaction_is_atomic_after_all_nodes_restart() {
 fn wound_wait_resolves_a_deadlock_and_both_commit() {
     let mut cluster = Cluster::new(3, 2);
     // Each transaction is prepared in one group, and needs the lock that the other holds.
-    let [first, second] = [(0, 1), (1, 0)]
-        .map(|(from, to)| cluster.transact(from as usize, &[(from, pay(1, -1)), (to, pay(1, 1))]));
-    cluster.advance(1_000);
+    let [first, second] =
+        [(0, 1), (1, 0)].map(|(from, to)| cluster.transact(from, &[(from, pay(1, -1)), (to, pay(1, 1))]));
+    cluster.run_millis(1_000);
     for (at, ticket) in [(0, first), (1, second)] {
-        let outcome = cluster.outcome(at, ticket);
-        assert!(matches!(outcome, Some(Outcome::Committed { .. })), "{outcome:?}");
+        assert_outcome!(cluster, at, ticket, Outcome::Committed { .. });
     }
-    cluster.advance(1_000);
+    cluster.run_millis(1_000);
     assert!(cluster.is_idle());
 }
 
@@ -220,7 +202,7 @@ fn conflicting_commands_of_one_node_keep_their_order() {
             cluster.request(2, Request::Command { group: group(0), command: Pay { account: 1, amount: 1 } })
         })
         .collect();
-    cluster.advance(4_000);
+    cluster.run_millis(4_000);
     // Several commands can be applied by one entry; each of them adds to the balance.
     let applied: Vec<_> = tickets
         .iter()
@@ -237,14 +219,12 @@ fn heuristic_decision_applies_and_mixed_outcome_is_reported() {
     for commit in [false, true] {
         let mut cluster = Cluster::new(3, 3);
         cluster.transact(0, &[(1, pay(1, -30)), (2, pay(2, 30))]);
-        while cluster.machine(2).in_doubt().next().is_none() {
-            assert!(cluster.deliver_first(), "it is prepared before the last message");
-        }
+        cluster.deliver_until(|cluster| cluster.node(2).in_doubt().next().is_some());
         // The coordinator crashes before the commit group decides.
         cluster.crash(0);
-        cluster.wire.retain(|envelope| envelope.from != 0);
-        cluster.advance(500);
-        let in_doubt = cluster.machine(1).in_doubt().next().expect("it is in doubt");
+        cluster.in_flight.retain(|envelope| envelope.from != 0);
+        cluster.run_millis(500);
+        let in_doubt = cluster.node(1).in_doubt().next().expect("it is in doubt");
         assert_eq!(
             (in_doubt.group, in_doubt.commit_group),
             (group(2), group(1)),
@@ -252,18 +232,15 @@ fn heuristic_decision_applies_and_mixed_outcome_is_reported() {
         );
         let tx = in_doubt.tx;
         let ticket = cluster.request(1, Request::DecideHeuristically { group: group(2), tx, commit });
-        cluster.advance(100);
-        assert!(
-            matches!(cluster.outcome(1, ticket), Some(Outcome::HeuristicDecision(Some(forced))) if *forced == commit)
-        );
+        cluster.run_millis(100);
+        assert_outcome!(cluster, 1, ticket, Outcome::HeuristicDecision(Some(forced)) if *forced == commit);
         assert_eq!(cluster.balance(1, 2, 2), if commit { 130 } else { 100 });
-        let doubt: Vec<_> =
-            cluster.nodes[1].machine.as_ref().expect("the node is running").in_doubt().collect();
+        let doubt: Vec<_> = cluster.node(1).in_doubt().collect();
         assert!(doubt.iter().any(|doubt| doubt.group == group(2) && doubt.heuristic_commit == Some(commit)));
-        cluster.advance(10_000);
+        cluster.run_millis(10_000);
         // Without a decision the transaction is aborted.
         assert_eq!(cluster.balance(1, 1, 1), 100);
-        assert_eq!(cluster.nodes[1].heuristic_mixed, u32::from(commit));
+        assert_eq!(cluster.app(1).heuristic_mixed, u32::from(commit));
         assert!(cluster.is_idle());
     }
 }
@@ -271,12 +248,11 @@ fn heuristic_decision_applies_and_mixed_outcome_is_reported() {
 #[test]
 fn invalid_requests_are_handed_back_with_a_reason() {
     let mut cluster = Cluster::new(3, 2);
-    let machine = cluster.nodes[0].machine.as_mut().expect("the node is running");
     let mut refused = |write_sets: Vec<(u64, BankWriteSet)>| {
         let write_sets: Vec<_> =
             write_sets.into_iter().map(|(number, write_set)| (group(number), write_set)).collect();
         let count = write_sets.len();
-        let refusal = machine.request(cluster.now, Request::Transact { write_sets }).expect_err("bad");
+        let refusal = cluster.offer(0, Request::Transact { write_sets }).expect_err("bad");
         assert!(matches!(refusal.request, Request::Transact { write_sets } if write_sets.len() == count));
         refusal.reason
     };
