@@ -7,7 +7,7 @@ use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop,
 fn node_at_a_new_address_keeps_its_id() {
     let mut hosts = Hosts::three();
     hosts.relocate(3, 4);
-    hosts.run(5);
+    hosts.run_seconds(5);
     hosts.kill(1);
     assert_eq!((hosts.add(4, 1), hosts.id(4)), (Some(1), Some(3)));
     assert_eq!(hosts.node(2).status().nodes[2].row.node.address, address(4));
@@ -16,7 +16,7 @@ fn node_at_a_new_address_keeps_its_id() {
 #[test]
 fn nodes_exchange_their_addresses_and_keep_their_ids() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.cuts = vec![(1, 2), (1, 3)];
     hosts.step();
     let second = hosts.kill(2);
@@ -25,7 +25,7 @@ fn nodes_exchange_their_addresses_and_keep_their_ids() {
     // Node 1 answers the new processes before it knows their IDs.
     hosts.until(|hosts| hosts.in_flight.iter().any(|packet| packet.from == 2));
     hosts.cuts.clear();
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!([1, 2, 3].map(|host| hosts.id(host)), [1, 3, 2].map(Some));
     assert_eq!(hosts.add(2, 1), Some(1));
 }
@@ -33,9 +33,9 @@ fn nodes_exchange_their_addresses_and_keep_their_ids() {
 #[test]
 fn copy_beside_its_original_is_rejected() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.host(4).disk = hosts.host(3).disk.clone();
-    hosts.start(4, Config::new(address(4), Start::Wait));
+    hosts.run_seconds(1);
+    hosts.set_disk(4, hosts.disk(3));
+    hosts.launch(4, Config::new(address(4), Start::Wait));
     hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(3)))));
     assert_eq!((hosts.add(3, 1), hosts.id(3)), (Some(1), Some(3)));
 }
@@ -43,7 +43,7 @@ fn copy_beside_its_original_is_rejected() {
 #[test]
 fn empty_node_at_an_unknown_address_is_rejected() {
     let mut hosts = Hosts::three();
-    hosts.start(4, listed(4, &[1, 2, 4]));
+    hosts.launch(4, listed(4, &[1, 2, 4]));
     hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::UnknownAddress)));
 }
 
@@ -52,11 +52,11 @@ fn new_address_for_clients_reaches_all_nodes() {
     let mut hosts = Hosts::three();
     let mut config = listed(3, &[1, 2, 3]);
     config.node.client_address = "host3:6380".into();
-    hosts.start(3, config);
-    hosts.run(2);
+    hosts.launch(3, config);
+    hosts.run_seconds(2);
     hosts.kill(3);
-    hosts.restart(1);
-    hosts.run(3);
+    hosts.relaunch(1);
+    hosts.run_seconds(3);
     assert_eq!(hosts.node(1).status().nodes[2].row.node.client_address, "host3:6380");
 }
 
@@ -66,10 +66,10 @@ fn healed_node_moves_and_heals_again() {
     hosts.swap_disk(3, Disk::default());
     hosts.settle(1, &[1, 2, 4]);
     hosts.relocate(3, 5);
-    hosts.run(2);
+    hosts.run_seconds(2);
     let nodes = [(id(1), address(1)), (id(2), address(2)), (id(3), address(5))].into();
-    hosts.host(5).disk = Disk::default();
-    hosts.start(5, Config::new(address(5), Start::Listed { id: id(3), nodes }));
+    hosts.set_disk(5, Disk::default());
+    hosts.launch(5, Config::new(address(5), Start::Listed { id: id(3), nodes }));
     hosts.settle(1, &[1, 2, 5]);
 }
 
@@ -77,23 +77,23 @@ fn healed_node_moves_and_heals_again() {
 fn emptied_node_is_known_by_its_first_list_after_all_listed_peers_were_replaced() {
     let mut hosts = Hosts::three();
     for (host, replaced, voters) in [(4, 1, [2, 3, 4]), (5, 2, [3, 4, 5])] {
-        hosts.start(host, joining(host, 3, Role::Voter, Some(replaced)));
+        hosts.launch(host, joining(host, 3, Role::Voter, Some(replaced)));
         hosts.settle(3, &voters);
         hosts.kill(replaced);
     }
-    hosts.start(3, joining(3, 4, Role::Voter, None));
+    hosts.launch(3, joining(3, 4, Role::Voter, None));
     hosts.settle(3, &[3, 4, 5]);
-    hosts.host(3).disk = Disk::default();
-    hosts.start(3, listed(3, &[1, 2, 3]));
+    hosts.set_disk(3, Disk::default());
+    hosts.launch(3, listed(3, &[1, 2, 3]));
     hosts.settle(4, &[4, 5, 6]);
 }
 
 #[test]
 fn emptied_node_is_known_by_its_seed_after_that_was_replaced() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.settle(2, &[1, 2, 3, 4]);
-    hosts.start(5, joining(5, 2, Role::Voter, Some(1)));
+    hosts.launch(5, joining(5, 2, Role::Voter, Some(1)));
     hosts.settle(2, &[2, 3, 4, 5]);
     hosts.kill(1);
     hosts.swap_disk(4, Disk::default());
@@ -104,11 +104,11 @@ fn emptied_node_is_known_by_its_seed_after_that_was_replaced() {
 fn moved_node_finds_members_that_joined_while_it_was_down() {
     let mut hosts = Hosts::three();
     hosts.kill(3);
-    [4, 5].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    [4, 5].into_iter().for_each(|host| hosts.launch(host, joining(host, 1, Role::Voter, None)));
     hosts.settle(1, &[1, 2, 3, 4, 5]);
     hosts.kill(1);
     hosts.relocate(3, 6);
-    hosts.run(2);
+    hosts.run_seconds(2);
     hosts.kill(2);
     assert_eq!(hosts.add(6, 1), Some(1));
 }
@@ -118,9 +118,9 @@ fn nodes_that_have_all_moved_find_each_other_after_a_power_cut() {
     let mut hosts = Hosts::three();
     for host in 1..=3 {
         hosts.relocate(host, host + 3);
-        hosts.run(2);
+        hosts.run_seconds(2);
     }
-    (4..=6).for_each(|host| hosts.restart(host));
+    (4..=6).for_each(|host| hosts.relaunch(host));
     assert_eq!(hosts.add(4, 1), Some(1));
 }
 
@@ -131,8 +131,9 @@ fn nodes_that_move_together_find_each_other_by_their_lists() {
     hosts.settle(3, &[1, 2, 4]);
     for host in 1..=3 {
         let nodes = (1..=3).map(|host| (id(host), address(host + 3))).collect();
-        hosts.host(host + 3).disk = hosts.kill(host);
-        hosts.start(host + 3, Config::new(address(host + 3), Start::Listed { id: id(host), nodes }));
+        let disk = hosts.kill(host);
+        hosts.set_disk(host + 3, disk);
+        hosts.launch(host + 3, Config::new(address(host + 3), Start::Listed { id: id(host), nodes }));
     }
     assert_eq!((hosts.add(6, 1), hosts.id(6)), (Some(1), Some(4)));
 }
@@ -142,9 +143,9 @@ fn old_copy_at_the_former_address_does_not_displace_a_moved_node() {
     let mut hosts = Hosts::three();
     let copy = hosts.kill(3);
     hosts.relocate(3, 4);
-    hosts.run(2);
+    hosts.run_seconds(2);
     hosts.swap_disk(3, copy);
-    hosts.run(10);
+    hosts.run_seconds(10);
     assert!(hosts.problems(3).contains(&Problem::OtherHistory { address: address(1) }));
     assert_eq!(hosts.add(3, 1), None);
     hosts.kill(1);
@@ -156,22 +157,22 @@ fn old_copy_at_the_former_address_does_not_displace_a_moved_node() {
 fn new_node_at_the_former_address_of_a_member_replaces_nobody() {
     let mut hosts = Hosts::three();
     hosts.relocate(3, 4);
-    hosts.start(3, joining(3, 1, Role::Voter, None));
+    hosts.launch(3, joining(3, 1, Role::Voter, None));
     hosts.settle(1, &[1, 2, 3, 4]);
 }
 
 #[test]
 fn rebuilt_machine_replaces_the_node_at_its_own_address() {
     let mut hosts = Hosts::three();
-    hosts.host(3).disk = Disk::default();
-    hosts.start(3, joining(3, 1, Role::Voter, Some(3)));
+    hosts.set_disk(3, Disk::default());
+    hosts.launch(3, joining(3, 1, Role::Voter, Some(3)));
     hosts.settle(1, &[1, 2, 4]);
 }
 
 #[test]
 fn node_that_names_the_address_of_a_running_member_does_not_replace_it() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(3, 1, Role::Voter, None));
+    hosts.launch(4, joining(3, 1, Role::Voter, None));
     for _ in 0..500 {
         hosts.in_flight.iter_mut().filter(|packet| packet.from == 4).for_each(|packet| packet.from = 3);
         hosts.step();
@@ -185,16 +186,16 @@ fn node_that_names_the_address_of_a_running_member_does_not_replace_it() {
 fn removed_node_is_no_longer_dialled() {
     let mut hosts = Hosts::three();
     hosts.operate(1, Operation::Remove(id(3))).expect("it is a member");
-    hosts.run(15);
-    assert_eq!(hosts.host(1).dialled, [address_id(&address(2))]);
+    hosts.run_seconds(15);
+    assert_eq!(hosts.app(1).dialled, [address_id(&address(2))]);
 }
 
 #[test]
 fn invited_node_that_hears_nobody_says_so() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.until(|hosts| hosts.id(4).is_some());
     hosts.cuts = (1..=3).flat_map(|other| [(4, other), (other, 4)]).collect();
-    hosts.run(10);
+    hosts.run_seconds(10);
     assert_eq!(hosts.problems(4), [Problem::Unanswered, NO_LEADER]);
 }

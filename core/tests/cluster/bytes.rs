@@ -1,6 +1,7 @@
 //! The encoding of messages and records.
 
-use crate::hosts::{Hosts, Node, Packet, joining};
+use crate::driver::Envelope;
+use crate::hosts::{Hosts, Node, joining};
 use quorate::cluster::{Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord};
 use quorate::codec::Malformed;
 use quorate::{DurableMachine, NodeId};
@@ -13,11 +14,11 @@ fn hex(bytes: &[u8]) -> String {
 fn greeting_and_node_record_have_these_bytes() {
     let mut hosts = Hosts::default();
     hosts.init(1, 7);
-    hosts.start(2, joining(2, 1, Role::Spare, None));
+    hosts.launch(2, joining(2, 1, Role::Spare, None));
     hosts.step();
-    let record = hosts.host(1).disk.records.iter().find(|(group, _)| *group == NODE_GROUP).cloned();
+    let record = hosts.host(1).disk.records().into_iter().find(|record| record.group == NODE_GROUP).cloned();
     assert_eq!(
-        [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").1)],
+        [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)],
         [
             "000a686f7374323a373531310001e5c6f3e6a8dee9e0df0101000101cfb5bf94b0d9c2c5ed0100020001000100000000",
             "c3010701010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c305000000"
@@ -53,7 +54,7 @@ fn only_the_follower_stops_if_it_and_its_leader_cannot_decode_each_other() {
     let leader = hosts.leader(1).expect("one is elected");
     let follower = leader % 3 + 1;
     for (from, to) in [(follower, leader), (leader, follower)] {
-        let is_between = |packet: &Packet| (packet.from, packet.to) == (from, to) && packet.is_of_machine();
+        let is_between = |packet: &Envelope| (packet.from, packet.to) == (from, to) && packet.is_of_machine();
         hosts.until(|hosts| hosts.in_flight.iter().any(is_between));
         // The byte after the tag and the session is the kind of the message.
         hosts
@@ -63,14 +64,14 @@ fn only_the_follower_stops_if_it_and_its_leader_cannot_decode_each_other() {
             .for_each(|packet| packet.bytes[9] = 0x7f);
         hosts.step();
     }
-    assert_eq!(hosts.host(leader).stops, []);
+    assert_eq!(hosts.app(leader).stops, []);
     assert!(hosts.has_stopped(follower, &Stop::Rejected(Rejection::Undecodable(NodeId::new(leader)))));
 }
 
 #[test]
 fn altered_messages_cause_no_panic() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     let mut rng = quorate::Rng::new(1);
     for _ in 0..1000 {
         for packet in hosts.in_flight.iter_mut().filter(|packet| packet.bytes[0] == 0) {

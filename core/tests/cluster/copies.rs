@@ -7,14 +7,14 @@ const THREE: [u64; 3] = [1, 2, 3];
 
 /// Runs copies of the `copied` hosts out of reach of the originals, three addresses further. Returns the last one.
 fn drill(hosts: &mut Hosts, copied: &[u64], act: impl FnOnce(&mut Hosts)) -> Disk {
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.cuts =
         THREE.into_iter().flat_map(|one| (4..=6).flat_map(move |it| [(one, it), (it, one)])).collect();
     for host in copied {
-        hosts.host(host + 3).disk = hosts.host(*host).disk.clone();
-        hosts.start(host + 3, joining(host + 3, copied[0] + 3, Role::Voter, None));
+        hosts.set_disk(host + 3, hosts.disk(*host));
+        hosts.launch(host + 3, joining(host + 3, copied[0] + 3, Role::Voter, None));
     }
-    hosts.run(3);
+    hosts.run_seconds(3);
     act(hosts);
     hosts.cuts.clear();
     copied.iter().map(|host| hosts.kill(host + 3)).last().expect("a copy")
@@ -26,10 +26,10 @@ fn copy_that_comes_back_stops_no_original_in_any_order_of_starts() {
         let mut hosts = Hosts::three();
         let copy = drill(&mut hosts, &THREE, |hosts| assert_eq!(hosts.add(4, 100), Some(100)));
         THREE.into_iter().for_each(|host| _ = hosts.kill(host));
-        hosts.host(3).disk = copy;
+        hosts.set_disk(3, copy);
         for host in order {
-            hosts.restart(host);
-            hosts.run(5);
+            hosts.relaunch(host);
+            hosts.run_seconds(5);
         }
         assert_eq!(hosts.add(1, 1), Some(1));
         assert_eq!(hosts.problems(2), [Problem::OtherHistory { address: address(3) }]);
@@ -44,7 +44,7 @@ fn node_refuses_a_copy_that_has_met_a_copy_of_its_peer() {
     let mut hosts = Hosts::three();
     let copy = drill(&mut hosts, &[1, 3], |hosts| assert_eq!(hosts.add(4, 100), Some(100)));
     hosts.swap_disk(3, copy);
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!((hosts.add(2, 1), &hosts.node(2).status().admitted[..]), (Some(1), &[id(1)][..]));
 }
 
@@ -56,32 +56,32 @@ fn removal_in_a_drill_does_not_reach_the_original() {
         hosts.settle(5, &[2, 3]);
     });
     [2, 3].into_iter().for_each(|host| _ = hosts.kill(host));
-    [5, 6].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
-    hosts.run(10);
-    hosts.restart(2);
+    [5, 6].into_iter().for_each(|host| hosts.launch(host, joining(host, 1, Role::Voter, None)));
+    hosts.run_seconds(10);
+    hosts.relaunch(2);
     assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
 }
 
 /// The copies have run at the addresses of the originals, so these cannot tell them from their own future.
 fn originals_and_a_later_copy() -> (Hosts, Disk) {
     let mut hosts = Hosts::three();
-    hosts.run(1);
+    hosts.run_seconds(1);
     let originals = THREE.map(|host| hosts.kill(host));
-    THREE.into_iter().for_each(|host| hosts.restart(host));
-    hosts.run(2);
+    THREE.into_iter().for_each(|host| hosts.relaunch(host));
+    hosts.run_seconds(2);
     let later = THREE.map(|host| hosts.kill(host));
-    THREE.into_iter().zip(originals).for_each(|(host, disk)| hosts.host(host).disk = disk);
+    THREE.into_iter().zip(originals).for_each(|(host, disk)| hosts.set_disk(host, disk));
     (hosts, later[2].clone())
 }
 
 #[test]
 fn serving_majority_goes_on_when_one_peer_accuses_one_of_its_nodes() {
     let (mut hosts, later) = originals_and_a_later_copy();
-    [1, 2].into_iter().for_each(|host| hosts.restart(host));
+    [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
     assert_eq!(hosts.add(1, 1), Some(1));
     hosts.cuts = vec![(2, 3), (3, 2)];
     hosts.swap_disk(3, later);
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!(hosts.add(1, 1), Some(2));
     assert_eq!(hosts.problems(1), [Problem::OtherHistory { address: address(3) }]);
 }
@@ -91,16 +91,16 @@ fn suspended_nodes_that_are_a_majority_go_on() {
     let (mut hosts, later) = originals_and_a_later_copy();
     hosts.swap_disk(3, later);
     for host in [1, 2] {
-        hosts.restart(host);
+        hosts.relaunch(host);
         hosts.until(|hosts| {
             hosts.problems(host).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(3) }))
         });
-        hosts.run(1);
+        hosts.run_seconds(1);
         hosts.kill(host);
     }
     hosts.kill(3);
-    [1, 2].into_iter().for_each(|host| hosts.restart(host));
-    hosts.run(3);
+    [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
+    hosts.run_seconds(3);
     assert_eq!((hosts.add(1, 1), hosts.problems(1)), (Some(1), &[][..]));
 }
 
@@ -108,11 +108,11 @@ fn suspended_nodes_that_are_a_majority_go_on() {
 fn suspension_ends_when_the_accuser_is_replaced_by_its_original() {
     let (mut hosts, later) = originals_and_a_later_copy();
     let original = hosts.swap_disk(3, later);
-    hosts.start(1, listed(1, &THREE));
-    hosts.run(3);
+    hosts.launch(1, listed(1, &THREE));
+    hosts.run_seconds(3);
     assert_eq!(hosts.add(1, 1), None);
     hosts.swap_disk(3, original);
-    hosts.run(1);
+    hosts.run_seconds(1);
     assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
 }
 
@@ -121,14 +121,14 @@ fn old_copy_of_the_only_voter_stops_serving_when_it_meets_a_later_one() {
     let mut hosts = Hosts::default();
     hosts.init(1, 7);
     hosts.settle(1, &[1]);
-    let copy = hosts.host(1).disk.clone();
-    hosts.restart(1);
-    hosts.start(2, joining(2, 1, Role::Voter, None));
+    let copy = hosts.disk(1);
+    hosts.relaunch(1);
+    hosts.launch(2, joining(2, 1, Role::Voter, None));
     hosts.settle(1, &[1, 2]);
     hosts.swap_disk(1, copy);
-    hosts.run(2);
+    hosts.run_seconds(2);
     hosts.kill(2);
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!(hosts.add(1, 1), None);
 }
 
@@ -136,13 +136,13 @@ fn old_copy_of_the_only_voter_stops_serving_when_it_meets_a_later_one() {
 fn suspension_ends_if_a_majority_has_waited_long_for_the_accuser() {
     let (mut hosts, later) = originals_and_a_later_copy();
     hosts.swap_disk(3, later);
-    hosts.restart(1);
-    hosts.run(2);
+    hosts.relaunch(1);
+    hosts.run_seconds(2);
     hosts.kill(3);
-    hosts.restart(2);
-    hosts.run(20);
+    hosts.relaunch(2);
+    hosts.run_seconds(20);
     assert_eq!(hosts.add(2, 0), None);
-    hosts.run(7);
+    hosts.run_seconds(7);
     assert_eq!((hosts.add(1, 1), hosts.id(1)), (Some(1), Some(1)));
 }
 
@@ -150,42 +150,42 @@ fn suspension_ends_if_a_majority_has_waited_long_for_the_accuser() {
 fn emptied_node_follows_its_list_and_not_the_copies_that_call_it() {
     let mut hosts = Hosts::three();
     drill(&mut hosts, &THREE, |_| {});
-    (4..=6).for_each(|host| hosts.start(host, joining(host, 3, Role::Voter, None)));
+    (4..=6).for_each(|host| hosts.launch(host, joining(host, 3, Role::Voter, None)));
     hosts.kill(2);
     hosts.swap_disk(3, Disk::default());
-    hosts.run(10);
-    hosts.restart(2);
+    hosts.run_seconds(10);
+    hosts.relaunch(2);
     hosts.settle(1, &[1, 2, 4]);
 }
 
 #[test]
 fn duplicate_that_stops_just_after_its_original_does_not_take_its_place() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.host(4).disk = hosts.host(3).disk.clone();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
-    hosts.run(1);
+    hosts.run_seconds(1);
+    hosts.set_disk(4, hosts.disk(3));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.run_seconds(1);
     hosts.kill(3);
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.kill(4);
-    hosts.run(3);
-    hosts.restart(3);
+    hosts.run_seconds(3);
+    hosts.relaunch(3);
     assert_eq!(hosts.add(3, 1), Some(1));
 }
 
 #[test]
 fn duplicate_that_has_stopped_is_not_recorded_when_its_original_restarts() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.host(4).disk = hosts.host(3).disk.clone();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
-    hosts.run(3);
+    hosts.run_seconds(1);
+    hosts.set_disk(4, hosts.disk(3));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.run_seconds(3);
     hosts.kill(4);
     hosts.kill(3);
-    hosts.run(2);
+    hosts.run_seconds(2);
     // Its first greetings are lost, so the next ones count before it vouches for anybody.
     hosts.cuts = [(3, 1), (3, 2)].into();
-    hosts.restart(3);
+    hosts.relaunch(3);
     (0..40).for_each(|_| hosts.step());
     hosts.cuts.clear();
     assert_eq!(hosts.add(3, 1), Some(1));
@@ -199,15 +199,15 @@ fn links(one: u64, other: u64) -> [(u64, u64); 2] {
 #[test]
 fn node_that_restarts_and_hears_a_copy_first_waits_for_the_original() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
-    hosts.host(6).disk = hosts.host(3).disk.clone();
-    hosts.start(6, joining(6, 2, Role::Voter, None));
-    hosts.run(1);
-    hosts.restart(2);
+    hosts.run_seconds(1);
+    hosts.set_disk(6, hosts.disk(3));
+    hosts.launch(6, joining(6, 2, Role::Voter, None));
+    hosts.run_seconds(1);
+    hosts.relaunch(2);
     hosts.cuts = [links(2, 1), links(2, 3)].concat();
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.cuts.clear();
-    hosts.run(10);
+    hosts.run_seconds(10);
     assert_eq!((hosts.add(1, 1), hosts.add(2, 10)), (Some(1), Some(11)));
 }
 
@@ -215,19 +215,19 @@ fn node_that_restarts_and_hears_a_copy_first_waits_for_the_original() {
 fn old_copy_forms_no_majority_with_a_lagging_node_while_its_accuser_runs() {
     for restarts in [false, true] {
         let mut hosts = Hosts::three();
-        hosts.run(1);
+        hosts.run_seconds(1);
         let leader = hosts.leader(1).expect("the cluster has settled");
         let (old, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-        let copy = hosts.host(old).disk.clone();
+        let copy = hosts.disk(old);
         hosts.cuts = links(leader, lagging).into();
         if restarts {
-            hosts.restart(old);
+            hosts.relaunch(old);
         }
         assert_eq!(hosts.add(leader, 100), Some(100));
         hosts.swap_disk(old, copy);
-        hosts.run(40);
+        hosts.run_seconds(40);
         hosts.cuts.clear();
-        hosts.run(10);
+        hosts.run_seconds(10);
         assert_eq!(hosts.add(lagging, 1), Some(101));
     }
 }

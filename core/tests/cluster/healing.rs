@@ -1,6 +1,7 @@
 //! Nodes lose their data, and return.
 
-use crate::hosts::{Disk, Hosts, NO_LEADER, Packet, address, id, joining};
+use crate::driver::Envelope;
+use crate::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use quorate::cluster::{
     Config, Digest, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request,
     Role, Start, Stop,
@@ -25,10 +26,10 @@ fn emptied_node_makes_no_majority_with_one_that_is_behind() {
     assert_eq!(hosts.add(1, 100), Some(100));
     hosts.kill(1);
     hosts.swap_disk(3, Disk::default());
-    hosts.restart(2);
+    hosts.relaunch(2);
     assert_eq!(hosts.add(2, 0), None);
     assert_eq!(hosts.problems(3), [Problem::AwaitsId(Loss::Empty)]);
-    hosts.restart(1);
+    hosts.relaunch(1);
     hosts.settle(1, &[1, 2, 4]);
     assert_eq!(hosts.add(3, 0), Some(100));
 }
@@ -51,7 +52,7 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
 #[test]
 fn loss_is_reported_by_a_node_whose_table_lacks_the_successor() {
     let mut hosts = Hosts::three();
-    [4, 5].into_iter().for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    [4, 5].into_iter().for_each(|host| hosts.launch(host, joining(host, 1, Role::Voter, None)));
     hosts.settle(1, &[1, 2, 3, 4, 5]);
     hosts.swap_disk(3, Disk::default());
     for _ in 0..500 {
@@ -72,8 +73,8 @@ fn loss_of_a_removed_node_is_reported_while_a_group_counts_on_it() {
     let mut hosts = Hosts::three();
     hosts.submit(1, Request::Operation(Operation::Remove(id(3)))).expect("it runs");
     run_without_the_machine(&mut hosts);
-    hosts.host(3).disk = Disk::default();
-    hosts.start(3, joining(3, 1, Role::Voter, None));
+    hosts.set_disk(3, Disk::default());
+    hosts.launch(3, joining(3, 1, Role::Voter, None));
     run_without_the_machine(&mut hosts);
     assert_eq!((hosts.id(3), hosts.problems(1)), (Some(4), &[Problem::LostData(id(3)), NO_LEADER][..]));
 }
@@ -83,15 +84,15 @@ fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
     let mut hosts = Hosts::three();
     let copy = hosts.kill(3);
     hosts.kill(2);
-    hosts.restart(3);
+    hosts.relaunch(3);
     assert_eq!(hosts.add(1, 100), Some(100));
     hosts.swap_disk(3, copy);
     hosts.until(|hosts| hosts.problems(3).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(1) })));
     // Node 2 has not met the later incarnation.
     hosts.kill(1);
-    [2, 3].into_iter().for_each(|host| hosts.restart(host));
+    [2, 3].into_iter().for_each(|host| hosts.relaunch(host));
     assert_eq!(hosts.add(2, 0), None);
-    hosts.restart(1);
+    hosts.relaunch(1);
     hosts.settle(1, &[1, 2, 4]);
     assert_eq!(hosts.add(3, 0), Some(100));
 }
@@ -100,10 +101,10 @@ fn old_copy_does_not_vote_after_a_peer_has_noticed_it() {
 fn accused_node_keeps_its_data_while_a_group_needs_its_vote() {
     let mut hosts = Hosts::three();
     let copy = hosts.kill(3);
-    hosts.restart(3);
+    hosts.relaunch(3);
     for host in [4, 5] {
-        hosts.start(host, joining(host, 1, Role::Learner, None));
-        hosts.run(2);
+        hosts.launch(host, joining(host, 1, Role::Learner, None));
+        hosts.run_seconds(2);
     }
     // The table's group gets two more voters, and the machine's group does not.
     for host in [4, 5] {
@@ -115,23 +116,25 @@ fn accused_node_keeps_its_data_while_a_group_needs_its_vote() {
         hosts.step();
     }
     hosts.swap_disk(3, copy);
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!(hosts.id(3), Some(3));
-    hosts.restart(2);
+    hosts.relaunch(2);
     hosts.settle(1, &[1, 2, 4, 5, 6]);
 }
 
 #[test]
 fn leader_does_not_reject_an_id_that_its_table_has_not_reached() {
     let mut hosts = Hosts::three();
-    let Some(IdentityFile::Member(third)) = hosts.host(3).disk.identity.clone() else { panic!("a member") };
+    let Some(IdentityFile::Member(third)) = hosts.app(3).identity.clone() else { panic!("a member") };
     let mut identity = Identity { id: id(4), founders: Vec::new(), ..third };
     identity.contacts.push(address(3));
-    hosts.host(4).disk =
-        Disk { identity: Some(IdentityFile::Member(identity)), is_damaged: true, ..Disk::default() };
-    hosts.start(4, Config::new(address(4), Start::Wait));
-    hosts.run(5);
-    assert_eq!(hosts.host(4).stops, []);
+    hosts.set_disk(
+        4,
+        Disk { identity: Some(IdentityFile::Member(identity)), is_damaged: true, ..Disk::default() },
+    );
+    hosts.launch(4, Config::new(address(4), Start::Wait));
+    hosts.run_seconds(5);
+    assert_eq!(hosts.app(4).stops, []);
 }
 
 #[test]
@@ -139,9 +142,9 @@ fn leader_notices_a_copy_of_a_running_node() {
     let mut hosts = Hosts::three();
     let leader = hosts.leader(1).expect("the cluster has settled");
     let follower = leader % 3 + 1;
-    let copy = hosts.host(follower).disk.clone();
+    let copy = hosts.disk(follower);
     assert_eq!(hosts.add(follower, 100), Some(100));
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.swap_disk(follower, copy);
     hosts.until(|hosts| hosts.id(follower) == Some(4));
 }
@@ -149,16 +152,16 @@ fn leader_notices_a_copy_of_a_running_node() {
 #[test]
 fn node_that_knows_of_overwritten_entries_is_reported_by_all() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
-    let copy = hosts.host(2).disk.clone();
+    hosts.run_seconds(1);
+    let copy = hosts.disk(2);
     hosts.kill(3);
     assert_eq!(hosts.add(1, 100), Some(100));
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.kill(1);
     hosts.swap_disk(2, copy);
-    hosts.restart(3);
+    hosts.relaunch(3);
     assert_eq!(hosts.add(3, 1), Some(1), "nobody who runs can know");
-    hosts.restart(1);
+    hosts.relaunch(1);
     hosts.until(|hosts| (1..=3).all(|host| hosts.problems(host).contains(&Problem::Diverged(id(1)))));
 }
 
@@ -166,9 +169,9 @@ fn node_that_knows_of_overwritten_entries_is_reported_by_all() {
 fn volumes_that_are_mounted_late_cost_no_member() {
     let mut hosts = Hosts::three();
     let volumes = [2, 3].map(|host| (host, hosts.swap_disk(host, Disk::default())));
-    hosts.run(5);
+    hosts.run_seconds(5);
     volumes.into_iter().for_each(|(host, volume)| _ = hosts.swap_disk(host, volume));
-    hosts.run(5);
+    hosts.run_seconds(5);
     hosts.settle(1, &[1, 2, 3]);
 }
 
@@ -178,7 +181,7 @@ fn volume_that_returns_during_the_healing_keeps_its_id() {
     let volume = hosts.swap_disk(3, Disk::default());
     hosts.until(|hosts| hosts.id(3) == Some(4));
     hosts.swap_disk(3, volume);
-    hosts.run(3);
+    hosts.run_seconds(3);
     hosts.settle(1, &[1, 2, 3]);
 }
 
@@ -199,13 +202,13 @@ fn lost_file_of_identity_is_written_again() {
         hosts.swap_disk(host, Disk { identity: None, ..disk });
     }
     assert_eq!(hosts.add(1, 1), Some(1));
-    assert!(hosts.id(2) == Some(2) && hosts.host(2).disk.identity.is_some());
+    assert!(hosts.id(2) == Some(2) && hosts.app(2).identity.is_some());
 }
 
 #[test]
 fn node_that_has_joined_or_healed_keeps_its_id_without_the_file() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.settle(1, &[1, 2, 3, 4]);
     hosts.swap_disk(3, Disk::default());
     hosts.settle(1, &[1, 2, 4, 5]);
@@ -222,20 +225,23 @@ fn node_whose_snapshot_is_missing_gets_a_new_id() {
     hosts.swap_disk(3, Disk::default());
     hosts.settle(3, &[1, 2, 4]);
     let disk = hosts.kill(3);
-    assert!(!disk.snapshots.is_empty());
-    hosts.swap_disk(3, Disk { snapshots: [].into(), ..disk });
+    assert!(!disk.store.snapshots.is_empty());
+    hosts.swap_disk(
+        3,
+        Disk { store: crate::driver::disk::Disk { snapshots: Vec::new(), ..disk.store }, ..disk },
+    );
     hosts.settle(1, &[1, 2, 5]);
 }
 
 #[test]
 fn emptied_node_heals_while_its_only_seed_cannot_write() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Spare, None));
+    hosts.launch(4, joining(4, 1, Role::Spare, None));
     hosts.until(|hosts| hosts.id(4).is_some());
-    hosts.run(2);
+    hosts.run_seconds(2);
     let full = DiskSpace { has_rejected_write: true, ..DiskSpace::default() };
     hosts.submit(1, Request::Fact(Fact::DiskSpace(full))).expect("a fact");
-    hosts.host(1).is_disk_stuck = true;
+    hosts.host(1).is_disk_stalled = true;
     hosts.swap_disk(4, Disk::default());
     hosts.until(|hosts| hosts.id(4) == Some(5));
     assert_eq!(hosts.add(4, 1), Some(1));
@@ -244,17 +250,17 @@ fn emptied_node_heals_while_its_only_seed_cannot_write() {
 #[test]
 fn late_greetings_of_an_earlier_incarnation_hide_no_old_copy() {
     let (mut hosts, mut late) = (Hosts::three(), Vec::new());
-    hosts.restart(3);
+    hosts.relaunch(3);
     for _ in 0..100 {
         hosts.step();
         late.extend(hosts.in_flight.iter().filter(|packet| packet.from == 3).cloned());
     }
     let copy = hosts.kill(3);
-    hosts.restart(3);
-    hosts.run(1);
+    hosts.relaunch(3);
+    hosts.run_seconds(1);
     hosts.kill(3);
     hosts.in_flight = late;
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.swap_disk(3, copy);
     hosts.until(|hosts| hosts.id(3) == Some(4));
 }
@@ -264,11 +270,11 @@ fn damaged_log_stays_until_a_majority_grants_a_new_id() {
     let mut hosts = Hosts::three();
     hosts.kill(2);
     let disk = hosts.kill(3);
-    hosts.host(3).disk = Disk { is_damaged: true, ..disk };
-    hosts.start(3, Config::new(address(3), Start::Wait));
-    hosts.run(10);
-    assert!(hosts.id(3).is_none() && !hosts.host(3).disk.records.is_empty());
-    hosts.restart(2);
+    hosts.set_disk(3, Disk { is_damaged: true, ..disk });
+    hosts.launch(3, Config::new(address(3), Start::Wait));
+    hosts.run_seconds(10);
+    assert!(hosts.id(3).is_none() && !hosts.disk(3).store.log.is_empty());
+    hosts.relaunch(2);
     hosts.settle(1, &[1, 2, 4]);
 }
 
@@ -285,10 +291,10 @@ fn old_copy_from_the_time_without_peers_heals() {
     let mut hosts = Hosts::default();
     hosts.init(1, 7);
     hosts.settle(1, &[1]);
-    let copy = hosts.host(1).disk.clone();
-    hosts.restart(1);
+    let copy = hosts.disk(1);
+    hosts.relaunch(1);
     for host in [2, 3] {
-        hosts.start(host, joining(host, 1, Role::Voter, None));
+        hosts.launch(host, joining(host, 1, Role::Voter, None));
         hosts.settle(1, &Vec::from_iter(1..=host));
     }
     hosts.swap_disk(1, copy);
@@ -298,19 +304,19 @@ fn old_copy_from_the_time_without_peers_heals() {
 #[test]
 fn peer_is_admitted_only_after_its_incarnation_is_durable() {
     let mut hosts = Hosts::three();
-    hosts.host(1).is_disk_stuck = true;
-    hosts.restart(2);
-    hosts.run(2);
+    hosts.host(1).is_disk_stalled = true;
+    hosts.relaunch(2);
+    hosts.run_seconds(2);
     assert_eq!(hosts.node(1).status().admitted, [id(3)]);
-    hosts.host(1).is_disk_stuck = false;
+    hosts.host(1).is_disk_stalled = false;
     hosts.until(|hosts| hosts.node(1).status().admitted.len() == 2);
 }
 
 #[test]
 fn node_is_silent_until_its_incarnation_is_durable() {
     let mut hosts = Hosts::three();
-    hosts.host(2).is_disk_stuck = true;
-    hosts.restart(2);
+    hosts.host(2).is_disk_stalled = true;
+    hosts.relaunch(2);
     for _ in 0..100 {
         hosts.step();
         assert!(hosts.in_flight.iter().all(|packet| packet.from != 2));
@@ -322,10 +328,10 @@ fn message_of_an_earlier_incarnation_is_dropped() {
     let mut hosts = Hosts::three();
     let leader = hosts.leader(1).expect("the cluster has settled");
     let follower = leader % 3 + 1;
-    let is_late = |packet: &Packet| packet.to == follower && packet.is_of_machine();
+    let is_late = |packet: &Envelope| packet.to == follower && packet.is_of_machine();
     hosts.until(|hosts| hosts.in_flight.iter().any(is_late));
     let late: Vec<_> = hosts.in_flight.clone().into_iter().filter(is_late).collect();
-    hosts.restart(follower);
+    hosts.relaunch(follower);
     for _ in 0..100 {
         hosts.in_flight.retain(|packet| !packet.is_of_machine());
         hosts.in_flight.extend(late.clone());
@@ -337,13 +343,13 @@ fn message_of_an_earlier_incarnation_is_dropped() {
 #[test]
 fn replica_gives_way_only_to_a_majority_with_one_digest() {
     let (mut hosts, group) = (Hosts::three(), GroupId::default());
-    hosts.run(1);
+    hosts.run_seconds(1);
     let report = |hosts: &mut Hosts, index, hashes: [u64; 3]| {
         for (host, hash) in (1..).zip(hashes) {
             let digest = Digest { group, index: Index::new(index), scheme: 1, hash };
             hosts.submit(host, Request::Fact(Fact::Digest(digest))).expect("a fact");
         }
-        hosts.run(1);
+        hosts.run_seconds(1);
     };
     report(&mut hosts, 10, [7, 8, 9]);
     assert_eq!(hosts.problems(3), [1, 2].map(|node| Problem::Differs { group, node: id(node) }));
@@ -359,7 +365,7 @@ fn data_are_refused_once_the_voters_with_space_are_no_majority() {
     let (other, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let full = DiskSpace { total_bytes: 1 << 30, has_rejected_write: true, ..DiskSpace::default() };
     hosts.submit(leader, Request::Fact(Fact::DiskSpace(full))).expect("a fact");
-    hosts.run(2);
+    hosts.run_seconds(2);
     assert!(hosts.leader(other) != Some(leader) && !hosts.node(other).status().refuses_data);
     hosts.kill(third);
     hosts.until(|hosts| hosts.node(other).status().refuses_data);
@@ -384,9 +390,9 @@ fn late_greeting_of_the_predecessor_does_not_withdraw_its_successor() {
 #[test]
 fn node_whose_disk_hangs_says_so() {
     let mut hosts = Hosts::three();
-    hosts.host(1).is_disk_stuck = true;
+    hosts.host(1).is_disk_stalled = true;
     assert_eq!(hosts.add(2, 1), Some(1));
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!(hosts.problems(1), [Problem::Stalled { group: GroupId::default(), stall: Stall::Disk }]);
     assert_eq!(hosts.problems(2), []);
 }

@@ -5,6 +5,8 @@ mod addresses;
 mod bootstrap;
 mod bytes;
 mod copies;
+#[path = "../support/driver.rs"]
+mod driver;
 mod fixed;
 mod healing;
 mod hosts;

@@ -16,12 +16,12 @@ fn release(mut config: Config, version: u8) -> Config {
 #[test]
 fn replaced_node_stays_until_its_successor_has_the_data() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, Some(3)));
+    hosts.launch(4, joining(4, 1, Role::Voter, Some(3)));
     hosts.until(|hosts| hosts.id(4).is_some());
     hosts.kill(4);
-    hosts.run(5);
+    hosts.run_seconds(5);
     assert_eq!(hosts.node(1).status().nodes[2].state, NodeState::Active);
-    hosts.restart(4);
+    hosts.relaunch(4);
     hosts.settle(1, &[1, 2, 4]);
     hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
 }
@@ -29,12 +29,12 @@ fn replaced_node_stays_until_its_successor_has_the_data() {
 #[test]
 fn node_that_vanishes_while_it_joins_is_withdrawn_and_may_return() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.until(|hosts| hosts.id(4).is_some());
     hosts.kill(4);
-    hosts.run(20);
+    hosts.run_seconds(20);
     hosts.settle(1, &[1, 2, 3]);
-    hosts.restart(4);
+    hosts.relaunch(4);
     hosts.settle(1, &[1, 2, 3, 5]);
 }
 
@@ -44,9 +44,9 @@ fn removed_node_returns_only_if_it_is_told_to_join() {
     hosts.operate(3, Operation::Remove(id(3))).expect("it is a member");
     hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
     hosts.swap_disk(3, Disk::default());
-    hosts.run(5);
-    assert!(hosts.host(3).node.is_none());
-    hosts.start(3, joining(3, 2, Role::Voter, None));
+    hosts.run_seconds(5);
+    assert!(hosts.host(3).machine.is_none());
+    hosts.launch(3, joining(3, 2, Role::Voter, None));
     hosts.settle(1, &[1, 2, 4]);
 }
 
@@ -57,7 +57,7 @@ fn successor_that_is_removed_while_it_joins_stays_out() {
     hosts.until(|hosts| hosts.id(3) == Some(4));
     hosts.kill(3);
     hosts.operate(1, Operation::Remove(id(4))).expect("it is a member");
-    hosts.restart(3);
+    hosts.relaunch(3);
     hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
 }
 
@@ -76,26 +76,26 @@ fn cluster_shrinks_to_one_voter_and_no_further() {
 #[test]
 fn full_cluster_takes_a_node_only_as_a_replacement() {
     let mut hosts = Hosts::default();
-    (1..=3).for_each(|host| hosts.start(host, Config { max_members: 3, ..listed(host, &[1, 2, 3]) }));
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    (1..=3).for_each(|host| hosts.launch(host, Config { max_members: 3, ..listed(host, &[1, 2, 3]) }));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::TooManyMembers(3))));
-    hosts.start(4, joining(4, 1, Role::Voter, Some(2)));
+    hosts.launch(4, joining(4, 1, Role::Voter, Some(2)));
     hosts.settle(1, &[1, 3, 4]);
 }
 
 #[test]
 fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
     let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(30));
-    (1..=3).for_each(|host| hosts.start(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
-    hosts.start(4, joining(4, 1, Role::Spare, None));
-    hosts.run(5);
+    (1..=3).for_each(|host| hosts.launch(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
+    hosts.launch(4, joining(4, 1, Role::Spare, None));
+    hosts.run_seconds(5);
     hosts.kill(3);
-    hosts.run(28);
+    hosts.run_seconds(28);
     hosts.settle(1, &[1, 2, 3]);
     hosts.settle(1, &[1, 2, 4]);
-    hosts.restart(3);
+    hosts.relaunch(3);
     hosts.until(|hosts| hosts.id(3) == Some(5));
-    hosts.run(3);
+    hosts.run_seconds(3);
     let last = hosts.node(1).status().nodes.last().expect("a row");
     assert_eq!((last.row.role, last.state), (Role::Spare, NodeState::Active));
 }
@@ -103,8 +103,8 @@ fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
 #[test]
 fn promoted_spare_stays_a_voter_when_it_repeats_its_first_command() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Spare, None));
-    hosts.run(3);
+    hosts.launch(4, joining(4, 1, Role::Spare, None));
+    hosts.run_seconds(3);
     hosts.operate(1, Operation::Replace { spare: id(4), replaced: id(3) }).expect("it has the data");
     hosts.settle(1, &[1, 2, 4]);
     hosts.swap_disk(4, Disk::default());
@@ -117,7 +117,7 @@ fn avoided_node_leads_only_if_no_other_can() {
     hosts.operate(1, Operation::SetLeadership(id(3), Leadership::Preferred)).expect("it is a member");
     hosts.operate(1, Operation::SetLeadership(id(1), Leadership::Avoided)).expect("it is a member");
     hosts.until(|hosts| hosts.leader(1) == Some(3));
-    hosts.run(1);
+    hosts.run_seconds(1);
     hosts.submit(3, Request::Transfer(id(1))).expect("it runs");
     hosts.until(|hosts| hosts.leader(2) == Some(1));
     hosts.kill(3);
@@ -127,10 +127,10 @@ fn avoided_node_leads_only_if_no_other_can() {
 #[test]
 fn leader_hands_over_within_a_few_round_trips() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
+    hosts.run_seconds(1);
     let leader = hosts.leader(1).expect("the cluster has settled");
     hosts.submit(leader, Request::HandOver).expect("it runs");
-    hosts.outcome(leader);
+    hosts.await_outcome(leader);
     hosts.kill(leader);
     (0..10).for_each(|_| hosts.step());
     assert!(hosts.leader(leader % 3 + 1).is_some_and(|next| next != leader));
@@ -139,33 +139,33 @@ fn leader_hands_over_within_a_few_round_trips() {
 #[test]
 fn hand_over_ends_if_the_node_loses_its_data_and_cannot_store_that() {
     let mut hosts = Hosts::three();
-    hosts.run(1);
+    hosts.run_seconds(1);
     let leader = hosts.leader(1).expect("the cluster has settled");
-    hosts.host(leader).is_disk_stuck = true;
+    hosts.host(leader).is_disk_stalled = true;
     hosts.submit(leader, Request::HandOver).expect("it runs");
     hosts.submit(leader, Request::Fact(Fact::Damage)).expect("facts are never refused");
-    hosts.outcome(leader);
+    hosts.await_outcome(leader);
 }
 
 #[test]
 fn version_rises_only_when_all_nodes_can_run_it() {
     let mut hosts = Hosts::three();
     let upgrade = |hosts: &mut Hosts, host, version| {
-        hosts.start(host, release(listed(host, &[1, 2, 3]), version));
-        hosts.run(3);
+        hosts.launch(host, release(listed(host, &[1, 2, 3]), version));
+        hosts.run_seconds(3);
     };
     let alarm = || Request::Machine(replicated::Request::Command(SumCommand::Alarm(Duration::ZERO)));
     (1..=3).for_each(|host| upgrade(&mut hosts, host, 2));
     assert_eq!(hosts.submit(1, alarm()), Err(Reason::Version(2)));
     hosts.kill(3);
-    hosts.run(3);
+    hosts.run_seconds(3);
     assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Err(Rejection::Outdated(id(3))), "it may go back");
     upgrade(&mut hosts, 3, 1);
     assert_eq!(hosts.add(3, 1), Some(1));
     upgrade(&mut hosts, 3, 2);
-    let copy = hosts.host(2).disk.clone();
+    let copy = hosts.disk(2);
     assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Ok(()));
-    hosts.run(1);
+    hosts.run_seconds(1);
     assert_eq!(hosts.submit(1, alarm()), Ok(()));
 
     // A node knows the version from its own data, from its peers, or from the table.
@@ -174,10 +174,10 @@ fn version_rises_only_when_all_nodes_can_run_it() {
     hosts.cuts.clear();
     assert!(hosts.has_stopped(3, &Stop::Rejected(Rejection::TooOld(2))));
     upgrade(&mut hosts, 3, 2);
-    hosts.host(2).disk = copy;
+    hosts.set_disk(2, copy);
     upgrade(&mut hosts, 2, 1);
-    hosts.start(4, joining(4, 1, Role::Voter, None));
-    hosts.run(3);
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.run_seconds(3);
     assert!([2, 4].into_iter().all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(2)))));
     assert_eq!(hosts.node(1).status().nodes.len(), 3);
 }
@@ -187,7 +187,7 @@ fn new_cluster_uses_the_latest_version_that_all_its_nodes_can_run() {
     let mut hosts = Hosts::default();
     (1..)
         .zip([3, 2, 3])
-        .for_each(|(host, version)| hosts.start(host, release(listed(host, &[1, 2, 3]), version)));
+        .for_each(|(host, version)| hosts.launch(host, release(listed(host, &[1, 2, 3]), version)));
     hosts.settle(3, &[1, 2, 3]);
     assert_eq!(hosts.node(3).status().version, 2);
 }
@@ -198,9 +198,9 @@ fn version_that_one_peer_claims_stops_nobody() {
     let (cluster, _) = hosts.node(1).status().member.expect("the cluster has settled");
     let forged =
         Identity::first(cluster, id(9), &[1, 2, 3, 9].map(|host| (id(host), address(host))).into(), 1, 200);
-    hosts.host(9).disk.identity = Some(IdentityFile::Member(forged));
-    hosts.start(9, release(joining(9, 1, Role::Voter, None), 200));
-    hosts.run(5);
+    hosts.app(9).identity = Some(IdentityFile::Member(forged));
+    hosts.launch(9, release(joining(9, 1, Role::Voter, None), 200));
+    hosts.run_seconds(5);
     assert_eq!([1, 2, 3].map(|host| hosts.node(host).status().version), [1; 3]);
     assert_eq!(hosts.problems(1), [Problem::TooOld { address: address(9), version: 200 }]);
     assert_eq!(hosts.add(1, 1), Some(1));
@@ -209,7 +209,7 @@ fn version_that_one_peer_claims_stops_nobody() {
 #[test]
 fn nodes_that_join_together_get_different_ids() {
     let mut hosts = Hosts::three();
-    (4..=7).for_each(|host| hosts.start(host, joining(host, 1, Role::Voter, None)));
+    (4..=7).for_each(|host| hosts.launch(host, joining(host, 1, Role::Voter, None)));
     hosts.until(|hosts| (4..=7).all(|host| hosts.id(host).is_some()));
     let mut ids = [4, 5, 6, 7].map(|host| hosts.id(host));
     ids.sort_unstable();
@@ -220,7 +220,7 @@ fn nodes_that_join_together_get_different_ids() {
 #[test]
 fn invitation_does_not_reach_the_next_process_at_the_address() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.until(|hosts| hosts.id(4) == Some(4));
     hosts.in_flight.clear();
     hosts.swap_disk(4, Disk::default());
@@ -231,7 +231,7 @@ fn invitation_does_not_reach_the_next_process_at_the_address() {
 #[test]
 fn node_votes_in_no_group_until_it_has_the_data_of_all() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     for _ in 0..500 {
         hosts.in_flight.retain(|packet| packet.to != 4 || !packet.is_of_table());
         hosts.step();
@@ -251,12 +251,12 @@ fn removed_node_stays_while_a_group_counts_on_it() {
     // One replica does not learn that node 4 has joined. In one of these runs, it is on the table's leader.
     for lagging in 1..=3 {
         let mut hosts = Hosts::three();
-        hosts.start(4, joining(4, 1, Role::Voter, None));
+        hosts.launch(4, joining(4, 1, Role::Voter, None));
         run_without_the_machine_at(&mut hosts, &[lagging]);
         hosts.submit(1, Request::Operation(Operation::Remove(id(4)))).expect("it runs");
         run_without_the_machine_at(&mut hosts, &[1, 2, 3, 4]);
         assert_eq!(hosts.node(lagging).status().nodes[3].state, NodeState::Leaving);
-        assert_eq!(hosts.host(4).stops, []);
+        assert_eq!(hosts.app(4).stops, []);
         hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Removed)));
     }
 }
@@ -264,13 +264,13 @@ fn removed_node_stays_while_a_group_counts_on_it() {
 #[test]
 fn node_that_goes_back_during_an_upgrade_stops() {
     let mut hosts = Hosts::three();
-    (1..=3).for_each(|host| hosts.start(host, release(listed(host, &[1, 2, 3]), 2)));
-    hosts.run(3);
+    (1..=3).for_each(|host| hosts.launch(host, release(listed(host, &[1, 2, 3]), 2)));
+    hosts.run_seconds(3);
     hosts.kill(3);
     assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Ok(()), "it has greeted a moment ago");
-    hosts.start(3, listed(3, &[1, 2, 3]));
-    hosts.run(3);
-    assert_eq!(hosts.host(3).stops, [Stop::Rejected(Rejection::TooOld(2))]);
+    hosts.launch(3, listed(3, &[1, 2, 3]));
+    hosts.run_seconds(3);
+    assert_eq!(hosts.app(3).stops, [Stop::Rejected(Rejection::TooOld(2))]);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn correction_has_no_effect_after_another_entry_than_it_assumes() {
 #[test]
 fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
     let mut hosts = Hosts::three();
-    hosts.start(4, joining(4, 1, Role::Voter, None));
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
     for new in 4..=38 {
         hosts.settle(2, &[1, 2, 3, new]);
         hosts.swap_disk(4, Disk::default());
@@ -299,7 +299,7 @@ fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
     hosts.kill(4);
     hosts.operate(2, Operation::Remove(id(1))).expect("it is a member");
     hosts.settle(2, &[2, 3, 39]);
-    hosts.run(1);
+    hosts.run_seconds(1);
     let rows = &hosts.node(2).status().nodes;
     assert_eq!((rows.len(), rows[0].row.id, rows[0].state), (35, id(1), NodeState::Removed));
     assert_eq!(hosts.add(2, 1), Some(1));
@@ -310,11 +310,11 @@ fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
     for unheard in 1..=3 {
         let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(2));
         let config = |host| Config { replace_after, ..listed(host, &[1, 2, 3]) };
-        (1..=3).for_each(|host| hosts.start(host, config(host)));
-        hosts.start(4, joining(4, 1, Role::Spare, None));
-        hosts.run(5);
+        (1..=3).for_each(|host| hosts.launch(host, config(host)));
+        hosts.launch(4, joining(4, 1, Role::Spare, None));
+        hosts.run_seconds(5);
         hosts.cuts = vec![(unheard, unheard % 3 + 1), (unheard % 3 + 1, unheard)];
-        hosts.run(10);
+        hosts.run_seconds(10);
         hosts.cuts.clear();
         hosts.settle(1, &[1, 2, 3]);
     }
@@ -323,7 +323,7 @@ fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
 #[test]
 fn node_that_may_rejoin_stops_at_its_removal_and_returns_at_its_next_start() {
     let mut hosts = Hosts::default();
-    (1..=3).for_each(|host| hosts.start(host, Config { rejoins: true, ..listed(host, &[1, 2, 3]) }));
+    (1..=3).for_each(|host| hosts.launch(host, Config { rejoins: true, ..listed(host, &[1, 2, 3]) }));
     hosts.settle(1, &[1, 2, 3]);
     for (removed, voters) in [(3, &[1, 2][..]), (2, &[1])] {
         hosts.operate(1, Operation::Remove(id(removed))).expect("it is a member");
@@ -331,7 +331,7 @@ fn node_that_may_rejoin_stops_at_its_removal_and_returns_at_its_next_start() {
         hosts.settle(1, voters);
     }
     assert_eq!(hosts.add(1, 5), Some(5));
-    [2, 3].into_iter().for_each(|host| hosts.restart(host));
+    [2, 3].into_iter().for_each(|host| hosts.relaunch(host));
     hosts.settle(1, &[1, 4, 5]);
     assert_eq!(hosts.add(3, 1), Some(6));
 }
