@@ -1,35 +1,22 @@
 //! The bytes of messages and records are stable, and malformed ones are rejected.
 
-use crate::cluster::{Cluster, config};
+use crate::driver::disk::encoded;
+use crate::driver::{Driver, Envelope};
+use crate::log::config;
 use quorate::codec::Malformed;
 use quorate::paxos::register::{AcceptorRequest, Answer, Config, Message, Registers, Request};
 use quorate::paxos::{MultiPaxos, Update};
 use quorate::space::{Fixed, Heap};
-use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, Rng};
+use quorate::{DurableMachine, NodeId, Rng};
 use std::time::Duration;
 
 type Node = Registers<Update<u32>, Fixed<3, 12, 1, 4>, 2>;
 
-fn encode(message: &<Node as Machine>::Message<'_>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    Node::encode_message(message, &mut bytes).expect("a vector has room");
-    bytes
-}
-
 #[test]
 fn messages_and_records_have_golden_bytes() {
-    let (now, id) = (Instant::default(), NodeId::new(1));
-    let mut node = Node::new(Config::new(id, &[id]), 1, now).expect("valid settings");
-    node.request(now, Request::Change { register: 1, change: Update::Set(300) }).expect("there is room");
-    let mut records = Vec::new();
-    while let Some(output) = node.poll() {
-        if let Output::Save(write) = output {
-            let mut bytes = Vec::new();
-            let receipt = write.commit(|record| Node::encode_record(&record, &mut bytes));
-            node.handle(now, Input::Saved(receipt.expect("a vector has room")));
-            records.push(bytes);
-        }
-    }
+    let mut cluster = Driver::<Node>::of(1, Config::new);
+    cluster.request(1, Request::Change { register: 1, change: Update::Set(300) });
+    let (records, node) = (cluster.host(1).disk.record_bytes(), cluster.node(1));
     // Version, register, promised, accepted, value, number of changes, change. Ballots are round * 65,536 + node.
     let (first, second) = ([0x81, 0x80, 4], [0x81, 0x80, 8]);
     let prepared = [&[1, 1][..], &first, &[0, 0, 0]].concat();
@@ -51,7 +38,7 @@ fn messages_and_records_have_golden_bytes() {
         (answer(Answer::Contents(ballot, contents)), vec![&[3, 5, 0], &first, &contents_bytes]),
         (answer(Answer::Accepted), vec![&[4, 5, 0, 0]]),
     ] {
-        let bytes = encode(&message);
+        let bytes = encoded(|sink| Node::encode_message(&message, sink));
         assert_eq!(bytes, fields.concat(), "{message:?}");
         let decoded = Node::decode_message(&bytes).expect("a message that was encoded");
         assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
@@ -67,22 +54,23 @@ fn messages_and_records_have_golden_bytes() {
 fn run_with_forged_messages<M: DurableMachine + 'static>(
     settings: fn(NodeId, &[NodeId]) -> M::Settings,
     request: fn(u32) -> M::Request,
-) where
-    for<'e> M::Event<'e>: std::fmt::Debug,
-{
+) {
     for seed in 0..200 {
-        let (mut rng, mut cluster) = (Rng::new(seed), Cluster::<M>::new(3, settings));
+        let (mut rng, mut cluster) = (Rng::new(seed), Driver::<M>::of(3, settings));
         for step in 0..300 {
-            let (node, now) = (1 + rng.below(3), cluster.now);
+            let node = 1 + rng.below(3);
             match rng.below(10) {
-                0 => cluster.wait(Duration::from_millis(rng.below(300))),
-                1 => _ = cluster.node(node).request(now, request(step)),
-                _ => _ = cluster.step(),
+                0 => cluster.tick(Duration::from_millis(rng.below(300))),
+                1 => _ = cluster.try_request(node, request(step)),
+                _ => _ = cluster.deliver_first(),
             }
-            cluster.poll_all();
-            if let Some((_, _, bytes)) = cluster.messages.front_mut().filter(|_| rng.below(3) == 0) {
+            if let Some(Envelope { bytes, .. }) = cluster.in_flight.first_mut().filter(|_| rng.below(3) == 0)
+            {
                 let at = rng.below(bytes.len() as u64) as usize;
                 bytes[at] = rng.next() as u8;
+                if M::decode_message(bytes).is_err() {
+                    cluster.in_flight.remove(0);
+                }
             }
         }
     }

@@ -2,6 +2,7 @@
 #![cfg(feature = "alloc")]
 
 mod bytes;
-mod cluster;
+#[path = "../support/driver.rs"]
+mod driver;
 mod log;
 mod registers;

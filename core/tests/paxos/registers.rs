@@ -1,6 +1,7 @@
 //! Registers on three nodes.
 
-use crate::cluster::Cluster;
+use crate::driver::Driver;
+use crate::driver::disk::{Checkpoint, Disk};
 use quorate::paxos::lock::{Lease, LockChange};
 use quorate::paxos::register::{
     AcceptorRequest, Config, Contents, Message, Outcome, Reason, Refusal, Registers, Request, Ticket,
@@ -8,31 +9,32 @@ use quorate::paxos::register::{
 use quorate::paxos::synod::Ballot;
 use quorate::paxos::{Change, Update};
 use quorate::space::{Fixed, Heap};
-use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, RecordKind, RestoreError};
+use quorate::{DurableMachine, Input, Instant, Machine, NodeId, RestoreError};
 use std::time::Duration;
 
 type Space = Fixed<3, 12, 1, 4>;
 type Node = Registers<Update<u32>, Space, 2>;
 
-fn cluster<C: Change>() -> Cluster<Registers<C, Space, 2>> {
-    Cluster::new(3, Config::new)
+fn cluster<C: Change>() -> Driver<Registers<C, Space, 2>> {
+    Driver::of(3, Config::new)
 }
 
-fn change<C: Change>(cluster: &mut Cluster<Registers<C, Space, 2>>, node: u64, change: C) -> Ticket {
-    let now = cluster.now;
-    cluster.node(node).request(now, Request::Change { register: 1, change }).expect("there is room")
+fn change<C: Change>(cluster: &mut Driver<Registers<C, Space, 2>>, node: u64, change: C) -> Ticket {
+    cluster.request(node, Request::Change { register: 1, change })
 }
 
-fn read(cluster: &mut Cluster<Node>, node: u64) -> Outcome<u32> {
-    let now = cluster.now;
-    let ticket = cluster.node(node).request(now, Request::Get { register: 1 }).expect("there is room");
-    cluster.run_for(Duration::from_millis(500));
+fn read(cluster: &mut Driver<Node>, node: u64) -> Outcome<u32> {
+    let ticket = cluster.request(node, Request::Get { register: 1 });
+    cluster.advance(Duration::from_millis(500));
     outcome(cluster, node, ticket)
 }
 
-fn outcome(cluster: &Cluster<Node>, node: u64, ticket: Ticket) -> Outcome<u32> {
-    let found = cluster.outcomes.iter().find(|(id, other, _)| (id.get(), *other) == (node, ticket));
-    found.expect("the request has ended").2
+fn outcome(cluster: &Driver<Node>, node: u64, ticket: Ticket) -> Outcome<u32> {
+    *cluster.outcome(node, ticket).expect("the request has ended")
+}
+
+fn disks<M: DurableMachine>(cluster: &Driver<M>) -> Vec<Disk> {
+    cluster.hosts.values().map(|host| host.disk.clone()).collect()
 }
 
 const ADD_ONE: Update<u32> = Update::With(|value| Some(value + 1));
@@ -42,18 +44,18 @@ fn repeated_writer_needs_one_round_trip() {
     let mut cluster = cluster();
     let mut messages = [0; 3];
     for (at, messages) in messages.iter_mut().enumerate() {
-        let before = cluster.sent;
+        let before = cluster.sent.len();
         let ticket = change(&mut cluster, 1, ADD_ONE);
-        cluster.settle();
+        cluster.run();
         assert_eq!(outcome(&cluster, 1, ticket), Outcome::Applied(at as u32 + 1));
-        *messages = cluster.sent - before;
+        *messages = cluster.sent.len() - before;
     }
     assert_eq!(messages, [8, 4, 4], "requests to and answers of two nodes, twice and once");
     let ticket = change(&mut cluster, 2, ADD_ONE);
-    cluster.settle();
+    cluster.run();
     assert_eq!(outcome(&cluster, 2, ticket), Outcome::Applied(4), "another node sees all changes");
     let ticket = change(&mut cluster, 1, ADD_ONE);
-    cluster.settle();
+    cluster.run();
     assert_eq!(outcome(&cluster, 1, ticket), Outcome::Applied(5), "the reserved ballot is void");
 }
 
@@ -61,22 +63,22 @@ fn repeated_writer_needs_one_round_trip() {
 fn read_writes_nothing() {
     let mut cluster = cluster();
     change(&mut cluster, 1, Update::Set(7));
-    cluster.settle();
-    let records = cluster.records();
-    cluster.isolated.insert(NodeId::new(1));
+    cluster.run();
+    let records = disks(&cluster);
+    cluster.isolated.push(1);
     assert_eq!(read(&mut cluster, 3), Outcome::Current(7));
-    assert_eq!(cluster.records(), records);
+    assert_eq!(disks(&cluster), records);
 }
 
 #[test]
 fn read_completes_a_change_that_its_writer_left() {
     let mut cluster = cluster();
     change(&mut cluster, 1, Update::Set(5));
-    cluster.settle();
+    cluster.run();
     change(&mut cluster, 1, Update::Set(6));
-    assert!(cluster.step(), "one node gets the proposal");
-    cluster.isolated.insert(NodeId::new(1));
-    cluster.settle();
+    assert!(cluster.deliver_first(), "one node gets the proposal");
+    cluster.isolated.push(1);
+    cluster.run();
     assert_eq!(read(&mut cluster, 3), Outcome::Current(6));
     assert_eq!(read(&mut cluster, 2), Outcome::Current(6), "a later read returns no older value");
 }
@@ -86,7 +88,7 @@ fn compare_and_set_reports_the_present_value() {
     let mut cluster = cluster();
     let first = change(&mut cluster, 1, Update::CompareAndSet { expected: 0, new: 3 });
     let second = change(&mut cluster, 1, Update::CompareAndSet { expected: 0, new: 4 });
-    cluster.settle();
+    cluster.run();
     assert_eq!(outcome(&cluster, 1, first), Outcome::Applied(3));
     assert_eq!(outcome(&cluster, 1, second), Outcome::Current(3));
 }
@@ -96,11 +98,11 @@ fn writers_on_all_nodes_lose_no_change() {
     let mut cluster = cluster();
     for _ in 0..20 {
         (1..=3).for_each(|node| _ = change(&mut cluster, node, ADD_ONE));
-        cluster.run_for(Duration::from_millis(900));
+        cluster.advance(Duration::from_millis(900));
     }
+    let mut values: Vec<_> =
+        cluster.hosts.values().flat_map(|host| host.outcomes.values().copied()).collect();
     assert_eq!(read(&mut cluster, 1), Outcome::Current(60));
-    let mut values: Vec<_> = cluster.outcomes.iter().map(|(_, _, outcome)| *outcome).collect();
-    values.pop();
     values.sort_by_key(|outcome| if let Outcome::Applied(value) = outcome { *value } else { 0 });
     assert_eq!(values, (1..=60).map(Outcome::Applied).collect::<Vec<_>>(), "each change has its own value");
 }
@@ -108,18 +110,18 @@ fn writers_on_all_nodes_lose_no_change() {
 #[test]
 fn isolated_node_distinguishes_lost_from_unknown_changes() {
     let mut cluster = cluster();
-    cluster.isolated.insert(NodeId::new(1));
+    cluster.isolated.push(1);
     let without_effect = change(&mut cluster, 1, ADD_ONE);
-    cluster.run_for(Duration::from_secs(6));
+    cluster.advance(Duration::from_secs(6));
     assert_eq!(outcome(&cluster, 1, without_effect), Outcome::TimedOut);
     cluster.isolated.clear();
     change(&mut cluster, 1, ADD_ONE);
-    cluster.settle();
+    cluster.run();
 
     let uncertain = change(&mut cluster, 1, ADD_ONE);
-    assert!(cluster.step(), "one node gets the proposal");
-    cluster.isolated.insert(NodeId::new(1));
-    cluster.run_for(Duration::from_secs(6));
+    assert!(cluster.deliver_first(), "one node gets the proposal");
+    cluster.isolated.push(1);
+    cluster.advance(Duration::from_secs(6));
     assert_eq!(outcome(&cluster, 1, uncertain), Outcome::Unknown);
     assert_eq!(read(&mut cluster, 2), Outcome::Current(2), "it took effect later");
 }
@@ -128,15 +130,15 @@ fn isolated_node_distinguishes_lost_from_unknown_changes() {
 fn change_whose_answers_are_lost_is_not_repeated() {
     let mut cluster = cluster();
     change(&mut cluster, 1, ADD_ONE);
-    cluster.settle();
+    cluster.run();
     let ticket = change(&mut cluster, 1, ADD_ONE);
-    assert!(cluster.step() && cluster.step(), "both nodes get the proposal");
-    cluster.isolated.insert(NodeId::new(1));
-    cluster.settle();
+    assert!(cluster.deliver_first() && cluster.deliver_first(), "both nodes get the proposal");
+    cluster.isolated.push(1);
+    cluster.run();
     change(&mut cluster, 2, ADD_ONE);
-    cluster.run_for(Duration::from_millis(100));
+    cluster.advance(Duration::from_millis(100));
     cluster.isolated.clear();
-    cluster.run_for(Duration::from_secs(2));
+    cluster.advance(Duration::from_secs(2));
     assert_eq!(outcome(&cluster, 1, ticket), Outcome::Applied(2), "the value directly after the change");
     assert_eq!(read(&mut cluster, 3), Outcome::Current(3));
 }
@@ -145,31 +147,27 @@ fn change_whose_answers_are_lost_is_not_repeated() {
 fn restarted_node_keeps_its_promise_and_reserves_nothing() {
     let mut cluster = cluster();
     change(&mut cluster, 1, ADD_ONE);
-    cluster.settle();
+    cluster.run();
     let before = cluster.node(1).acceptor(1).map(|acceptor| acceptor.promised());
-    cluster.restart(1, 77);
+    cluster.restart(1);
     assert_eq!(cluster.node(1).acceptor(1).map(|acceptor| acceptor.promised()), before);
-    let sent = cluster.sent;
+    let sent = cluster.sent.len();
     let ticket = change(&mut cluster, 1, ADD_ONE);
-    cluster.run_for(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     assert_eq!(outcome(&cluster, 1, ticket), Outcome::Applied(2));
-    assert!(cluster.sent - sent > 4, "it asks for promises again");
+    assert!(cluster.sent.len() - sent > 4, "it asks for promises again");
 }
 
 #[test]
 fn checkpoint_replaces_all_records() {
     let mut cluster = cluster();
     change(&mut cluster, 1, Update::Set(9));
-    cluster.settle();
-    let now = cluster.now;
-    cluster.node(2).checkpoint(now);
-    let Some(Output::Save(write)) = cluster.node(2).poll() else { panic!("a checkpoint is due") };
-    assert_eq!(Node::record_kind(write.record()), RecordKind::Checkpoint { snapshot: None });
-    let mut bytes = Vec::new();
-    Node::encode_record(write.record(), &mut bytes).expect("a vector has room");
+    cluster.run();
+    cluster.act(2, Node::checkpoint);
+    let records = cluster.host(2).disk.records();
+    assert!(matches!(records[..], [only] if only.checkpoint == Some(Checkpoint::Full)));
     let promised = cluster.node(2).acceptor(1).map(|acceptor| acceptor.promised());
-    cluster.disks[1] = vec![bytes];
-    cluster.restart(2, 78);
+    cluster.restart(2);
     let acceptor = cluster.node(2).acceptor(1).expect("a register");
     assert_eq!((Some(acceptor.promised()), acceptor.value().value()), (promised, &9));
 }
@@ -194,7 +192,7 @@ fn messages_that_no_node_sends_are_counted() {
     let (now, forged) = (cluster.now, Ballot::ZERO.next(2));
     let message =
         |register, ballot| Message::Request { id: 1, register, request: AcceptorRequest::Prepare(ballot) };
-    let node: &mut Node = cluster.node(1);
+    let node: &mut Node = cluster.node_mut(1);
     node.handle(now, Input::Message { from: NodeId::new(3), message: message(0, forged) });
     node.handle(now, Input::Message { from: NodeId::new(2), message: message(2, forged) });
     node.handle(now, Input::Message { from: NodeId::new(4), message: message(0, forged) });
@@ -227,10 +225,11 @@ fn lock_in_a_register_has_one_holder() {
     for node in 1..=3 {
         change(&mut cluster, node, LockChange::Acquire { lease: lease(node), expired: None });
     }
-    cluster.run_for(Duration::from_secs(2));
-    let holders = cluster.outcomes.iter().filter(|(_, _, outcome)| matches!(outcome, Outcome::Applied(_)));
-    assert_eq!((holders.count(), cluster.outcomes.len()), (1, 3));
-    let tokens = cluster.outcomes.iter().map(|(_, _, outcome)| match outcome {
+    cluster.advance(Duration::from_secs(2));
+    let outcomes: Vec<_> = cluster.hosts.values().flat_map(|host| host.outcomes.values()).collect();
+    let holders = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Applied(_)));
+    assert_eq!((holders.count(), outcomes.len()), (1, 3));
+    let tokens = outcomes.iter().map(|outcome| match outcome {
         Outcome::Applied(lock) | Outcome::Current(lock) => lock.token,
         Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_) => 0,
     });
@@ -246,11 +245,9 @@ fn value_that_does_not_decode_is_refused() {
     }
     let mut cluster = cluster::<Update<Setting>>();
     // The second change waits for the first one.
-    for is_off in [true, false] {
-        change(&mut cluster, 1, Update::Set(Setting { is_off }));
-    }
-    cluster.settle();
-    let outcomes: Vec<_> = cluster.outcomes.iter().map(|(_, _, outcome)| *outcome).collect();
+    let tickets = [true, false].map(|is_off| change(&mut cluster, 1, Update::Set(Setting { is_off })));
+    cluster.run();
+    let outcomes = tickets.map(|ticket| cluster.host(1).outcomes[&ticket]);
     let refused = Outcome::Refused(quorate::codec::EncodingError::SkippedField("is_off"));
     assert_eq!(outcomes, [refused, Outcome::Applied(Setting { is_off: false })]);
 
@@ -267,17 +264,17 @@ fn value_that_does_not_decode_is_refused() {
 
 #[test]
 fn heap_and_fixed_space_behave_identically() {
-    fn run<S: quorate::Space>() -> (Vec<Vec<Vec<u8>>>, usize) {
-        let mut cluster = Cluster::<Registers<Update<u32>, S, 2>>::new(3, Config::new);
+    fn run<S: quorate::Space>() -> (Vec<Disk>, usize) {
+        let mut cluster = Driver::<Registers<Update<u32>, S, 2>>::of(3, Config::new);
         for round in 0..10 {
             for node in 1..=3 {
-                let (now, register) = (cluster.now, round % 2);
+                let register = round % 2;
                 let request = Request::Change { register, change: ADD_ONE };
-                cluster.node(node).request(now, request).expect("there is room");
+                cluster.request(node, request);
             }
-            cluster.run_for(Duration::from_millis(700));
+            cluster.advance(Duration::from_millis(700));
         }
-        (cluster.disks, cluster.sent)
+        (disks(&cluster), cluster.sent.len())
     }
     assert_eq!(run::<Space>(), run::<Heap<3, 12, 1, 4>>());
 }
@@ -285,40 +282,18 @@ fn heap_and_fixed_space_behave_identically() {
 /// The answers and the request must not be mixed up, since the ballot is the same.
 #[test]
 fn answer_to_a_forgotten_request_is_ignored() {
-    let (now, ids) = (Instant::default(), [1, 2, 3].map(NodeId::new));
-    let new = |id: NodeId, seed| Node::new(Config::new(id, &ids), seed, now).expect("valid settings");
-    /// Saves all records, and returns the messages to this node.
-    fn messages_to(node: &mut Node, recipient: NodeId) -> Vec<Message<u32, Space>> {
-        let (mut messages, mut receipt) = (Vec::new(), None);
-        loop {
-            if let Some(receipt) = receipt.take() {
-                node.handle(Instant::default(), Input::Saved(receipt));
-            }
-            match node.poll() {
-                Some(Output::Save(write)) => receipt = write.commit(|_| Ok::<_, ()>(())).ok(),
-                Some(Output::Send { to, message }) if to == recipient => messages.push(message),
-                Some(Output::Send { .. } | Output::Event(_)) => {}
-                None => return messages,
-            }
-        }
-    }
-    let request = || Request::Change { register: 0, change: ADD_ONE };
-    let (mut first, mut peer) = (new(ids[0], 1), new(ids[1], 2));
-    first.request(now, request()).expect("there is room");
-    for message in messages_to(&mut first, ids[1]) {
-        peer.handle(now, Input::Message { from: ids[0], message });
-    }
-    let answers = messages_to(&mut peer, ids[0]);
-    assert_eq!(answers.len(), 1);
+    let mut cluster = cluster();
+    change(&mut cluster, 1, ADD_ONE);
+    let answers = cluster.run_dropping(|envelope| envelope.to == 1);
+    assert_eq!(answers.len(), 2);
 
     // The node crashes before its own promise is durable, and uses the same ballot again.
-    let mut second = new(ids[0], 3);
-    second.request(now, request()).expect("there is room");
-    assert_eq!(messages_to(&mut second, ids[1]).len(), 1);
-    for message in answers {
-        second.handle(now, Input::Message { from: ids[1], message });
-    }
-    assert!(second.poll().is_none(), "no majority has promised the ballot to this request");
+    cluster.host(1).disk = Disk::default();
+    cluster.restart(1);
+    change(&mut cluster, 1, ADD_ONE);
+    assert_eq!(cluster.in_flight.len(), 2);
+    cluster.receive(answers[0].from, 1, answers[0].decode::<Node>());
+    assert!(cluster.node_mut(1).poll().is_none(), "no majority has promised the ballot to this request");
 }
 
 #[test]
