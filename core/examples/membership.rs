@@ -4,8 +4,9 @@
 //! cargo run -p quorate --example membership
 //! ```
 
+#[path = "../tests/support/driver.rs"]
+mod driver;
 #[path = "../tests/support/fleet.rs"]
-#[allow(dead_code, reason = "the tests use the rest")]
 mod fleet;
 
 use fleet::Fleet;
@@ -26,17 +27,17 @@ fn main() {
     println!("{MEMBERS} members, which start with one contact, know each other after {joined:.1?}");
 
     fleet.sent.clear();
-    fleet.run_for(Duration::from_secs(10));
+    fleet.advance(Duration::from_secs(10));
     let rate = fleet.sent.len() as f64 / 10.0 / MEMBERS as f64;
     println!("each sends {rate:.1} messages a second");
 
-    fleet.stop(7);
+    fleet.crash(7);
     let has_status =
         |fleet: &Fleet<_, 32>, status| fleet.opinions(7).iter().all(|seen| *seen == Some(status));
     let noticed = fleet.run_until(MINUTE, |fleet| has_status(fleet, Status::Dead)).expect("all notice");
     println!("member 7 stops: all others have noticed after {noticed:.1?}");
 
-    fleet.start(7, 1);
+    fleet.restart(7);
     let returned = fleet.run_until(MINUTE, |fleet| has_status(fleet, Status::Alive)).expect("all notice");
     println!("member 7 starts again: all others know after {returned:.1?}");
     assert!(fleet.run_until(MINUTE, Fleet::is_complete).is_some(), "it learns of all others too");

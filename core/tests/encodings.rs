@@ -1,14 +1,18 @@
 //! Commands and states that are too large, or that cannot be decoded, never enter a log or replace one.
 #![cfg(feature = "alloc")]
 
+#[path = "support/driver.rs"]
+mod driver;
+
+use driver::{App, Driver};
 use quorate::codec::{self, BufferFull, EncodingError, Malformed, Sink, round_trip};
 use quorate::paxos::{MultiPaxos, multi_paxos};
 use quorate::replicated::{self, Event, Failure, Outcome, RefusedSnapshot, Request, Settings};
 use quorate::space::Heap;
 use quorate::two_phase::{self, Coordinator, Transaction, coordinator};
 use quorate::{
-    Application, ClusterConfig, Command, DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output,
-    Raft, Replicated, SnapshotId, SnapshotRequest, SnapshotResult, StoredState, Timestamp, raft,
+    Application, ClusterConfig, Command, DurableMachine, EntryMeta, Instant, Machine, NodeId, Raft,
+    Replicated, Timestamp, raft,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -75,68 +79,26 @@ impl Application for Orders {
 }
 
 type Node = Replicated<Orders, Space>;
+type Cluster<M> = Driver<M, Problems>;
 
-/// Nodes whose disks and network never fail. The first one leads.
-struct Cluster<M: DurableMachine> {
-    nodes: Vec<M>,
-    now: Instant,
-    outcomes: Vec<M::Outcome>,
-    problems: Vec<String>,
-    snapshot_count: usize,
+#[derive(Default)]
+struct Problems(Vec<String>);
+
+impl<M: DurableMachine> App<M> for Problems {
+    fn on_event(&mut self, event: &M::Event<'_>) -> Option<M::Request> {
+        self.0.extend(M::problem(event).map(ToString::to_string));
+        None
+    }
 }
 
 impl<M: DurableMachine> Cluster<M> {
+    /// The first node leads.
     fn new(settings: &[M::Settings]) -> Self {
-        let now = Instant::default();
-        let start =
-            |settings| M::restore(settings, 1, now, StoredState { records: [].into_iter(), snapshots: &[] });
-        let nodes = settings.iter().map(start).collect::<Result<_, _>>().expect("valid settings");
-        let now = now.after(Duration::from_secs(10));
-        let mut cluster = Self { nodes, now, outcomes: Vec::new(), problems: Vec::new(), snapshot_count: 0 };
-        cluster.nodes[0].handle(now, Input::Wake);
+        let mut cluster = Self::default();
+        (1..).zip(settings).for_each(|(id, settings)| cluster.start(id, settings.clone()));
+        cluster.expire(1);
         cluster.run();
         cluster
-    }
-
-    fn request(&mut self, at: usize, request: M::Request) -> Result<(), M::Refusal> {
-        self.nodes[at].request(self.now, request)?;
-        self.run();
-        Ok(())
-    }
-
-    fn run(&mut self) {
-        for at in (0..self.nodes.len()).cycle().take(40) {
-            while self.step(at).is_some() {}
-        }
-    }
-
-    fn step(&mut self, at: usize) -> Option<()> {
-        let (now, mut bytes) = (self.now, Vec::new());
-        let (mut receipt, mut recipient, mut written) = (None, None, None);
-        match self.nodes[at].poll()? {
-            Output::Save(write) => receipt = Some(write.split().1.assert_durable()),
-            Output::Send { to, message } => {
-                M::encode_message(&message, &mut bytes).expect("a vector is never full");
-                recipient = Some(to.get() as usize - 1);
-            }
-            Output::Event(event) => {
-                if let Some(SnapshotRequest::Write { last_included, .. }) = M::snapshot_request(&event) {
-                    written = Some(SnapshotResult::Written(SnapshotId::of(last_included, b"state")));
-                }
-                self.problems.extend(M::problem(&event).map(ToString::to_string));
-                self.outcomes.extend(M::outcome(event).ok().map(|(_, outcome)| outcome));
-            }
-        }
-        if let Some(receipt) = receipt {
-            self.nodes[at].handle(now, Input::Saved(receipt));
-        } else if let Some(to) = recipient {
-            let message = M::decode_message(&bytes).expect("a message decodes");
-            self.nodes[to].handle(now, Input::Message { from: NodeId::new(at as u64 + 1), message });
-        } else if let Some(written) = written {
-            self.snapshot_count += 1;
-            self.nodes[at].handle_snapshot_result(now, written).expect("nothing is loaded");
-        }
-        Some(())
     }
 }
 
@@ -196,15 +158,20 @@ fn raft_refuses_commands_by_name() {
     use raft::{Config, Reason, Request::Propose};
     let too_large = Reason::TooLarge { limit_bytes: 64 << 10 };
     let mut orders = Cluster::<Raft<Order, Space>>::new(&[Config::new(ONE, &[ONE])]);
-    let mut propose = |order| orders.request(0, Propose(order)).map_err(|refusal| refusal.reason);
+    let mut propose =
+        |order| orders.try_request(1, Propose(order)).map(drop).map_err(|refusal| refusal.reason);
     assert_eq!(propose(Order::default()), Err(Reason::Encoding(SKIPPED)));
     assert_eq!(propose(order(64 << 10)), Err(too_large));
     assert_eq!(propose(order(60_000)), Ok(()));
-    assert!(orders.nodes[0].window_usage().1 > 60_000, "the log counts the measured size");
+    assert!(orders.node(1).window_usage().1 > 60_000, "the log counts the measured size");
 
     let mut liars = Cluster::<Raft<Understated, Space>>::new(&[Config::new(ONE, &[ONE])]);
-    let mut propose =
-        |len| liars.request(0, Propose(Understated("u".repeat(len)))).map_err(|refusal| refusal.reason);
+    let mut propose = |len| {
+        liars
+            .try_request(1, Propose(Understated("u".repeat(len))))
+            .map(drop)
+            .map_err(|refusal| refusal.reason)
+    };
     assert_eq!(propose(64 << 10), Err(too_large));
     assert_eq!(propose(40_000), Err(Reason::Encoding(EncodingError::SizeUnderstated)));
     assert_eq!(propose(10), Ok(()), "an estimate may lack a few bytes");
@@ -222,7 +189,7 @@ fn multi_paxos_refuses_commands_by_name() {
     use multi_paxos::Reason;
     let mut cluster =
         Cluster::<MultiPaxos<Order, Space>>::new(&[ClusterConfig::new(ONE, &[ONE], Duration::from_secs(1))]);
-    let mut propose = |order| cluster.request(0, order).map_err(|refusal| refusal.reason);
+    let mut propose = |order| cluster.try_request(1, order).map(drop).map_err(|refusal| refusal.reason);
     assert_eq!(propose(Order::default()), Err(Reason::Encoding(SKIPPED)));
     assert_eq!(propose(order(16 << 10)), Err(Reason::TooLarge { limit_bytes: 16 << 10 }));
     assert_eq!(propose(order(1)), Ok(()));
@@ -247,7 +214,7 @@ fn two_phase_commit_refuses_write_sets_by_name() {
 fn replicated_refuses_commands_by_name() {
     let mut cluster = single_node();
     let mut explain = |order| {
-        let refusal = cluster.request(0, Request::Command(order)).expect_err("the command is invalid");
+        let refusal = cluster.try_request(1, Request::Command(order)).expect_err("the command is invalid");
         Node::explain_refusal(&refusal).expect("a reason").to_string()
     };
     assert!(explain(Order::default()).ends_with("`discount`: remove `#[serde(skip_serializing_if)]`"));
@@ -259,16 +226,16 @@ fn replicated_log_counts_the_measured_size() {
     let mut cluster =
         Cluster::<Node>::new(&[Settings { snapshot_bytes: 50_000, ..Settings::new(ONE, &[ONE]) }]);
     for snapshot_count in [0, 1] {
-        cluster.request(0, Request::Command(order(40_000))).expect("the log has room");
-        assert_eq!(cluster.snapshot_count, snapshot_count);
+        cluster.request(1, Request::Command(order(40_000)));
+        assert_eq!(cluster.host(1).written_snapshots.len(), snapshot_count);
     }
 }
 
 #[test]
 fn leader_applies_a_command_as_followers_decode_it() {
     let mut cluster = single_node();
-    cluster.request(0, Request::Command(Order { local_amount: 9, ..order(1) })).expect("a valid command");
-    assert_eq!(cluster.nodes[0].application().count, 1);
+    cluster.request(1, Request::Command(Order { local_amount: 9, ..order(1) }));
+    assert_eq!(cluster.node(1).application().count, 1);
 }
 
 #[test]
@@ -277,10 +244,7 @@ fn forwarded_command_that_is_too_large_for_the_leader_fails() {
     let mut settings = ids.map(|id| Settings::new(id, &ids));
     settings[0].raft.append_bytes = 1_000;
     let mut cluster = Cluster::<Node>::new(&settings);
-    for note_bytes in [2_000, 1] {
-        cluster.request(1, Request::Command(order(note_bytes))).expect("it fits on the follower");
-    }
-    let outcomes = cluster.outcomes.as_slice();
+    let outcomes = [2_000, 1].map(|bytes| cluster.request_outcome(2, Request::Command(order(bytes))));
     assert!(
         matches!(outcomes, [Outcome::Failed(Failure::TooLarge), Outcome::Applied { reply: 1, .. }]),
         "{outcomes:?}"
@@ -293,22 +257,22 @@ fn few_large_commands_cause_a_snapshot() {
     settings.snapshot_bytes = 100_000;
     let mut cluster = Cluster::<Node>::new(&[settings]);
     for _ in 0..4 {
-        cluster.request(0, Request::Command(order(40_000))).expect("the log has room");
+        cluster.request(1, Request::Command(order(40_000)));
     }
-    assert_eq!(cluster.snapshot_count, 1, "the log counts the measured size");
+    assert_eq!(cluster.host(1).written_snapshots.len(), 1, "the log counts the measured size");
 }
 
 #[test]
 fn state_that_does_not_decode_never_replaces_the_log() {
     let mut cluster = single_node();
-    let refusal = (0..32).find_map(|_| cluster.request(0, Request::Command(order(0))).err());
+    let refusal = (0..32).find_map(|_| cluster.try_request(1, Request::Command(order(0))).err());
     let refused = RefusedSnapshot::State(EncodingError::SkippedField("last_note"));
     assert_eq!(refusal.map(|refusal| refusal.reason), Some(replicated::Reason::Snapshot(refused)));
-    assert_eq!(cluster.snapshot_count, 0);
-    assert!(cluster.problems[0].contains("skip_serializing_if"), "{:?}", cluster.problems);
+    assert_eq!(cluster.host(1).written_snapshots.len(), 0);
+    assert!(cluster.app(1).0[0].contains("skip_serializing_if"), "{:?}", cluster.app(1).0);
     assert_eq!(
         Node::problem(&Event::SnapshotRefused(refused)).map(ToString::to_string),
-        cluster.problems.pop()
+        cluster.app(1).0.pop()
     );
 }
 
@@ -316,20 +280,20 @@ fn state_that_does_not_decode_never_replaces_the_log() {
 fn snapshot_follows_once_the_state_decodes_again() {
     let mut cluster = single_node();
     for note_bytes in [0; 18].into_iter().chain([1; 4]) {
-        cluster.request(0, Request::Command(order(note_bytes))).expect("the log has room");
+        cluster.request(1, Request::Command(order(note_bytes)));
     }
-    assert_eq!((cluster.problems.is_empty(), cluster.snapshot_count), (false, 1));
+    assert_eq!((cluster.app(1).0.is_empty(), cluster.host(1).written_snapshots.len()), (false, 1));
 }
 
 #[test]
 fn requested_snapshot_follows_as_soon_as_the_state_decodes() {
     let mut cluster = single_node();
-    cluster.request(0, Request::Command(order(0))).expect("the log has room");
-    cluster.nodes[0].free_storage(Instant::default());
+    cluster.request(1, Request::Command(order(0)));
+    cluster.call(1, Node::free_storage);
     for note_bytes in [0, 1] {
-        cluster.request(0, Request::Command(order(note_bytes))).expect("the log has room");
+        cluster.request(1, Request::Command(order(note_bytes)));
     }
-    assert_eq!(cluster.snapshot_count, 1);
+    assert_eq!(cluster.host(1).written_snapshots.len(), 1);
 }
 
 #[test]
@@ -363,9 +327,10 @@ fn cached_reply_that_does_not_decode_prevents_a_snapshot() {
         }
     }
     let mut cluster = Cluster::<Replicated<Echo, Space>>::new(&[Settings::new(ONE, &[ONE])]);
-    for number in 0..16 {
-        cluster.request(0, Request::Command((number, String::new()))).expect("the log has room");
+    // Enough for one attempt, and too few for the next.
+    for number in 0..15 {
+        cluster.request(1, Request::Command((number, String::new())));
     }
-    assert_eq!(cluster.problems, [RefusedSnapshot::Reply(SKIPPED).to_string()]);
-    assert_eq!(cluster.snapshot_count, 0);
+    assert_eq!(cluster.app(1).0, [RefusedSnapshot::Reply(SKIPPED).to_string()]);
+    assert_eq!(cluster.host(1).written_snapshots.len(), 0);
 }

@@ -1,11 +1,15 @@
 //! Stores of a counter come and go, and their actors retire.
 #![cfg(feature = "alloc")]
 
+#[path = "support/driver.rs"]
+mod driver;
+
+use driver::Driver;
+use driver::disk::Disk;
 use quickcheck::quickcheck;
 use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
 use quorate::space::Fixed;
-use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
-use std::collections::VecDeque;
+use quorate::{ClusterConfig, DurableMachine, NodeId};
 use std::time::Duration;
 
 type Space = Fixed<6, 1, 1, 4>;
@@ -13,7 +17,7 @@ type Quota = BoundedCounter<Space, 12>;
 type Node = Replica<PnCounter<Space, 12>, Space>;
 
 const INTERVAL: Duration = Duration::from_millis(100);
-const ALL: &[usize] = &[0, 1, 2];
+const ALL: &[u64] = &[0, 1, 2];
 
 const fn actor(node: u64, incarnation: u32) -> Actor {
     Actor { node: NodeId::new(node), incarnation }
@@ -54,114 +58,61 @@ fn permissions_of_retired_actors_wait_for_their_heir() {
 #[test]
 fn new_store_of_a_quota_waits_for_all_peers() {
     type Node = Replica<quorate::crdt::Quota<Space, 12>, Space>;
-    let (ids, mut now) = ([0, 1, 2].map(NodeId::new), Instant::default());
-    let stored = StoredState { records: std::iter::empty::<&[u8]>(), snapshots: &[] };
-    let mut node =
-        Node::restore(&ClusterConfig::new(ids[0], &ids, INTERVAL), 1, now, stored).expect("no records");
-    node.request(now, QuotaCommand::Create(5)).expect("the queue has room");
-    for (away, created) in [(Some(ids[2]), 0); 30].into_iter().chain([(None, 5)]) {
-        now = now.after(INTERVAL);
-        node.handle(now, Input::Wake);
-        while let Some(output) = node.poll() {
-            match output {
-                Output::Save(write) => node.handle(now, Input::Saved(write.split().1.assert_durable())),
-                Output::Send { to, message: Message::Survey { round } } if Some(to) != away => {
-                    let message = Message::Report { round, incarnation: 1, document: Default::default() };
-                    node.handle(now, Input::Message { from: to, message });
-                }
-                Output::Send { .. } | Output::Event(_) => {}
+    let mut cluster = Driver::<Node>::of(3, |id, ids| ClusterConfig::new(id, ids, INTERVAL));
+    // The test answers for the peers.
+    (2..=3).for_each(|id| cluster.crash(id));
+    cluster.request(1, QuotaCommand::Create(5));
+    for (away, created) in [(Some(3), 0); 30].into_iter().chain([(None, 5)]) {
+        cluster.tick(INTERVAL);
+        while let Some(sent) = cluster.in_flight.pop() {
+            if let Message::Survey { round } = sent.decode::<Node>()
+                && Some(sent.to) != away
+            {
+                cluster.receive(
+                    sent.to,
+                    1,
+                    Message::Report { round, incarnation: 1, document: Default::default() },
+                );
+                cluster.drain(1);
             }
         }
-        assert_eq!(node.document().parts().value(), created);
+        assert_eq!(cluster.node(1).document().parts().value(), created);
     }
 }
 
-/// Sender, recipient and bytes.
-type Sent = (usize, usize, Vec<u8>);
-
-#[derive(Default)]
-struct Cluster {
-    now: Instant,
-    starts: u64,
-    nodes: [Option<Node>; 3],
-    stores: [Vec<Vec<u8>>; 3],
-    in_flight: VecDeque<Sent>,
-    delivered: Vec<Sent>,
-    loses_digests: bool,
-}
+type Cluster = Driver<Node>;
 
 impl Cluster {
     /// Three nodes that have counted 1 each.
     fn new() -> Self {
         let mut cluster = Self::default();
         ALL.iter().for_each(|&at| cluster.replace(at));
-        cluster.run(ALL, 4);
+        cluster.run_on(ALL, 4);
         cluster
-    }
-
-    fn node(&mut self, at: usize) -> &mut Node {
-        self.nodes[at].as_mut().expect("the node has started")
     }
 
     fn values(&mut self) -> [i64; 3] {
         [0, 1, 2].map(|at| self.node(at).document().value())
     }
 
-    fn restart(&mut self, at: usize) {
-        let ids = [0, 1, 2].map(NodeId::new);
-        let config = ClusterConfig::new(ids[at], &ids, INTERVAL);
-        let stored = StoredState { records: self.stores[at].iter().map(Vec::as_slice), snapshots: &[] };
-        self.starts += 1;
-        self.nodes[at] = Some(Node::restore(&config, self.starts, self.now, stored).expect("valid records"));
-    }
-
     /// Gives a node an empty store, which counts 1 before any message.
-    fn replace(&mut self, at: usize) {
-        self.stores[at].clear();
-        self.restart(at);
+    fn replace(&mut self, at: u64) {
+        self.host(at).disk = Disk::default();
+        self.start(at, ClusterConfig::new(NodeId::new(at), &[0, 1, 2].map(NodeId::new), INTERVAL));
         self.count(at, 1);
     }
 
-    fn count(&mut self, at: usize, amount: i32) {
-        let now = self.now;
-        self.node(at).request(now, amount).expect("the queue has room");
-        self.handle(at, Input::Wake);
+    fn count(&mut self, at: u64, amount: i32) {
+        self.offer(at, amount).expect("the queue has room");
+        self.wake(at);
     }
 
     /// Runs some nodes for some intervals. Messages from and to the others are lost.
-    fn run(&mut self, nodes: &[usize], intervals: u32) {
+    fn run_on(&mut self, nodes: &[u64], intervals: u32) {
         for _ in 0..intervals {
             self.now = self.now.after(INTERVAL);
-            nodes.iter().for_each(|&at| self.handle(at, Input::Wake));
-            while let Some((from, to, bytes)) = self.in_flight.pop_front() {
-                let message = Node::decode_message(&bytes).expect("a message");
-                let is_lost = self.loses_digests && matches!(message, Message::Digest(_));
-                if nodes.contains(&from) && nodes.contains(&to) && !is_lost {
-                    self.handle(to, Input::Message { from: NodeId::new(from as u64), message });
-                    self.delivered.push((from, to, bytes));
-                }
-            }
-        }
-    }
-
-    fn handle(&mut self, at: usize, input: Input<<Node as Machine>::Message<'_>>) {
-        let now = self.now;
-        self.node(at).handle(now, input);
-        while let Some(output) = self.node(at).poll() {
-            let mut bytes = Vec::new();
-            match output {
-                Output::Save(write) => {
-                    let (record, pending) = write.split();
-                    Node::encode_record(&record, &mut bytes).expect("a vector has room");
-                    self.stores[at].push(bytes);
-                    self.node(at).handle(now, Input::Saved(pending.assert_durable()));
-                }
-                Output::Send { to, message } => {
-                    Node::encode_message(&message, &mut bytes).expect("a vector has room");
-                    self.in_flight.push_back((at, to.get() as usize, bytes));
-                }
-                Output::Event(_) => {}
-            }
+            nodes.iter().for_each(|&at| self.wake(at));
+            self.run_dropping(|sent| !nodes.contains(&sent.from) || !nodes.contains(&sent.to));
         }
     }
 }
@@ -169,12 +120,12 @@ impl Cluster {
 #[test]
 fn many_stores_count_once_despite_old_messages() {
     let mut cluster = Cluster::new();
-    let old = cluster.delivered.clone();
+    let old = cluster.sent.clone();
     for store in 4..200 {
         cluster.in_flight.extend(old.iter().cloned());
         cluster.replace(store % 3);
-        cluster.run(ALL, 4);
-        ALL.iter().for_each(|&at| cluster.restart(at));
+        cluster.run_on(ALL, 4);
+        ALL.iter().for_each(|&at| cluster.restart_unpolled(at));
         assert_eq!(cluster.values(), [store as i64; 3]);
     }
 }
@@ -183,14 +134,14 @@ fn many_stores_count_once_despite_old_messages() {
 fn retirement_waits_for_a_node_that_is_away() {
     let mut cluster = Cluster::new();
     cluster.count(0, 100);
-    cluster.run(&[0, 2], 4);
+    cluster.run_on(&[0, 2], 4);
     // The last of these stores overfills the tables.
     for _ in 0..4 {
         cluster.replace(0);
-        cluster.run(&[0, 1], 4);
+        cluster.run_on(&[0, 1], 4);
     }
     assert!(cluster.node(0).counters().full > 0 && cluster.node(0).document().unless_full().is_err());
-    cluster.run(ALL, 20);
+    cluster.run_on(ALL, 20);
     assert_eq!(cluster.values(), [107; 3]);
     assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
 }
@@ -199,12 +150,12 @@ fn retirement_waits_for_a_node_that_is_away() {
 fn retirement_waits_until_all_nodes_have_the_totals() {
     let mut cluster = Cluster::new();
     cluster.count(0, 100);
-    cluster.run(&[0, 1], 4);
+    cluster.run_on(&[0, 1], 4);
     let lost = cluster.node(0).actor();
     cluster.replace(0);
     for loses_digests in [true, false] {
-        cluster.loses_digests = loses_digests;
-        cluster.run(ALL, 4);
+        cluster.lose(move |sent| loses_digests && matches!(sent.decode::<Node>(), Message::Digest(_)));
+        cluster.run_on(ALL, 4);
         assert_eq!(cluster.node(0).document().is_retired(lost), !loses_digests);
     }
 }
@@ -213,14 +164,14 @@ fn retirement_waits_until_all_nodes_have_the_totals() {
 fn retired_store_comes_back_with_its_counts() {
     let mut cluster = Cluster::new();
     cluster.count(0, 100);
-    cluster.run(&[], 1);
-    let (retired, store) = (cluster.node(0).actor(), cluster.stores[0].clone());
+    cluster.run_on(&[], 1);
+    let (retired, store) = (cluster.node(0).actor(), cluster.hosts[&0].disk.clone());
     cluster.replace(0);
-    cluster.run(ALL, 4);
+    cluster.run_on(ALL, 4);
     assert_eq!(cluster.values(), [4; 3]);
-    cluster.stores[0] = store;
-    cluster.restart(0);
-    cluster.run(ALL, 8);
+    cluster.host(0).disk = store;
+    cluster.restart_unpolled(0);
+    cluster.run_on(ALL, 8);
     assert_eq!(cluster.values(), [104; 3]);
     assert!(cluster.node(0).actor() > retired);
 }
@@ -230,21 +181,21 @@ fn new_stores_that_reach_only_each_other_lose_nothing() {
     let mut cluster = Cluster::new();
     for _ in 0..5 {
         cluster.replace(0);
-        cluster.run(ALL, 4);
+        cluster.run_on(ALL, 4);
     }
     [0, 1].into_iter().for_each(|at| cluster.replace(at));
-    cluster.run(&[0, 1], 15);
+    cluster.run_on(&[0, 1], 15);
     assert_eq!((cluster.values(), Standing::of(cluster.node(0).actor())), ([2, 2, 8], Standing::Permanent));
-    cluster.run(ALL, 4);
+    cluster.run_on(ALL, 4);
     assert_eq!(cluster.values(), [10; 3]);
 }
 
 impl Cluster {
     /// Starts a node on a store as a `Node` does, and counts 1 before any message.
-    fn put_back(&mut self, at: usize, store: Vec<Vec<u8>>) {
-        self.stores[at] = store;
-        self.restart(at);
-        self.node(at).distrust_store();
+    fn put_back(&mut self, at: u64, store: Disk) {
+        self.host(at).disk = store;
+        self.restart_unpolled(at);
+        self.node_mut(at).distrust_store();
         self.count(at, 1);
     }
 
@@ -252,7 +203,7 @@ impl Cluster {
     fn age(&mut self) {
         for _ in 0..5 {
             self.replace(0);
-            self.run(ALL, 4);
+            self.run_on(ALL, 4);
         }
     }
 }
@@ -261,12 +212,12 @@ impl Cluster {
 fn old_copy_resumes_its_actor_only_if_all_peers_answer() {
     for reached in [ALL, &[0, 1], &[0]] {
         let mut cluster = Cluster::new();
-        let (actor, copy) = (cluster.node(0).actor(), cluster.stores[0].clone());
+        let (actor, copy) = (cluster.node(0).actor(), cluster.hosts[&0].disk.clone());
         cluster.count(0, 100);
-        cluster.run(&[0, 2], 4);
+        cluster.run_on(&[0, 2], 4);
         cluster.put_back(0, copy);
-        cluster.run(reached, 12);
-        cluster.run(ALL, 4);
+        cluster.run_on(reached, 12);
+        cluster.run_on(ALL, 4);
         assert_eq!((cluster.values(), cluster.node(0).actor() == actor), ([104; 3], reached == ALL));
     }
 }
@@ -274,24 +225,24 @@ fn old_copy_resumes_its_actor_only_if_all_peers_answer() {
 #[test]
 fn old_copy_follows_the_store_that_has_replaced_it() {
     let mut cluster = Cluster::new();
-    let copy = cluster.stores[0].clone();
+    let copy = cluster.hosts[&0].disk.clone();
     cluster.replace(0);
-    cluster.run(&[0, 1], 4);
+    cluster.run_on(&[0, 1], 4);
     let successor = cluster.node(0).actor();
     cluster.put_back(0, copy);
-    cluster.run(ALL, 8);
+    cluster.run_on(ALL, 8);
     assert!(cluster.node(2).document().is_retired(successor));
 }
 
 #[test]
 fn new_store_does_not_take_its_place_from_an_old_copy() {
     let mut cluster = Cluster::new();
-    let copy = cluster.stores[1].clone();
+    let copy = cluster.hosts[&1].disk.clone();
     cluster.age();
     cluster.put_back(1, copy);
     cluster.replace(0);
-    cluster.run(&[0, 1], 4);
-    cluster.run(ALL, 8);
+    cluster.run_on(&[0, 1], 4);
+    cluster.run_on(ALL, 8);
     assert_eq!(cluster.values(), [10; 3]);
 }
 
@@ -300,11 +251,11 @@ fn private_actors_report_the_retired_ones() {
     let mut cluster = Cluster::new();
     cluster.age();
     for at in [1, 2] {
-        cluster.put_back(at, cluster.stores[at].clone());
-        cluster.run(&[at], 12);
+        cluster.put_back(at, cluster.hosts[&at].disk.clone());
+        cluster.run_on(&[at], 12);
     }
     cluster.replace(0);
-    cluster.run(ALL, 8);
+    cluster.run_on(ALL, 8);
     assert_eq!(cluster.values(), [11; 3]);
 }
 
@@ -312,10 +263,10 @@ fn private_actors_report_the_retired_ones() {
 fn restarts_in_many_outages_do_not_add_up() {
     let mut cluster = Cluster::new();
     for sum in (5..45).step_by(2) {
-        [0, 1].into_iter().for_each(|at| cluster.put_back(at, cluster.stores[at].clone()));
-        cluster.run(&[0, 1], 30);
+        [0, 1].into_iter().for_each(|at| cluster.put_back(at, cluster.hosts[&at].disk.clone()));
+        cluster.run_on(&[0, 1], 30);
         assert_eq!(cluster.values(), [sum, sum, sum - 2]);
-        cluster.run(ALL, 8);
+        cluster.run_on(ALL, 8);
         assert_eq!(cluster.node(2).document().versions().iter().count(), 3);
     }
 }

@@ -1,10 +1,14 @@
 //! SWIM: which members notice what, and when.
 #![cfg(feature = "alloc")]
 
+#[path = "support/driver.rs"]
+mod driver;
 #[path = "support/fleet.rs"]
 mod fleet;
 
-use fleet::{FLEET, Fleet, Sent, node};
+use driver::disk::Disk;
+use driver::{Driver, Envelope, node};
+use fleet::Fleet;
 use quickcheck::quickcheck;
 use quorate::codec::Malformed;
 use quorate::space::{Fixed, Heap};
@@ -17,6 +21,9 @@ use std::time::Duration;
 type Inline = Fixed<2, 1, 1, 16>;
 type Member = Swim<Inline, 16>;
 
+/// The name in the default settings.
+const FLEET: ClusterId = ClusterId::new(0);
+
 const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
@@ -25,14 +32,23 @@ const fn seconds(seconds: u64) -> Duration {
 fn complete_fleet(count: u64) -> Fleet<Inline, 16> {
     let mut fleet = Fleet::new(count);
     assert!(fleet.run_until(seconds(10), Fleet::is_complete).is_some(), "one contact is enough to join");
-    fleet.run_for(seconds(10));
+    fleet.advance(seconds(10));
     fleet.sent.clear();
-    fleet.events.clear();
+    take_events(&mut fleet);
     fleet
 }
 
-fn accusers(sent: &[Sent]) -> Vec<NodeId> {
-    sent.iter().flat_map(|sent| &sent.updates).filter_map(|update| update.accuser).collect()
+fn accusers(sent: &[Envelope]) -> Vec<NodeId> {
+    let mut accusers = Vec::new();
+    for sent in sent {
+        sent.decode::<Member>().updates.for_each(|update| accusers.extend(update.accuser));
+    }
+    accusers
+}
+
+/// Takes the events of all members.
+fn take_events<S: quorate::Space>(fleet: &mut Fleet<S, 16>) -> Vec<Event> {
+    fleet.hosts.values_mut().flat_map(|host| host.app.drain(..)).collect()
 }
 
 fn claim(member: u64, starts: u32, refutations: u32, status: Status) -> Update {
@@ -77,34 +93,34 @@ fn status(member: &Member, id: u64) -> Option<Status> {
 #[test]
 fn stopped_member_is_noticed_by_all() {
     let mut fleet = complete_fleet(8);
-    fleet.stop(3);
+    fleet.crash(3);
     let is_dead = |fleet: &Fleet<_, 16>| fleet.opinions(3).iter().all(|status| *status == Some(Status::Dead));
     // At most a round of 8 probes, and 29 seconds to refute.
     let took = fleet.run_until(seconds(37), is_dead).expect("all notice");
     assert!(took > seconds(4), "there is time to refute a suspicion");
-    fleet.run_for(seconds(60));
+    fleet.advance(seconds(60));
     assert!(is_dead(&fleet) && fleet.is_complete());
 }
 
 #[test]
 fn member_is_alive_after_a_restart() {
     let mut fleet = complete_fleet(5);
-    fleet.stop(3);
-    fleet.run_for(seconds(40));
-    fleet.start(3, 1);
+    fleet.crash(3);
+    fleet.advance(seconds(40));
+    fleet.restart(3);
     assert!(fleet.run_until(seconds(5), Fleet::is_complete).is_some());
-    let last = fleet.events.iter().rev().find(|(_, _, event)| event.member == node(3)).expect("an event");
+    let last = take_events(&mut fleet).into_iter().rfind(|event| event.member == node(3)).expect("an event");
     let incarnation = Incarnation { starts: 2, refutations: 0 };
-    assert_eq!(last.2, Event { member: node(3), incarnation, status: Status::Alive });
+    assert_eq!(last, Event { member: node(3), incarnation, status: Status::Alive });
 }
 
 #[test]
 fn halves_of_a_partition_find_each_other_again() {
     let mut fleet = complete_fleet(6);
-    fleet.is_lost = |sent| sent.from.get() / 4 != sent.to.get() / 4;
-    fleet.run_for(seconds(120));
+    fleet.lose(|sent| sent.from / 4 != sent.to / 4);
+    fleet.advance(seconds(120));
     assert!(fleet.opinions(6)[..3].iter().all(|status| *status == Some(Status::Dead)));
-    fleet.is_lost = |_| false;
+    fleet.heal();
     assert!(fleet.run_until(seconds(60), Fleet::is_complete).is_some());
 }
 
@@ -112,40 +128,40 @@ fn halves_of_a_partition_find_each_other_again() {
 fn partition_heals_after_the_sides_have_forgotten_each_other() {
     let mut fleet = complete_fleet(6);
     // The only contact is gone.
-    fleet.stop(1);
-    fleet.is_lost = |sent| sent.from.get() / 4 != sent.to.get() / 4;
-    fleet.run_for(seconds(2_000));
+    fleet.crash(1);
+    fleet.lose(|sent| sent.from / 4 != sent.to / 4);
+    fleet.advance(seconds(2_000));
     assert_eq!(fleet.opinions(6)[..2], [None; 2]);
     assert_eq!(fleet.opinions(2)[1..], [None; 3]);
-    fleet.is_lost = |_| false;
+    fleet.heal();
     assert!(fleet.run_until(seconds(10), Fleet::is_complete).is_some());
 }
 
 #[test]
 fn healed_partition_kills_nobody() {
     let mut fleet = complete_fleet(14);
-    fleet.is_lost = |sent| sent.from.get() % 2 != sent.to.get() % 2;
-    fleet.run_for(seconds(200));
-    fleet.events.clear();
-    fleet.is_lost = |_| false;
-    fleet.run_for(seconds(10));
+    fleet.lose(|sent| sent.from % 2 != sent.to % 2);
+    fleet.advance(seconds(200));
+    take_events(&mut fleet);
+    fleet.heal();
+    fleet.advance(seconds(10));
     assert!(fleet.is_complete());
-    assert!(fleet.events.iter().all(|(_, _, event)| event.status != Status::Dead));
+    assert!(take_events(&mut fleet).iter().all(|event| event.status != Status::Dead));
 }
 
 #[test]
 fn stale_gossip_does_not_bring_back_a_forgotten_member() {
     let mut fleet = complete_fleet(6);
-    fleet.is_lost = |sent| sent.to == node(6);
-    fleet.pause(6, seconds(2_000));
-    fleet.stop(5);
-    fleet.run_for(seconds(1_990));
+    fleet.host(6).is_paused = true;
+    fleet.crash(5);
+    fleet.advance(seconds(2_000));
     assert_eq!(fleet.opinions(5), [None, None, None, None, Some(Status::Alive)]);
-    fleet.is_lost = |_| false;
-    fleet.run_for(seconds(90));
+    fleet.host(6).is_paused = false;
+    fleet.advance(seconds(80));
     assert_eq!(fleet.opinions(5), [None, None, None, None, Some(Status::Dead)]);
     // The member itself comes back, with an empty disk.
-    fleet.start(5, 0);
+    fleet.host(5).disk = Disk::default();
+    fleet.restart(5);
     assert!(fleet.run_until(seconds(10), Fleet::is_complete).is_some());
 }
 
@@ -182,8 +198,8 @@ fn message_of_another_fleet_is_dropped_and_reported() {
 #[test]
 fn broken_link_between_two_members_raises_no_suspicion() {
     let mut fleet = complete_fleet(5);
-    fleet.is_lost = |sent| sent.from.get().min(sent.to.get()) == 1 && sent.from.get().max(sent.to.get()) == 2;
-    fleet.run_for(seconds(60));
+    fleet.lose(|sent| sent.is_between(1, 2));
+    fleet.advance(seconds(60));
     assert_eq!(accusers(&fleet.sent), []);
 }
 
@@ -191,11 +207,18 @@ fn broken_link_between_two_members_raises_no_suspicion() {
 fn member_that_stood_still_accuses_nobody() {
     let mut fleet = complete_fleet(5);
     for tenths in 1..20 {
-        fleet.run_for(Duration::from_millis(100));
-        fleet.pause(2, Duration::from_millis(700 * tenths));
-        fleet.run_for(Duration::from_millis(700 * tenths));
+        fleet.advance(Duration::from_millis(100));
+        // Its messages wait, also the answer to a probe. It is woken before it reads them.
+        fleet.lose(|sent| sent.to == 2);
+        fleet.expire(2);
+        fleet.host(2).is_paused = true;
+        fleet.advance(Duration::from_millis(700 * tenths));
+        fleet.host(2).is_paused = false;
+        fleet.wake(2);
+        fleet.heal();
+        fleet.in_flight.append(&mut fleet.lost);
     }
-    fleet.run_for(seconds(30));
+    fleet.advance(seconds(30));
     assert!(!accusers(&fleet.sent).contains(&node(2)));
     assert!(fleet.is_complete());
 }
@@ -216,10 +239,10 @@ fn refutation_counts_although_it_is_read_after_a_pause() {
 #[test]
 fn member_that_nobody_answers_suspects_itself_first() {
     let mut fleet = complete_fleet(5);
-    fleet.is_lost = |sent| sent.from == node(2) || sent.to == node(2);
-    fleet.run_for(seconds(10));
+    fleet.lose(|sent| sent.from == 2 || sent.to == 2);
+    fleet.advance(seconds(10));
     assert!(!accusers(&fleet.sent).contains(&node(2)));
-    fleet.run_for(seconds(120));
+    fleet.advance(seconds(120));
     assert!(accusers(&fleet.sent).contains(&node(2)), "the others may all have stopped");
 }
 
@@ -328,9 +351,9 @@ fn irrefutable_claims_are_dropped_and_counted() {
 fn both_spaces_give_the_same_run() {
     let mut inline = Fleet::<Inline, 16>::new(7);
     let mut heap = Fleet::<Heap<2, 1, 1, 16>, 16>::new(7);
-    inline.run_for(seconds(30));
-    heap.run_for(seconds(30));
-    assert!(inline.sent == heap.sent && inline.events == heap.events);
+    inline.advance(seconds(30));
+    heap.advance(seconds(30));
+    assert!(inline.sent == heap.sent && take_events(&mut inline) == take_events(&mut heap));
 }
 
 #[test]
@@ -377,30 +400,19 @@ quickcheck! {
     fn messages_do_not_exceed_their_limit(ids: Vec<u64>, limit: u8) -> bool {
         let limit = 103 + usize::from(limit);
         let config = Config { message_bytes: limit, ..Config::new(node(u64::MAX), &[]) };
-        let mut member = Member::new(config, u32::MAX - 1, 1, Instant::default()).expect("valid settings");
-        while let Some(output) = member.poll() {
-            let Output::Save(write) = output else { return false };
-            let receipt = write.commit(|_| Ok::<_, ()>(())).expect("this disk never fails");
-            member.handle(Instant::default(), Input::Saved(receipt));
-        }
+        let mut driver = Driver::<Member>::default();
+        driver.host(1).machine = Member::new(config, u32::MAX - 1, 1, Instant::default()).ok();
+        driver.drain(1);
         for id in ids.into_iter().chain([1]).filter(|&id| id != u64::MAX) {
             let target = node(u64::MAX - 1);
             let probe = Probe { prober: node(id), number: u32::MAX };
             let updates = [claim(id, u32::MAX, 300, Status::Alive), suspicion(id, u64::MAX)];
-            tell(&mut member, Instant::default(), id, MessageKind::PingRequest { probe, target }, &updates);
+            let kind = MessageKind::PingRequest { probe, target };
+            tell(driver.node_mut(1), Instant::default(), id, kind, &updates);
         }
-        let mut sent = 0;
-        while let Some(output) = member.poll() {
-            if let Output::Send { message, .. } = output {
-                sent += 1;
-                let mut bytes = Vec::new();
-                Member::encode_message(&message, &mut bytes).expect("a vector has room");
-                if bytes.len() > limit || message.updates.is_empty() {
-                    return false;
-                }
-            }
-        }
-        sent > 0
+        driver.poll(1);
+        let fits = |sent: &Envelope| sent.bytes.len() <= limit && !sent.decode::<Member>().updates.is_empty();
+        !driver.sent.is_empty() && driver.sent.iter().all(fits)
     }
 
     fn damaged_messages_are_harmless(bytes: Vec<u8>, from: u8) -> bool {
