@@ -1,7 +1,7 @@
 //! Fuzzes running machines with arbitrary frames, and with valid frames that contain arbitrary messages.
 
 use crate::Tape;
-use crate::harness::{Bytes, FuzzMachine, MachineHarness};
+use crate::harness::{Bytes, FuzzMachine, RaftDriver};
 use quorate::codec::{self, FrameHeader};
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Raft, Replicated, lock_service};
@@ -42,7 +42,7 @@ fn run_machine<M: FuzzMachine>(what: u8, mut tape: Tape<'_>) {
             assert_eq!(codec::decode_frame(&frame, HEADER.cluster, HEADER.to), Ok((HEADER.from, body)));
             deliver_frame::<M>(&frame);
         }
-        _ => _ = MachineHarness::<M>::new().run(&mut tape),
+        _ => _ = RaftDriver::<M>::new().run(&mut tape),
     }
 }
 
@@ -50,8 +50,8 @@ fn run_machine<M: FuzzMachine>(what: u8, mut tape: Tape<'_>) {
 fn deliver_frame<M: FuzzMachine>(frame: &[u8]) {
     let Ok((from, body)) = codec::decode_frame(frame, HEADER.cluster, HEADER.to) else { return };
     if M::decode_message(body).is_ok() {
-        let mut live = MachineHarness::<M>::new();
-        live.deliver(from, body);
-        live.process_outputs();
+        let mut live = RaftDriver::<M>::new();
+        live.deliver(from.get(), body);
+        live.poll();
     }
 }

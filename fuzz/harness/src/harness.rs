@@ -1,28 +1,20 @@
-//! Drives one of three nodes by an input. The two peers can send anything.
+//! The peers and the clients of a machine that is built on Raft.
 
 use crate::Tape;
+use crate::driver::{Driver, Environment, Job};
 use crate::generate::{self, FuzzApplication};
 use crate::peer;
-use crate::store::NodeStore;
 use quorate::codec::{encode, encode_batch};
 use quorate::raft::{self, Config, Role, Status};
 use quorate::replicated::{self, Settings};
 use quorate::space::List;
 use quorate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, Pending, Position, Raft, Replicated,
-    RestoreError, SnapshotId, SnapshotRequest, SnapshotResult, Space,
+    DurableMachine, GroupId, NodeId, Position, Raft, Replicated, RestoreError, SnapshotId, SnapshotRequest,
+    Space,
 };
 use serde::Serialize;
-use std::collections::VecDeque;
-use std::fmt::Debug;
-use std::io::Write as _;
 
-/// Limit for the outputs of one poll loop. No correct machine reaches it.
-const MAX_OUTPUTS: usize = 10_000;
-/// Limit for the steps of an input.
-const MAX_STEPS: usize = 300;
-
-/// A machine that the harness can drive.
+/// A machine that is built on Raft.
 pub trait FuzzMachine: DurableMachine {
     /// Number of Raft groups in the machine.
     const GROUPS: u64 = 1;
@@ -40,17 +32,14 @@ pub trait FuzzMachine: DurableMachine {
     /// Writes the command of a log entry.
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>);
     /// Writes the parts of an event that its text omits.
-    fn put_event(event: &Self::Event<'_>, out: &mut Vec<u8>);
-    /// Returns the event for formatting.
-    fn describe_event<'e>(event: &'e Self::Event<'_>) -> &'e dyn Debug;
+    fn put_event(_event: &Self::Event<'_>, _out: &mut Vec<u8>) {}
     /// Position at which the application can write a snapshot, if the machine does not request snapshots
     /// itself.
     fn snapshot_at(&self) -> Option<Position> {
         None
     }
     /// Returns true if an event completes a request.
-    fn ends_request(event: &Self::Event<'_>) -> bool {
-        let _ = event;
+    fn ends_request(_event: &Self::Event<'_>) -> bool {
         false
     }
     /// Panics if an invariant is violated.
@@ -106,10 +95,6 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S> {
         }
     }
 
-    fn describe_event<'e>(event: &'e raft::Event<'_, Bytes>) -> &'e dyn Debug {
-        event
-    }
-
     fn snapshot_at(&self) -> Option<Position> {
         Some(self.applied()).filter(|at| at.index.get() > 0)
     }
@@ -155,172 +140,100 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
         encode(&generate::stamped::<A>(tape), out).expect("a vector is never full");
     }
 
-    fn put_event(_: &Self::Event<'_>, _: &mut Vec<u8>) {}
-
-    fn describe_event<'e>(event: &'e Self::Event<'_>) -> &'e dyn Debug {
-        event
-    }
-
     fn assert_invariants(&self) {
         self.application().assert_invariants();
     }
 }
 
-/// A snapshot request in progress.
-enum SnapshotJob {
-    Written(SnapshotId),
-    Abandoned(GroupId),
-    Read { to: NodeId, of: SnapshotId, offset: u64, len: usize },
-    Load { of: SnapshotId },
-}
+pub type RaftDriver<M> = Driver<M, RaftPeers>;
 
-/// A machine with its storage and its recorded outputs.
-pub struct MachineHarness<M: FuzzMachine> {
-    machine: M,
-    now: u64,
-    incarnation: u64,
-    store: NodeStore,
-    /// Unconfirmed writes, merged for each group.
-    unconfirmed: Vec<Pending>,
-    jobs: VecDeque<SnapshotJob>,
-    /// The outputs since the last check.
-    pub transcript: Vec<u8>,
-    /// True if the transcript contains the text of events.
-    pub with_event_text: bool,
+#[derive(Default)]
+pub struct RaftPeers {
     /// Number of accepted requests since the last start that are not complete.
     pub open_requests: usize,
 }
 
-impl<M: FuzzMachine> MachineHarness<M> {
-    /// A harness for a restored machine.
-    pub fn with_machine(machine: M, store: NodeStore) -> Self {
-        let (unconfirmed, jobs) = (Vec::new(), VecDeque::new());
-        Self {
-            machine,
-            now: 0,
-            incarnation: 1,
-            store,
-            unconfirmed,
-            jobs,
-            transcript: Vec::new(),
-            with_event_text: false,
-            open_requests: 0,
-        }
+impl<M: FuzzMachine> Environment<M> for RaftPeers {
+    fn settings() -> M::Settings {
+        M::settings()
     }
 
-    /// A new node.
-    pub fn new() -> Self {
-        let store = NodeStore::default();
-        let machine = store.restore(1, Instant::default()).expect("sound settings");
-        Self::with_machine(machine, store)
-    }
-
-    pub fn machine(&self) -> &M {
-        &self.machine
-    }
-
-    fn now(&self) -> Instant {
-        Instant::from_micros(self.now)
-    }
-
-    /// Runs until the input ends. Returns `false` if the node has to stop.
-    pub fn run(&mut self, tape: &mut Tape<'_>) -> bool {
-        for _ in 0..MAX_STEPS {
-            if tape.is_empty() {
-                break;
-            }
-            if self.step(tape).is_err() {
-                return false;
-            }
-            self.transcript.clear();
-        }
-        true
-    }
-
-    /// Performs the next step.
-    ///
-    /// # Errors
-    /// The node has to stop because a snapshot cannot be read.
-    pub fn step(&mut self, tape: &mut Tape<'_>) -> Result<(), RestoreError> {
-        let what = tape.byte();
+    fn step(driver: &mut RaftDriver<M>, what: u8, tape: &mut Tape<'_>) -> Result<(), RestoreError> {
+        let round = u64::from(what >> 5);
+        let group = GroupId::new(round % M::GROUPS);
         match what % 16 {
-            0 => {
-                let (from, bytes) = (NodeId::new(tape.byte().into()), tape.length_prefixed_bytes());
-                self.deliver(from, bytes);
+            1 if what & 16 == 0 => driver.win_election(group),
+            1 => {
+                // A follower with all entries, which has acknowledged a heartbeat.
+                let status = driver.machine.status_of(group);
+                driver.deliver_raft(2 + round % 2, group, &(3_u8, status.term, status.last, 1 + round));
             }
             2..=8 => {
-                let from = NodeId::new(2 + tape.below(2) as u64);
-                let mut bytes = Vec::new();
-                self.machine.put_peer_message(tape, &mut bytes);
-                self.deliver(from, &bytes);
+                let (from, mut bytes) = (2 + tape.below(2) as u64, Vec::new());
+                driver.machine.put_peer_message(tape, &mut bytes);
+                driver.deliver(from, &bytes);
             }
-            1 => {
-                let round = u64::from(what >> 5);
-                let group = GroupId::new(round % M::GROUPS);
-                if what & 16 == 0 {
-                    self.win_election(group);
-                } else {
-                    // A follower with all entries, which has acknowledged a heartbeat.
-                    let status = self.machine.status_of(group);
-                    self.deliver_raft(2 + round % 2, group, &(3_u8, status.term, status.last, 1 + round));
-                }
-            }
-            9 => {
-                self.now = self.machine.deadline().map_or(self.now, Instant::as_micros).max(self.now);
-                self.machine.handle(self.now(), Input::Wake);
-            }
-            10 => {
-                self.now += u64::from(tape.byte()) * 10_000;
-                self.machine.handle(self.now(), Input::Wake);
-            }
+            9 => driver.expire(),
+            10 => driver.wait(tape.byte()),
             11 | 12 => {
-                let request = M::generate_request(tape);
-                self.open_requests += usize::from(self.machine.request(self.now(), request).is_ok());
+                let ticket = driver.machine.request(driver.now, M::generate_request(tape));
+                driver.environment.open_requests += usize::from(ticket.is_ok());
             }
-            13 => self.confirm_saved_records(),
+            13 => driver.sync(),
             14 => {
-                let idle = self.jobs.is_empty();
-                if let Some(at) = self.machine.snapshot_at().filter(|_| tape.flag() && idle) {
+                if let Some(at) =
+                    driver.machine.snapshot_at().filter(|_| tape.flag() && driver.jobs.is_empty())
+                {
                     let bytes = vec![at.index.get() as u8; 100];
-                    self.jobs.push_back(SnapshotJob::Written(self.store.write_snapshot(
-                        GroupId::default(),
-                        at,
-                        bytes,
-                    )));
+                    let snapshot = SnapshotId::of(at, &bytes);
+                    driver.disk.save_snapshot(snapshot, bytes);
+                    driver.jobs.push_back(Job::Write(snapshot));
                 }
-                self.finish_snapshot_job()?;
+                driver.finish_job()?;
             }
-            _ => self.crash_and_restore(),
-        }
-        // The driver can delay the poll.
-        if what < 0xE0 {
-            self.process_outputs();
+            _ => {
+                driver.disk.sync();
+                driver.restart().expect("a machine restores from its own records, whatever its peers sent");
+            }
         }
         Ok(())
     }
 
+    fn on_start(&mut self, _: usize) {
+        self.open_requests = 0;
+    }
+
+    fn on_sent(&mut self, to: NodeId, _: &M::Message<'_>, _: &[u8]) {
+        assert!([2, 3].contains(&to.get()), "messages go to peers");
+    }
+
+    fn on_event(&mut self, event: &M::Event<'_>, transcript: &mut Vec<u8>) {
+        M::put_event(event, transcript);
+        self.open_requests -= usize::from(M::ends_request(event));
+        if let Some(SnapshotRequest::Read { len, .. }) = M::snapshot_request(event) {
+            assert!(len <= 48, "a chunk fits into a message");
+        }
+    }
+
+    fn after_poll(machine: &M) {
+        machine.assert_invariants();
+    }
+}
+
+impl<M: FuzzMachine> RaftDriver<M> {
     /// Waits for the election timeout, and grants the node the vote of a peer.
     fn win_election(&mut self, group: GroupId) {
         for _ in 0..4 {
             let Status { role, term, .. } = self.machine.status_of(group);
             match role {
-                Role::Follower => {
-                    self.now = self.machine.deadline().map_or(self.now, Instant::as_micros).max(self.now);
-                    self.machine.handle(self.now(), Input::Wake);
-                }
+                Role::Follower => self.expire(),
                 Role::PreCandidate => self.deliver_raft(2, group, &(1_u8, term.next(), true, true)),
                 Role::Candidate => self.deliver_raft(2, group, &(1_u8, term, true, false)),
                 Role::Leader => return,
             }
-            self.process_outputs();
-            self.confirm_saved_records();
-            self.process_outputs();
-        }
-    }
-
-    fn confirm_saved_records(&mut self) {
-        for pending in std::mem::take(&mut self.unconfirmed) {
-            self.machine.handle(self.now(), Input::Saved(pending.assert_durable()));
+            self.poll();
+            self.sync();
+            self.poll();
         }
     }
 
@@ -329,155 +242,6 @@ impl<M: FuzzMachine> MachineHarness<M> {
         let mut bytes = Vec::new();
         M::put_envelope(group, &mut bytes);
         encode(message, &mut bytes).expect("a vector is never full");
-        self.deliver(NodeId::new(from), &bytes);
+        self.deliver(from, &bytes);
     }
-
-    /// Passes a message to the machine, if the bytes decode.
-    pub fn deliver(&mut self, from: NodeId, bytes: &[u8]) {
-        let Ok(message) = M::decode_message(bytes) else { return };
-        assert_canonical::<M>(&message, bytes);
-        let now = Instant::from_micros(self.now);
-        self.machine.handle(now, Input::Message { from, message });
-    }
-
-    /// Runs without faults for the given number of wake-ups.
-    ///
-    /// # Errors
-    /// The node has to stop because a snapshot cannot be read.
-    pub fn run_without_faults(&mut self, wakeups: usize) -> Result<(), RestoreError> {
-        for _ in 0..wakeups {
-            self.process_outputs();
-            self.confirm_saved_records();
-            while !self.jobs.is_empty() {
-                self.finish_snapshot_job()?;
-            }
-            self.process_outputs();
-            self.now = self.machine.deadline().map_or(self.now, Instant::as_micros).max(self.now);
-            self.machine.handle(self.now(), Input::Wake);
-        }
-        Ok(())
-    }
-
-    /// Completes the oldest snapshot request.
-    fn finish_snapshot_job(&mut self) -> Result<(), RestoreError> {
-        let Some(job) = self.jobs.pop_front() else { return Ok(()) };
-        let (now, store) = (Instant::from_micros(self.now), &self.store);
-        match job {
-            SnapshotJob::Written(of) => self.machine.handle_snapshot_result(now, SnapshotResult::Written(of)),
-            SnapshotJob::Abandoned(group) => {
-                self.machine.handle_snapshot_result(now, SnapshotResult::Abandoned(group))
-            }
-            SnapshotJob::Read { to, of, offset, len } => {
-                let all = store.snapshot_bytes(of).unwrap_or_default();
-                let from = usize::try_from(offset).expect("beyond the end of a snapshot");
-                let Some(bytes) = all.get(from..from + len) else { return Ok(()) };
-                self.machine
-                    .handle_snapshot_result(now, SnapshotResult::Read { to, snapshot: of, offset, bytes })
-            }
-            SnapshotJob::Load { of } => {
-                let Some(bytes) = store.snapshot_bytes(of) else { return Ok(()) };
-                self.machine.handle_snapshot_result(now, SnapshotResult::Loaded { snapshot: of, bytes })
-            }
-        }
-    }
-
-    /// Crashes and restarts the node. A machine can always restore its own records, whatever its peers
-    /// sent.
-    fn crash_and_restore(&mut self) {
-        self.incarnation += 1;
-        (self.open_requests, self.now) = (0, self.now + 1_000);
-        self.unconfirmed.clear();
-        self.jobs.clear();
-        self.machine = self
-            .store
-            .restore(self.incarnation, self.now())
-            .expect("a machine restores from its own records");
-    }
-
-    /// Carries out all outputs of the machine.
-    pub fn process_outputs(&mut self) {
-        let Self { machine, store, unconfirmed, jobs, transcript, with_event_text, open_requests, .. } = self;
-        for _ in 0..MAX_OUTPUTS {
-            let Some(output) = machine.poll() else {
-                machine.assert_invariants();
-                return;
-            };
-            match output {
-                Output::Save(write) => {
-                    let (record, later) = write.split();
-                    store.save_record::<M>(&record);
-                    transcript.extend(store.records.last().into_iter().flatten());
-                    let earlier = unconfirmed.iter().position(|earlier| earlier.is_same_incarnation(&later));
-                    let pending = match earlier.map(|at| unconfirmed.swap_remove(at)) {
-                        Some(earlier) => Pending::merge(earlier, later),
-                        None => later,
-                    };
-                    unconfirmed.push(pending);
-                }
-                Output::Send { to, message } => {
-                    assert!([2, 3].contains(&to.get()), "messages go to peers");
-                    let start = transcript.len();
-                    M::encode_message(&message, transcript).expect("a vector is never full");
-                    let bytes = &transcript[start..];
-                    let taken = M::decode_message(bytes).expect("a sent message decodes");
-                    assert_canonical::<M>(&taken, bytes);
-                }
-                Output::Event(event) => {
-                    M::put_event(&event, transcript);
-                    *open_requests -= usize::from(M::ends_request(&event));
-                    if *with_event_text {
-                        write!(transcript, "{:?}", M::describe_event(&event))
-                            .expect("a vector is never full");
-                    }
-                    let Some(errand) = M::snapshot_request(&event) else { continue };
-                    // The snapshots of a group are written one at a time, because a checkpoint deletes all
-                    // but one.
-                    let writes = |group| {
-                        jobs.iter().any(|job| matches!(job, SnapshotJob::Written(of) if of.group == group))
-                    };
-                    let is_full = jobs.len() >= 8;
-                    match errand {
-                        SnapshotRequest::Write { group, .. } if is_full || writes(group) => {
-                            jobs.push_back(SnapshotJob::Abandoned(group));
-                        }
-                        _ if is_full => {}
-                        errand => jobs.push_back(start_snapshot_job(errand, store, transcript)),
-                    }
-                }
-            }
-        }
-        panic!("a drain comes to an end");
-    }
-}
-
-fn start_snapshot_job(
-    request: SnapshotRequest<'_>,
-    store: &mut NodeStore,
-    transcript: &mut Vec<u8>,
-) -> SnapshotJob {
-    match request {
-        SnapshotRequest::Write { group, last_included, snapshot } => {
-            let mut bytes = Vec::new();
-            snapshot.write(&mut bytes).expect("a vector is never full");
-            transcript.extend(&bytes);
-            SnapshotJob::Written(store.write_snapshot(group, last_included, bytes))
-        }
-        SnapshotRequest::Read { to, snapshot: of, offset, len } => {
-            assert!(len <= 48, "a chunk fits into a message");
-            SnapshotJob::Read { to, of, offset, len }
-        }
-        SnapshotRequest::ReadEntries { .. } => unreachable!("the log is in memory"),
-        SnapshotRequest::Load { snapshot: of } => SnapshotJob::Load { of },
-    }
-}
-
-/// A decoded message encodes to the same bytes, or to fewer: some encodings of numbers have leading zeros.
-fn assert_canonical<M: DurableMachine>(message: &M::Message<'_>, bytes: &[u8]) {
-    let mut first = Vec::new();
-    M::encode_message(message, &mut first).expect("a vector is never full");
-    assert!(first.len() <= bytes.len(), "a message grows when it is encoded");
-    let again = M::decode_message(&first).expect("encoded data decodes");
-    let mut second = Vec::new();
-    M::encode_message(&again, &mut second).expect("a vector is never full");
-    assert_eq!(first, second, "a message changes when it is encoded");
 }

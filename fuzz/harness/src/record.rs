@@ -1,21 +1,22 @@
 //! Fuzzes the restore from arbitrary records and snapshots. It returns an error, or a machine that works.
 
 use crate::Tape;
+use crate::driver::{Disk, within_heap_limit};
 use crate::frame::{LockNode, PlainRaft, ServiceNode};
 use crate::generate::FuzzApplication;
-use crate::harness::{FuzzMachine, MachineHarness};
+use crate::harness::{FuzzMachine, RaftDriver};
 use crate::records::{self, ConsistentLog};
-use crate::store::NodeStore;
 use quorate::space::Heap;
-use quorate::{EntryMeta, Index, Instant, RestoreError, Timestamp, lock_service};
+use quorate::{EntryMeta, Index, RestoreError, Timestamp, lock_service};
 use quorate_kv::keyspace::Keyspace;
 use quorate_kv::service::Service;
 
 type LockTable = lock_service::LockTable<Heap<1, 1>, 4, 3, 4>;
 
-/// Heap limit for a restore, per byte of input. A constant is added.
-const HEAP_PER_INPUT_BYTE: u64 = 256;
-const HEAP_OVERHEAD_BYTES: u64 = 64 * 1024;
+/// Heap limit for a restore from an input of this length.
+const fn heap_limit(bytes: usize) -> usize {
+    64 * 1024 + 256 * bytes
+}
 
 /// The first byte selects the machine and the kind of records.
 pub fn run(bytes: &[u8]) {
@@ -36,54 +37,41 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// Runs a restore from an input of this length, and checks its heap usage.
-fn within_heap_limit<T>(bytes: usize, restore: impl FnOnce() -> T) -> T {
-    let mut restored = None;
-    let used = allocation_counter::measure(|| restored = Some(restore()));
-    let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * bytes as u64;
-    assert!(used.bytes_max <= limit, "{} bytes of memory for {bytes} bytes", used.bytes_max);
-    restored.expect("it was run")
-}
-
 /// Restores a machine, then drives it by the rest of the input.
-fn restore_and_run<M: FuzzMachine>(store: NodeStore, mut tape: Tape<'_>) -> Result<(), RestoreError> {
-    let bytes = store.records.iter().map(Vec::len).sum();
-    let machine = within_heap_limit(bytes, || store.restore::<M>(1, Instant::default()))?;
-    MachineHarness::with_machine(machine, store).run(&mut tape);
-    Ok(())
+fn restore_and_run<M: FuzzMachine>(disk: Disk, mut tape: Tape<'_>) -> Result<(), RestoreError> {
+    let bytes = disk.log.iter().map(|record| record.bytes.len()).sum();
+    within_heap_limit(heap_limit(bytes), || RaftDriver::<M>::restore(disk))?.run(&mut tape)
 }
 
 /// Records of any bytes.
 fn arbitrary_records<M: FuzzMachine>(mut tape: Tape<'_>) {
     let count = tape.below(6);
-    let records = (0..count).map(|_| tape.length_prefixed_bytes().to_vec()).collect();
-    let _ = restore_and_run::<M>(NodeStore { records, ..NodeStore::default() }, tape);
+    let records = (0..count).map(|_| tape.length_prefixed_bytes().to_vec());
+    let _ = restore_and_run::<M>(Disk::with_records(records), tape);
 }
 
 /// Valid records in an arbitrary order.
 fn unrelated_records<M: FuzzMachine>(mut tape: Tape<'_>) {
-    let mut store = NodeStore::default();
-    for _ in 0..tape.below(8) {
-        let mut record = Vec::new();
-        records::put_unrelated_record::<M>(&mut tape, &mut record);
-        store.records.push(record);
-    }
-    let _ = restore_and_run::<M>(store, tape);
+    let mut records = vec![Vec::new(); tape.below(8)];
+    records.iter_mut().for_each(|record| records::put_unrelated_record::<M>(&mut tape, record));
+    let _ = restore_and_run::<M>(Disk::with_records(records), tape);
 }
 
 /// A consistent sequence of records, which is then damaged.
 fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
     let mut log = ConsistentLog::generate::<M>(&mut tape);
-    if records::corrupt_records(&mut tape, &mut log.store.records) {
-        let _ = restore_and_run::<M>(log.store, tape);
+    let is_damaged = records::corrupt_records(&mut tape, &mut log.records);
+    let disk = Disk { snapshots: log.snapshots.clone(), ..Disk::with_records(log.records.drain(..)) };
+    if is_damaged {
+        let _ = restore_and_run::<M>(disk, tape);
         return;
     }
-    match log.store.restore::<M>(1, Instant::default()) {
-        Ok(machine) => {
-            let status = machine.status();
+    match RaftDriver::<M>::restore(disk) {
+        Ok(mut driver) => {
+            let status = driver.machine.status();
             assert_eq!(status.last.get(), log.last(), "the log contains all synced records");
             assert_eq!(status.term.get(), log.term, "the term is that of the last record");
-            MachineHarness::with_machine(machine, log.store).run(&mut tape);
+            let _ = driver.run(&mut tape);
         }
         Err(RestoreError::LogTooLong { window_entries }) => {
             assert!(log.max_entries > window_entries, "there was room")
@@ -95,7 +83,7 @@ fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
 /// Restores the state of an application from arbitrary bytes, then applies commands.
 fn application_state<A: FuzzApplication>(mut tape: Tape<'_>) {
     let bytes = tape.length_prefixed_bytes();
-    let Ok(mut restored) = within_heap_limit(bytes.len(), || A::restore(bytes)) else { return };
+    let Ok(mut restored) = within_heap_limit(heap_limit(bytes.len()), || A::restore(bytes)) else { return };
     restored.assert_invariants();
     let (mut image, mut again) = (Vec::new(), Vec::new());
     restored.write_snapshot(&mut image).expect("a vector is never full");

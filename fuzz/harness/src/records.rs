@@ -3,14 +3,15 @@
 use crate::Tape;
 use crate::harness::FuzzMachine;
 use crate::peer;
-use crate::store::NodeStore;
 use quorate::codec::{VERSION, encode};
 use quorate::raft::{Role, Status};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
 
 /// A generated log with its current state.
+#[derive(Default)]
 pub struct ConsistentLog {
-    pub store: NodeStore,
+    pub records: Vec<Vec<u8>>,
+    pub snapshots: Vec<(SnapshotId, Vec<u8>)>,
     pub term: u64,
     pub snapshot_index: u64,
     /// The terms of the entries after the snapshot.
@@ -23,14 +24,7 @@ pub struct ConsistentLog {
 impl ConsistentLog {
     /// Generates a consistent log from an input.
     pub fn generate<M: FuzzMachine>(tape: &mut Tape<'_>) -> Self {
-        let mut log = Self {
-            store: NodeStore::default(),
-            term: 0,
-            snapshot_index: 0,
-            terms: Vec::new(),
-            snapshot_term: 0,
-            max_entries: 0,
-        };
+        let mut log = Self::default();
         for _ in 0..tape.below(24) {
             let mut record = vec![VERSION];
             match tape.below(8) {
@@ -49,7 +43,7 @@ impl ConsistentLog {
                 }
                 _ => log.put_append::<M>(tape, &mut record),
             }
-            log.store.records.push(record);
+            log.records.push(record);
         }
         log
     }
@@ -75,11 +69,11 @@ impl ConsistentLog {
             let at = Position { term: Term::new(self.last_term()), index: Index::new(self.last()) };
             let bytes = tape.length_prefixed_bytes().to_vec();
             let of = SnapshotId::new(at, bytes.len() as u64);
-            self.store.snapshots = vec![(of, bytes)];
+            self.snapshots = vec![(of, bytes)];
             of
         });
         if snapshot.is_none() {
-            self.store.snapshots.clear();
+            self.snapshots.clear();
         }
         self.snapshot_index = snapshot.map_or(0, |of| of.last_included.index.get());
         self.snapshot_term = snapshot.map_or(0, |of| of.last_included.term.get());

@@ -1,7 +1,7 @@
 //! Compares fixed and heap-allocated storage. The same calls return the same bytes.
 
 use crate::Tape;
-use crate::harness::{Bytes, FuzzMachine, MachineHarness};
+use crate::harness::{Bytes, FuzzMachine, RaftDriver};
 use quorate::space::{Fixed, Heap, List, Window};
 use quorate::{Raft, Replicated, Space, lock_service};
 use std::collections::VecDeque;
@@ -10,9 +10,6 @@ use std::fmt::Debug;
 type Inline = Fixed<3, 16, 48>;
 type Allocated = Heap<3, 16, 48, 16, false>;
 type LockNode<S> = Replicated<lock_service::LockTable<S, 4, 3, 4>, S, 4, 4>;
-
-/// Limit for the steps of an input.
-const MAX_STEPS: usize = 300;
 
 /// The first byte selects the types to compare.
 pub fn run(bytes: &[u8]) {
@@ -26,29 +23,9 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// Drives two machines by the same input.
-fn compare_machines<A: FuzzMachine, B: FuzzMachine>(mut tape: Tape<'_>) {
-    let (mut inline, mut allocated) = (MachineHarness::<A>::new(), MachineHarness::<B>::new());
-    (inline.with_event_text, allocated.with_event_text) = (true, true);
-    for _ in 0..MAX_STEPS {
-        if tape.is_empty() {
-            return;
-        }
-        let mut same = tape;
-        let ends = (inline.step(&mut tape), allocated.step(&mut same));
-        assert_eq!(ends.0, ends.1, "only one of the machines stopped");
-        assert!(
-            inline.transcript == allocated.transcript,
-            "{:?}\n{:?}",
-            inline.transcript,
-            allocated.transcript
-        );
-        assert_eq!(inline.machine().status(), allocated.machine().status());
-        if ends.0.is_err() {
-            return;
-        }
-        inline.transcript.clear();
-        allocated.transcript.clear();
-    }
+fn compare_machines<A: FuzzMachine, B: FuzzMachine>(tape: Tape<'_>) {
+    let (mut inline, mut allocated) = (RaftDriver::<A>::new(), RaftDriver::<B>::new());
+    inline.run_beside(&mut allocated, tape, |one, other| assert_eq!(one.status(), other.status()));
 }
 
 /// Compares two lists with a vector of the same maximum length.

@@ -6,8 +6,9 @@ mod generate;
 mod node;
 
 use crate::Tape;
+use crate::driver::{encoded, within_heap_limit};
 use crate::generate::FuzzApplication;
-use crate::harness::MachineHarness;
+use crate::harness::RaftDriver;
 use bank::Bank;
 use node::BankNode;
 use quorate::space::Heap;
@@ -23,8 +24,8 @@ const MAX_WAKEUPS: usize = 10_000;
 /// Number of wake-ups between two checks.
 const WAKEUPS_PER_ROUND: usize = 200;
 /// Heap limit for a restore, per byte of the snapshot. A constant is added.
-const HEAP_PER_INPUT_BYTE: u64 = 512;
-const HEAP_OVERHEAD_BYTES: u64 = 64 * 1024;
+const HEAP_PER_INPUT_BYTE: usize = 512;
+const HEAP_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// The first byte selects a test. The rest is its input.
 pub fn run(bytes: &[u8]) {
@@ -35,23 +36,25 @@ pub fn run(bytes: &[u8]) {
         3 | 4 => restore_damaged_image(tape),
         // A single node, which becomes the leader of all groups without delay.
         5 | 6 => single_node(tape),
-        _ => _ = MachineHarness::<BankNode<Heap<3, 16, 48>>>::new().run(&mut tape),
+        _ => _ = RaftDriver::<BankNode<Heap<3, 16, 48>>>::new().run(&mut tape),
     }
 }
 
 /// Runs a node without peers. All requests complete, and no locks remain.
 fn single_node(mut tape: Tape<'_>) {
-    let mut harness = MachineHarness::<BankNode<Heap<1, 16, 48>>>::new();
-    assert!(harness.run(&mut tape), "a node reads its own records");
+    let mut driver = RaftDriver::<BankNode<Heap<1, 16, 48>>>::new();
+    driver.run(&mut tape).expect("a node reads its own records");
     for _ in 0..MAX_WAKEUPS / WAKEUPS_PER_ROUND {
-        harness.run_without_faults(WAKEUPS_PER_ROUND).expect("a node reads its own records");
-        if harness.open_requests + harness.machine().transaction_count() == 0 && is_idle(harness.machine()) {
+        driver.run_without_faults(WAKEUPS_PER_ROUND).expect("a node reads its own records");
+        if driver.environment.open_requests + driver.machine.transaction_count() == 0
+            && is_idle(&driver.machine)
+        {
             break;
         }
     }
-    assert_eq!(harness.open_requests, 0, "all requests complete");
-    assert_eq!(harness.machine().transaction_count(), 0, "all transactions end");
-    assert!(is_idle(harness.machine()), "no lock remains");
+    assert_eq!(driver.environment.open_requests, 0, "all requests complete");
+    assert_eq!(driver.machine.transaction_count(), 0, "all transactions end");
+    assert!(is_idle(&driver.machine), "no lock remains");
 }
 
 fn is_idle<S: Space>(node: &BankNode<S>) -> bool {
@@ -79,9 +82,7 @@ impl EntryClock {
 }
 
 fn snapshot(shard: &Participant<Bank>) -> Vec<u8> {
-    let mut image = Vec::new();
-    shard.write_snapshot(&mut image).expect("a vector is never full");
-    image
+    encoded(|sink| shard.write_snapshot(sink))
 }
 
 /// Applies one log to two replicas. From time to time, one is replaced by a copy loaded from the other's
@@ -134,11 +135,8 @@ fn compare_replicas(mut one: Participant<Bank>, mut tape: Tape<'_>) {
 
 /// Loads arbitrary bytes as a snapshot, then applies a log.
 fn restore_image(bytes: Vec<u8>, tape: Tape<'_>) {
-    let mut loaded = None;
-    let used = allocation_counter::measure(|| loaded = Participant::<Bank>::restore(&bytes).ok());
-    let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * bytes.len() as u64;
-    assert!(used.bytes_max <= limit, "{} bytes of memory for {} bytes", used.bytes_max, bytes.len());
-    if let Some(shard) = loaded {
+    let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * bytes.len();
+    if let Ok(shard) = within_heap_limit(limit, || Participant::<Bank>::restore(&bytes)) {
         compare_replicas(shard, tape);
     }
 }

@@ -11,7 +11,6 @@ use quorate::raft::Status;
 use quorate::replicated;
 use quorate::transaction::{self, Event, Participant, Request, Settings, TransactionManager};
 use quorate::{GroupId, Space, TxId};
-use std::fmt::Debug;
 
 /// Small limits, so that inputs reach them.
 pub type BankNode<S> = TransactionManager<Bank, S, 4, 8>;
@@ -86,12 +85,6 @@ impl<S: Space> FuzzMachine for BankNode<S> {
 
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>) {
         encode(&generate::stamped::<Participant<Bank>>(tape), out).expect("a vector is never full");
-    }
-
-    fn put_event(_: &Self::Event<'_>, _: &mut Vec<u8>) {}
-
-    fn describe_event<'e>(event: &'e Self::Event<'_>) -> &'e dyn Debug {
-        event
     }
 
     fn ends_request(event: &Self::Event<'_>) -> bool {
