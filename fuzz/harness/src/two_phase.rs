@@ -5,8 +5,10 @@ mod generate;
 mod harness;
 
 use crate::Tape;
+use crate::driver::{Disk, within_heap_limit};
 use crate::harness::Bytes;
-use harness::{DiskRecords, NodeHarness};
+use harness::NodeDriver;
+use quorate::GroupId;
 use quorate::codec::VERSION;
 use quorate::space::{Fixed, Heap};
 
@@ -14,11 +16,9 @@ use quorate::space::{Fixed, Heap};
 type Inline = Fixed<3, 4>;
 type Allocated = Heap<3, 4>;
 
-/// Limit for the steps of an input.
-const MAX_STEPS: usize = 300;
 /// Heap limit for a restore, per byte of input. A constant is added.
-const HEAP_PER_INPUT_BYTE: u64 = 256;
-const HEAP_OVERHEAD_BYTES: u64 = 32 * 1024;
+const HEAP_PER_INPUT_BYTE: usize = 256;
+const HEAP_OVERHEAD_BYTES: usize = 32 * 1024;
 
 /// The first byte selects a test. The rest is its input.
 pub fn run(bytes: &[u8]) {
@@ -33,80 +33,54 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// Compares a new node in fixed storage with one on the heap.
-fn compare_spaces(mut tape: Tape<'_>) {
-    let mut inline = NodeHarness::<Inline>::new();
-    let mut allocated = NodeHarness::<Allocated>::new();
-    for _ in 0..MAX_STEPS {
-        if tape.is_empty() {
-            break;
-        }
-        let mut same = tape;
-        inline.step(&mut tape);
-        allocated.step(&mut same);
-        assert_eq!(inline.transcript, allocated.transcript, "the outputs depend on the storage");
-        inline.transcript.clear();
-        allocated.transcript.clear();
-    }
+fn compare_spaces(tape: Tape<'_>) {
+    let mut inline = NodeDriver::<Inline>::new();
+    let mut allocated = NodeDriver::<Allocated>::new();
+    inline.run_beside(&mut allocated, tape, |_, _| {});
     inline.run_to_completion();
     allocated.run_to_completion();
-    assert_eq!(inline.transcript, allocated.transcript, "the outputs depend on the storage");
+    inline.assert_same_outputs(&allocated);
 }
 
 /// Runs a single new node.
 fn single_node(mut tape: Tape<'_>) {
-    let mut harness = NodeHarness::<Allocated>::new();
-    run_steps(&mut harness, &mut tape);
-    harness.run_to_completion();
-}
-
-fn run_steps(harness: &mut NodeHarness<Allocated>, tape: &mut Tape<'_>) {
-    for _ in 0..MAX_STEPS {
-        if tape.is_empty() {
-            return;
-        }
-        harness.step(tape);
-        harness.transcript.clear();
-    }
+    let mut driver = NodeDriver::<Allocated>::new();
+    driver.run(&mut tape).expect("a node restores from its own records");
+    driver.run_to_completion();
 }
 
 /// Restores a node from the records. If that succeeds, the node must run without a panic.
-fn restore_and_run(disk: DiskRecords, mut tape: Tape<'_>) {
-    let bytes: usize = disk.iter().map(|(_, record)| record.len()).sum();
-    let mut harness = None;
-    let used = allocation_counter::measure(|| harness = NodeHarness::restored(&disk));
-    let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * bytes as u64;
-    assert!(used.bytes_max <= limit, "{} bytes of memory for {bytes} bytes", used.bytes_max);
-    if let Some(mut life) = harness {
-        run_steps(&mut life, &mut tape);
-        life.run_to_completion();
+fn restore_and_run(records: Vec<Vec<u8>>, mut tape: Tape<'_>) {
+    let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * records.iter().map(Vec::len).sum::<usize>();
+    let mut disk = Disk::with_records(records);
+    // The first byte of a record names its log.
+    disk.log.iter_mut().for_each(|record| record.group = GroupId::new(record.bytes.starts_with(&[1]).into()));
+    let Ok(mut driver) = within_heap_limit(limit, || NodeDriver::<Allocated>::restore(disk)) else { return };
+    driver.environment.has_foreign_disk = true;
+    if driver.run(&mut tape).is_ok() {
+        driver.run_to_completion();
     }
 }
 
 /// Records of any bytes.
 fn arbitrary_records(mut tape: Tape<'_>) {
-    let count = tape.below(6);
-    let records = (0..count).map(|_| {
-        let record = tape.length_prefixed_bytes().to_vec();
-        (u64::from(record.first().copied().unwrap_or_default()), record)
-    });
+    let records = (0..tape.below(6)).map(|_| tape.length_prefixed_bytes().to_vec());
     restore_and_run(records.collect(), tape);
 }
 
 /// Damages the records that a node wrote.
 fn damaged_records(mut tape: Tape<'_>) {
     let mut before = Tape::new(tape.length_prefixed_bytes());
-    let mut harness = NodeHarness::<Allocated>::new();
-    run_steps(&mut harness, &mut before);
-    let groups: Vec<u64> = harness.disk().iter().map(|(group, _)| *group).collect();
-    let mut records: Vec<Vec<u8>> = harness.disk().into_iter().map(|(_, record)| record).collect();
+    let mut driver = NodeDriver::<Allocated>::new();
+    driver.run(&mut before).expect("a node restores from its own records");
+    let mut records = driver.disk.record_bytes();
     crate::records::corrupt_records(&mut tape, &mut records);
-    let group = |(at, record): (usize, Vec<u8>)| (groups.get(at).copied().unwrap_or_default(), record);
-    restore_and_run(records.into_iter().enumerate().map(group).collect(), tape);
+    restore_and_run(records, tape);
 }
 
 /// Valid records that need not match each other.
 fn unrelated_records(mut tape: Tape<'_>) {
-    let mut disk = DiskRecords::new();
+    let mut disk = Vec::new();
     for _ in 0..tape.below(10) {
         let (side, mut record) = (tape.choose(&[1, 1, 0_u8]), Vec::new());
         record.extend([side, VERSION]);
@@ -116,7 +90,7 @@ fn unrelated_records(mut tape: Tape<'_>) {
         } else {
             generate::put_record(&mut tape, side, &mut record);
         }
-        disk.push((side.into(), record));
+        disk.push(record);
     }
     restore_and_run(disk, tape);
 }

@@ -1,7 +1,7 @@
 //! The clients of a node, and its application. The application can also send requests that do not match.
 
 use super::super::Operations;
-use super::{ME, NodeHarness};
+use super::{History, ME, NodeDriver};
 use crate::Tape;
 use quorate::space::List;
 use quorate::two_phase::participant::Request;
@@ -27,7 +27,7 @@ impl ParticipantState {
     }
 }
 
-impl<S: Space> NodeHarness<S> {
+impl<S: Space> NodeDriver<S> {
     // A client begins a transaction.
 
     pub(super) fn begin(&mut self, tape: &mut Tape<'_>) {
@@ -49,17 +49,17 @@ impl<S: Space> NodeHarness<S> {
         };
         let request = ByRole::Coordinator(coordinator::Request::Begin(transaction));
         if let Ok(ByRole::Coordinator(coordinator::Ticket::Begun(tx))) =
-            self.machine.request(self.now(), request)
+            self.machine.request(self.now, request)
         {
-            self.begun.push(tx);
-            self.participants.insert(tx, nodes);
+            self.environment.begun.push(tx);
+            self.environment.participants.insert(tx, nodes);
         }
     }
 
     pub(super) fn cancel(&mut self, tape: &mut Tape<'_>) {
-        let Some(&tx) = self.begun.iter().rev().nth(tape.below(4)) else { return };
+        let Some(&tx) = self.environment.begun.iter().rev().nth(tape.below(4)) else { return };
         let request = ByRole::Coordinator(coordinator::Request::Cancel(tx));
-        if let Ok(ticket) = self.machine.request(self.now(), request) {
+        if let Ok(ticket) = self.machine.request(self.now, request) {
             assert_eq!(
                 Node::<Operations, S>::immediate_outcome(&ticket),
                 Some(None),
@@ -71,14 +71,15 @@ impl<S: Space> NodeHarness<S> {
     /// The application votes, or acknowledges that it applied a transaction.
     pub(super) fn answer_prepare(&mut self, tape: &mut Tape<'_>) {
         let (which, how) = (tape.below(4), tape.below(8));
-        let open: Vec<_> = self.states.iter().filter(|(_, state)| !state.awaits_decision()).collect();
+        let open: Vec<_> =
+            self.environment.states.iter().filter(|(_, state)| !state.awaits_decision()).collect();
         let Some((&tx, standing)) = open.get(which.min(open.len().saturating_sub(1))).copied() else {
             return;
         };
         let request = match (standing, how) {
             (ParticipantState::Committing, _) => Request::Acknowledge(tx),
             // An acknowledgement of an applied transaction can be repeated.
-            (_, 0..7) if self.finished.contains_key(&tx) => Request::Acknowledge(tx),
+            (_, 0..7) if self.environment.finished.contains_key(&tx) => Request::Acknowledge(tx),
             (_, 0..=4) => Request::VotePrepared(tx),
             (_, 5) => Request::VoteReadOnly(tx),
             (_, 6) => Request::VoteAbort(tx),
@@ -90,8 +91,8 @@ impl<S: Space> NodeHarness<S> {
     /// The application or an operator sends an arbitrary request.
     pub(super) fn make_any_request(&mut self, tape: &mut Tape<'_>) {
         let which = tape.byte();
-        let known: Vec<_> =
-            self.received.iter().map(|(tx, _)| *tx).chain(self.begun.iter().copied()).collect();
+        let History { received, begun, .. } = &self.environment;
+        let known: Vec<_> = received.iter().map(|(tx, _)| *tx).chain(begun.iter().copied()).collect();
         let at = usize::from(which >> 3) % known.len().max(1);
         let tx = known.iter().rev().nth(at).copied().unwrap_or(TxId { coordinator: ME, number: 3 });
         self.make_request(match which & 7 {
@@ -100,7 +101,7 @@ impl<S: Space> NodeHarness<S> {
             2 => Request::VoteAbort(tx),
             3 => Request::Wound(tx),
             // An application cannot acknowledge a transaction while it waits for the decision.
-            4 if !self.states.get(&tx).is_some_and(|standing| standing.awaits_decision()) => {
+            4 if !self.environment.states.get(&tx).is_some_and(|standing| standing.awaits_decision()) => {
                 Request::Acknowledge(tx)
             }
             _ => Request::DecideHeuristically { tx, commit: which & 8 != 0 },
@@ -108,32 +109,33 @@ impl<S: Space> NodeHarness<S> {
     }
 
     fn make_request(&mut self, request: Request) {
-        let Ok(ticket) = self.machine.request(self.now(), ByRole::Participant(request)) else { return };
+        let Ok(ticket) = self.machine.request(self.now, ByRole::Participant(request)) else { return };
         assert_eq!(
             Node::<Operations, S>::immediate_outcome(&ticket),
             Some(None),
             "what is said is taken up at once"
         );
+        let history = &mut self.environment;
         match request {
-            Request::VotePrepared(tx) => _ = self.states.insert(tx, ParticipantState::Prepared),
+            Request::VotePrepared(tx) => _ = history.states.insert(tx, ParticipantState::Prepared),
             Request::VoteReadOnly(tx) => {
-                self.read_only.insert((ME, tx));
-                self.states.insert(tx, ParticipantState::PreparedReadOnly);
+                history.read_only.insert((ME, tx));
+                history.states.insert(tx, ParticipantState::PreparedReadOnly);
             }
-            Request::VoteAbort(tx) => _ = self.states.remove(&tx),
+            Request::VoteAbort(tx) => _ = history.states.remove(&tx),
             Request::Acknowledge(tx) => {
-                self.states.remove(&tx);
-                if !self.is_finished(tx) {
-                    self.finished.insert(tx, self.entries.len());
+                history.states.remove(&tx);
+                if !history.is_finished(tx) {
+                    history.finished.insert(tx, history.entries.len());
                 }
             }
             Request::Wound(_) => {}
             Request::DecideHeuristically { tx, .. }
-                if self.states.get(&tx) == Some(&ParticipantState::PreparedReadOnly) =>
+                if history.states.get(&tx) == Some(&ParticipantState::PreparedReadOnly) =>
             {
-                self.states.insert(tx, ParticipantState::Released);
+                history.states.insert(tx, ParticipantState::Released);
             }
-            Request::DecideHeuristically { tx, .. } => _ = self.heuristic.insert(tx),
+            Request::DecideHeuristically { tx, .. } => _ = history.heuristic.insert(tx),
         }
     }
 }

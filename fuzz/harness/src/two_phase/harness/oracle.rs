@@ -2,11 +2,11 @@
 
 use super::super::Operations;
 use super::application::ParticipantState;
-use super::{ME, NodeHarness};
+use super::{History, ME};
 use quorate::codec::decode;
 use quorate::two_phase::coordinator::{self, Outcome};
-use quorate::two_phase::{Message, Node, PrepareId, Record, Vote, participant};
-use quorate::{DurableMachine, NodeId, Space, TxId};
+use quorate::two_phase::{Message, PrepareId, Record, Vote, participant};
+use quorate::{NodeId, TxId};
 
 /// A fact in a record that other nodes rely on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,18 +32,14 @@ pub(super) fn facts(record: &Record<'_, Operations>, facts: &mut Vec<DurableFact
     }
 }
 
-impl<S: Space> NodeHarness<S> {
+impl History {
     /// Returns true if the node has the receipt for a record with this fact.
     fn is_confirmed_durable(&self, log: usize, is: impl Fn(&DurableFact) -> bool) -> bool {
         let sure = self.entries.iter().take(self.confirmed_through[log]).filter(|entry| entry.log == log);
         sure.flat_map(|entry| &entry.facts).any(is)
     }
 
-    // Checks a message.
-
-    pub(super) fn on_sent(&mut self, to: NodeId, bytes: &[u8]) {
-        let message = Node::<Operations, S>::decode_message(bytes).expect("a sent message decodes");
-        assert_canonical::<S>(&message, bytes);
+    pub(super) fn check_message(&mut self, to: NodeId, message: &Message<'_, Operations>, bytes: &[u8]) {
         assert!(to != ME, "a node sends no message to itself");
         let tx = message.tx();
         if let Message::Vote { vote: Vote::Prepared(_), .. } = message {
@@ -51,11 +47,11 @@ impl<S: Space> NodeHarness<S> {
             let numbers: [u64; 5] = decode(&mut rest).expect("a vote contains numbers only");
             self.received.iter_mut().filter(|(known, _)| *known == tx).for_each(|(_, of)| *of = numbers[4]);
         }
-        if !self.wrote_its_own_disk {
+        if self.has_foreign_disk {
             return;
         }
         assert!([2, 3].contains(&to.get()), "messages go to peers");
-        match message {
+        match *message {
             Message::Prepare { .. } => {
                 let is_used = |fact: &DurableFact| matches!(fact, DurableFact::NumbersReserved(through) if *through > tx.number);
                 assert!(
@@ -118,12 +114,12 @@ impl<S: Space> NodeHarness<S> {
         }
     }
 
-    pub(super) fn on_coordinator(&mut self, event: coordinator::Event) {
-        match event {
+    pub(super) fn on_coordinator(&mut self, event: &coordinator::Event) {
+        match *event {
             coordinator::Event::Ended { tx, outcome, .. } => {
                 let is_begun = self.begun.contains(&tx);
                 let is_news = self.ended.insert(tx);
-                if !self.wrote_its_own_disk {
+                if self.has_foreign_disk {
                     return;
                 }
                 assert!(is_begun && is_news, "{tx} ends once, in the incarnation in which it began");
@@ -187,9 +183,9 @@ impl<S: Space> NodeHarness<S> {
         parts.len() == 1 || parts.iter().all(|node| self.read_only.contains(&(*node, tx)))
     }
 
-    pub(super) fn on_participant(&mut self, event: ParticipantEvent) {
-        match event {
-            ParticipantEvent::RecoverLocks(tx) => {
+    pub(super) fn on_participant(&mut self, event: &participant::Event<'_, Operations>) {
+        match *event {
+            participant::Event::ReacquireLocks { tx, .. } => {
                 assert!(!self.is_ready, "restored transactions are reported first");
                 let is_read = self.last_prepare_id(tx) == Some(PrepareId::default());
                 self.states.insert(
@@ -197,23 +193,23 @@ impl<S: Space> NodeHarness<S> {
                     if is_read { ParticipantState::PreparedReadOnly } else { ParticipantState::Prepared },
                 );
             }
-            ParticipantEvent::Ready => self.is_ready = true,
-            ParticipantEvent::Prepare(tx) => {
+            participant::Event::Recovered => self.is_ready = true,
+            participant::Event::Prepare { tx, .. } => {
                 assert!(self.is_ready, "restored transactions are reported first");
                 self.authoritative_decisions.retain(|(of, ..)| *of != tx);
                 let before = self.states.insert(tx, ParticipantState::Preparing);
                 assert!(before.is_none(), "{tx} is prepared once");
             }
-            ParticipantEvent::Decided(tx, commit) => {
+            participant::Event::Decision { tx, commit, .. } => {
                 let before = self.states.remove(&tx);
                 if commit {
                     self.states.insert(tx, ParticipantState::Committing);
                 }
-                if self.wrote_its_own_disk {
+                if !self.has_foreign_disk {
                     self.assert_decided(tx, commit, before);
                 }
             }
-            ParticipantEvent::HeuristicMixed => {}
+            participant::Event::HeuristicMixed { .. } => {}
         }
     }
 
@@ -244,36 +240,4 @@ impl<S: Space> NodeHarness<S> {
         let is_decided = self.is_decided(tx, true) || is_recorded || is_forced || is_alone;
         assert!(is_decided, "nobody decided {tx}");
     }
-}
-
-/// A notification to the application of a participant.
-pub(super) enum ParticipantEvent {
-    RecoverLocks(TxId),
-    Ready,
-    Prepare(TxId),
-    Decided(TxId, bool),
-    HeuristicMixed,
-}
-
-impl ParticipantEvent {
-    pub(super) const fn of(event: &participant::Event<'_, Operations>) -> Self {
-        match *event {
-            participant::Event::ReacquireLocks { tx, .. } => Self::RecoverLocks(tx),
-            participant::Event::Recovered => Self::Ready,
-            participant::Event::Prepare { tx, .. } => Self::Prepare(tx),
-            participant::Event::Decision { tx, commit, .. } => Self::Decided(tx, commit),
-            participant::Event::HeuristicMixed { .. } => Self::HeuristicMixed,
-        }
-    }
-}
-
-/// A decoded message encodes to the same bytes, or to fewer: some encodings of numbers have leading zeros.
-pub(super) fn assert_canonical<S: Space>(message: &Message<'_, Operations>, bytes: &[u8]) {
-    let mut first = Vec::new();
-    Node::<Operations, S>::encode_message(message, &mut first).expect("a vector is never full");
-    assert!(first.len() <= bytes.len(), "a message grows when it is encoded");
-    let again = Node::<Operations, S>::decode_message(&first).expect("encoded data decodes");
-    let mut second = Vec::new();
-    Node::<Operations, S>::encode_message(&again, &mut second).expect("a vector is never full");
-    assert_eq!(first, second, "a message changes when it is encoded");
 }
