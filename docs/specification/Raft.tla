@@ -185,13 +185,15 @@ Replace(n, t, l) ==
   /\ granted' = [granted EXCEPT ![n] = {}]
   /\ UNCHANGED <<applied, lead>>
 
-\* The entries after j become durable. Only a conflict removes others.
+\* The entries after j become durable. Only a conflict removes others, and
+\* only together with its replacement (raft.append.replaced). The fourth
+\* condition matters only if disks lose data (raft.commit.kept).
 \* Code: `on_append_entries`, `append_entries`.
 Store(n, t, j, k) ==
   /\ j < k /\ j <= Len(log[n]) /\ k <= Len(appended[t])
   /\ IsPrefix(Upto(log[n], j), appended[t]) \/ Off("raft.append.previous")
   /\ ~IsPrefix(Upto(appended[t], k), log[n]) \/ Off("raft.append.conflict")
-  /\ j >= Max(snapshot[n], Len(applied[n])) \/ Off("raft.commit.kept")
+  /\ j >= Max(snapshot[n], Len(applied[n]))
   /\ Replace(n, t, Upto(log[n], j) \o SubSeq(appended[t], j + 1, k))
   /\ UNCHANGED snapshot
 
