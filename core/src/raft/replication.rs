@@ -77,8 +77,19 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.has_indexes(1) {
             return false;
         }
-        let (len, bytes) = (self.log.len(), self.config.window_bytes);
-        let used_bytes = self.log.size_bytes() + log::entry_size_bytes(entry);
+        self.fits_behind(self.log.len(), self.log.size_bytes(), entry)
+    }
+
+    /// The same if the log ended at `index`.
+    #[cold]
+    fn has_room_after(&self, index: Index, entry: &Entry<C>) -> bool {
+        let base = self.log.base().index;
+        self.fits_behind(index.since(base) as usize, self.log.bytes_between(base, index), entry)
+    }
+
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
+    fn fits_behind(&self, len: usize, size_bytes: u64, entry: &Entry<C>) -> bool {
+        let (used_bytes, bytes) = (size_bytes + log::entry_size_bytes(entry), self.config.window_bytes);
         match entry.content {
             Content::Placeholder => len < S::WINDOW,
             // Rule raft.placeholder.room: Only a placeholder takes the last place in the log.
@@ -206,6 +217,10 @@ impl<C: Command, S: Space> Raft<C, S> {
                 // Rule raft.commit.kept: A committed entry is never removed.
                 if position.index <= self.known_commit() {
                     return Err(Stop::Diverged);
+                }
+                // Rule raft.append.replaced: Entries are removed only by the record of the entry that replaces them.
+                if !self.has_room_after(last_matched.index, &entry) {
+                    return Err(Stop::LogFull);
                 }
                 // Rule raft.append.truncate: A conflicting entry is removed with all entries after it (Raft 5.3).
                 self.log.truncate(last_matched.index);

@@ -93,6 +93,15 @@ fn conflicting_entry_truncates_the_rest_of_the_log() {
 }
 
 #[test]
+fn conflicting_entry_that_does_not_fit_removes_nothing() {
+    let mut cluster = Cluster::new(3);
+    let noops = vec![Entry { term: term(1), content: Content::Noop }; 63];
+    deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &noops, 0));
+    deliver_as(&mut cluster, 3, 2, append_entries(2, position(1, 62), &[entry(2, 44)], 0));
+    assert_eq!(cluster.raft(2).status().last.get(), 63);
+}
+
+#[test]
 fn mismatched_append_is_rejected_without_side_effects() {
     let mut cluster = Cluster::new(3);
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &[entry(1, 1), entry(1, 2)], 0));
