@@ -107,7 +107,7 @@ impl<'o> Campaign<'o> {
 
     /// Runs a seed, and writes the files that were asked for.
     fn run_one(&self, simulation: Simulation) -> io::Result<Outcome> {
-        let Options { machine, report, trace, history, .. } = self.options;
+        let Options { machine, report, trace, history, steps, .. } = self.options;
         let outcome =
             machine.run(if trace.is_some() { simulation.clone().recorded() } else { simulation.clone() });
         if let Some(path) = trace {
@@ -124,6 +124,15 @@ impl<'o> Campaign<'o> {
             let none = || io::Error::other("--history: only the clients of --machine lock record one");
             let lines = outcome.history.as_ref().ok_or_else(none)?;
             save(path, |to| lines.iter().try_for_each(|line| writeln!(to, "{line}")))?;
+        }
+        if let Some(path) = steps {
+            let (_, traces) = quorate_specification::record(|| machine.run(simulation.clone()));
+            if traces.is_empty() {
+                return Err(io::Error::other(
+                    "--steps: this machine has no specification; try raft, commit or lock",
+                ));
+            }
+            save(path, |to| traces.iter().try_for_each(|trace| write!(to, "{trace}")))?;
         }
         if let Some(path) = report {
             let spinner = ProgressBar::new_spinner().with_message("recording, and shrinking a violation");

@@ -45,6 +45,9 @@ pub(crate) struct Options {
     /// lock.
     #[arg(long, requires = "seed", value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
+    /// Writes the steps of the specification that the run takes, one JSON value a line. Needs --seed.
+    #[arg(long, requires = "seed", value_name = "FILE")]
+    pub(crate) steps: Option<PathBuf>,
     /// Number of seeds that run at the same time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) jobs: u16,

@@ -82,6 +82,12 @@ impl<S: Specification> Conformance<S> {
     }
 }
 
+impl<S: Specification<Constants: Default>> Default for Conformance<S> {
+    fn default() -> Self {
+        Self::new(&S::Constants::default())
+    }
+}
+
 impl<S: Specification> Deref for Conformance<S> {
     type Target = S;
 

@@ -343,6 +343,14 @@ impl Raft {
         self.logs.upto(whole, part.len) == Ok(part)
     }
 
+    /// The number of entries with which both logs begin.
+    #[must_use]
+    pub fn common_prefix(&self, one: Log, other: Log) -> Index {
+        (1..=one.len.min(other.len))
+            .rfind(|&k| self.logs.upto(one, k) == self.logs.upto(other, k))
+            .unwrap_or(0)
+    }
+
     /// Returns true if a leader has committed all entries of this log.
     #[must_use]
     pub fn is_committed(&self, log: Log) -> bool {

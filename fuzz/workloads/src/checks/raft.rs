@@ -5,6 +5,7 @@ mod configuration;
 mod fills;
 mod history;
 mod replayed_log;
+mod steps;
 mod timing;
 
 pub(crate) use configuration::Configuration;

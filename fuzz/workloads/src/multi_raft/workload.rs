@@ -378,7 +378,7 @@ impl Workload<Machine> for BurstClients {
         self.nodes = nodes.to_vec();
         self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
         let layout = self.layout(nodes);
-        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| History::of(nodes).among(group.len());
+        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| History::of(nodes).among(group);
         self.histories = GroupHistories::of(layout.iter().map(history));
         let seen = |(id, group, preferred_leader): (GroupId, Vec<NodeId>, _)| GroupState {
             preferred_leader,

@@ -1,7 +1,6 @@
 //! The members of a group, as the entries of its log define them (Raft 6), and the invariants of their changes.
 
 use super::history::{History, node_index};
-use super::replayed_log::ReplayedDisk;
 use quorate::raft::{Content, Member, MemberRole, MembershipChange, Role, Status};
 use quorate::{Index, NodeId, Position};
 use quorate_sim::{At, Check, ensure};
@@ -21,7 +20,6 @@ pub(crate) struct Configuration {
 #[derive(Clone, Copy, Debug, Hash)]
 pub(super) struct ConfigurationEntry {
     index: Index,
-    leaves_joint: bool,
     /// The members from this entry on.
     members: Configuration,
 }
@@ -72,20 +70,9 @@ impl Configuration {
         has_majority(self.voters, nodes) && (self.old_voters == 0 || has_majority(self.old_voters, nodes))
     }
 
-    /// Returns true if each quorum of one configuration shares a node with each quorum of the other.
-    const fn meets(self, other: Self) -> bool {
-        let all = self.voters | self.old_voters | other.voters | other.old_voters;
-        let mut nodes = all;
-        // All subsets of at most nine nodes.
-        loop {
-            if self.is_quorum(nodes) && other.is_quorum(all & !nodes) {
-                return false;
-            }
-            if nodes == 0 {
-                return true;
-            }
-            nodes = (nodes - 1) & all;
-        }
+    /// The voters once the change in progress is complete.
+    pub(super) fn voters(self) -> impl Iterator<Item = usize> {
+        (1..=64).filter(move |id| self.voters >> (id - 1) & 1 == 1)
     }
 
     /// The members after an entry, if it changes them.
@@ -117,7 +104,7 @@ impl History {
     #[must_use]
     pub(crate) fn with_first_voters(mut self, voters: &[NodeId]) -> Self {
         self.first_members = Some(Configuration::of_voters(voters.iter().copied()));
-        self
+        self.among(voters)
     }
 
     /// The changes in the log that ends at `end`, newest first. The last item is the first configuration.
@@ -135,14 +122,17 @@ impl History {
                 end = term.previous;
             }
             rest = None;
-            Some(ConfigurationEntry { index: Index::default(), leaves_joint: false, members: first })
+            Some(ConfigurationEntry { index: Index::default(), members: first })
         })
     }
 
     /// The members at the end of a node's log. No members if the members never change.
     pub(crate) fn members_of(&self, node: NodeId) -> Configuration {
-        let newest = self.changes_before(self.last_log(node)).next();
-        newest.map(|newest| newest.members).unwrap_or_default()
+        self.members_at(self.last_log(node))
+    }
+
+    pub(super) fn members_at(&self, end: Position) -> Configuration {
+        self.changes_before(end).next().map(|newest| newest.members).unwrap_or_default()
     }
 
     /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log, all with logs
@@ -175,12 +165,7 @@ impl History {
         entry: Position,
         content: &Content<C>,
     ) -> Check {
-        let newest = self.changes_before(previous).next();
-        let Some((before, members)) =
-            newest.and_then(|newest| Some((newest.members, newest.members.after(content)?)))
-        else {
-            return Ok(());
-        };
+        let Some(members) = self.members_at(previous).after(content) else { return Ok(()) };
         if let Content::Membership(change) = content
             && let MembershipChange::AddLearner(node) = change.get()
         {
@@ -188,11 +173,8 @@ impl History {
                 format!("{} adds {node} again at {entry}", at.node)
             })?;
         }
-        let leaves_joint = matches!(content, Content::LeaveJoint);
-        self.term(entry.term).changes.push(ConfigurationEntry { index: entry.index, leaves_joint, members });
-        ensure(before.meets(members), "quorums of consecutive configurations meet", || {
-            format!("{} changes {before:?} to {members:?} at {entry}", at.node)
-        })
+        self.term(entry.term).changes.push(ConfigurationEntry { index: entry.index, members });
+        Ok(())
     }
 
     /// A node leads for the first time in a term.
@@ -224,93 +206,6 @@ impl History {
         let (known, logged) = (Configuration::of_members(members), self.members_of(at.node));
         ensure(known == logged, "a node uses the newest configuration in its log", || {
             format!("{} uses {known:?}, its log has {logged:?}", at.node)
-        })?;
-        if status.role == Role::Leader { self.check_uncommitted_changes(at, status) } else { Ok(()) }
-    }
-
-    /// Checks the two premises of the safety argument in `docs/protocols/raft.md`. Two histories follow from a broken one only
-    /// in rare schedules.
-    fn check_uncommitted_changes(&self, at: At, status: &Status) -> Check {
-        let log = &self.disks[node_index(at.node)].written;
-        let mut uncommitted =
-            self.changes_before(log.last()).take_while(|change| change.index > status.commit);
-        let Some(newest) = uncommitted.next() else { return Ok(()) };
-        let is_own = |index| log.term_at(index) == Some(status.term);
-        if !is_own(newest.index) {
-            return Ok(());
-        }
-        let describe = || {
-            format!("{} has committed {} in {}, and appends {newest:?}", at.node, status.commit, status.term)
-        };
-        ensure(
-            is_own(status.commit),
-            "a leader changes the members only after a commit in its term",
-            describe,
-        )?;
-        let is_early = newest.leaves_joint && uncommitted.next().is_some();
-        ensure(!is_early, "a joint configuration is left only after it is committed", describe)
-    }
-
-    /// A leader has committed the entries after `before`, up to `commit`: each change, and the last entry, needed a quorum
-    /// of the configuration that was the newest in the leader's log.
-    pub(super) fn check_commit_quorum(&self, at: At, before: Index, commit: Index) -> Check {
-        let log = &self.disks[node_index(at.node)].written;
-        let mut changes = Vec::new();
-        for change in self.changes_before(log.last()) {
-            changes.push(change);
-            if change.index <= before {
-                break;
-            }
-        }
-        changes.reverse();
-        let committed_changes = changes
-            .iter()
-            .map(|change| change.index)
-            .filter(|index| (before.next()..=commit).contains(index));
-        for index in committed_changes.chain([commit]) {
-            let Some(first) = changes.iter().rposition(|change| change.index <= index) else { continue };
-            let Some(term) = log.term_at(index) else { continue };
-            let in_force = match &changes[first..] {
-                // A joint configuration is left once it is committed, so a later one does not count for its own entry.
-                [change, later @ ..] if change.index == index => {
-                    let end = later.iter().position(|change| change.leaves_joint).unwrap_or(later.len());
-                    &changes[first..=first + end]
-                }
-                all => all,
-            };
-            let entry = Position { term, index };
-            let holds = |(_, disk): &(usize, &ReplayedDisk)| disk.durable.covers(entry);
-            let holders =
-                self.disks.iter().enumerate().filter(holds).fold(0, |bits, (node, _)| bits | 1 << node);
-            ensure(
-                in_force.iter().any(|change| change.members.is_quorum(holders)),
-                "committed entries are on the disks of a quorum",
-                || {
-                    format!(
-                        "{} commits {entry}, which is on the disks {holders:#b}, under {in_force:?}",
-                        at.node
-                    )
-                },
-            )?;
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const fn configuration(voters: u64, old_voters: u64) -> Configuration {
-        Configuration { voters, old_voters, learners: 0 }
-    }
-
-    #[test]
-    fn quorums_meet_only_if_one_node_changes_or_the_change_is_joint() {
-        let (three, four, other) =
-            (configuration(0b0111, 0), configuration(0b1111, 0), configuration(0b111_000, 0));
-        assert!(three.meets(four) && !three.meets(other));
-        let joint = configuration(0b111_000, 0b0111);
-        assert!(three.meets(joint) && joint.meets(other));
+        })
     }
 }

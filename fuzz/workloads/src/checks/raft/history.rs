@@ -1,27 +1,30 @@
 //! The invariants of Raft, checked on the records and messages of all nodes since the start of the run.
 //!
+//! Each of them has to be [a step of the specification](super::steps). The checks here concern what that leaves out:
+//! the contents of entries, the chunks of snapshots, and restarts.
+//!
 //! An index and a term identify an entry, because only one leader appends entries in a term. It is thus
 //! enough to store the first index and the entries of each term. Log matching then means that every sent or
 //! written entry equals the stored one, so each check compares one entry only.
 
 use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
+use super::steps::specification;
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
 use quorate::{Batch, Index, NodeId, Position, Term};
 use quorate_sim::{At, BrokenInvariant, Check, ensure};
+use quorate_specification::Conformance;
+use quorate_specification::raft::Raft;
 use serde::Serialize;
 use std::hash::{Hash, Hasher};
 
 /// The history of a term.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct TermHistory {
-    leader: Option<NodeId>,
-    /// The durable vote of each node.
-    votes: Vec<Option<NodeId>>,
+    /// A node has acted as its leader.
+    is_led: bool,
     /// The entry before the first one of this term.
     pub(super) previous: Position,
-    /// The first entry of this term is a placeholder.
-    has_placeholder: bool,
     /// Hash of each entry of this term.
     hashes: Vec<u64>,
     /// The membership changes of this term, if the members can change.
@@ -31,16 +34,13 @@ pub(super) struct TermHistory {
 /// The history of a Raft cluster.
 #[derive(Clone, Debug, Default)]
 pub struct History {
+    pub(super) specification: Conformance<Raft>,
     pub(super) disks: Vec<ReplayedDisk>,
-    /// Number of voters. The other nodes never take part.
-    pub(super) voters: usize,
     /// The first members, if they can change.
     pub(super) first_members: Option<Configuration>,
     terms: Vec<TermHistory>,
     /// Committed entries, by index.
     pub(super) committed: Vec<LoggedEntry>,
-    /// The earliest term in which a node reported each entry as committed, by index.
-    pub(super) commit_terms: Vec<Term>,
     /// The commit index that each node has reported since its start.
     pub(super) reported_commits: Vec<Index>,
     hasher: EntryHasher,
@@ -55,8 +55,8 @@ pub struct History {
 /// Covers all that the invariants depend on.
 impl Hash for History {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let Self { disks, terms, committed, commit_terms, reported_commits, .. } = self;
-        (disks, terms, committed, commit_terms, reported_commits).hash(hasher);
+        let Self { disks, terms, committed, specification, reported_commits, .. } = self;
+        (disks, terms, committed, specification, reported_commits).hash(hasher);
     }
 }
 
@@ -66,16 +66,16 @@ impl History {
     pub fn of(nodes: &[NodeId]) -> Self {
         Self {
             disks: nodes.iter().map(|_| ReplayedDisk::default()).collect(),
-            voters: nodes.len(),
+            specification: specification(nodes.len(), nodes),
             reported_commits: vec![Index::default(); nodes.len()],
             ..Self::default()
         }
     }
 
-    /// Limits the group to the first `voters` nodes.
+    /// Limits the group to these voters.
     #[must_use]
-    pub fn among(self, voters: usize) -> Self {
-        Self { voters, ..self }
+    pub fn among(self, voters: &[NodeId]) -> Self {
+        Self { specification: specification(self.disks.len(), voters), ..self }
     }
 
     /// The greatest commit index that any node has reported.
@@ -165,20 +165,16 @@ impl History {
         if matches!(message, Message::InstallSnapshot { offset: 1.., .. }) {
             self.critical_node = Some(at.node);
         }
+        self.take_message(at.node, to, message)?;
         match *message {
             Message::RequestVote { .. }
+            | Message::RequestVoteReply { .. }
+            | Message::AppendEntriesReply { .. }
             | Message::AppendEntriesConflict { .. }
             | Message::HeartbeatReply { .. }
             | Message::RequestSnapshot { .. }
             | Message::HigherTerm { .. }
             | Message::ReadIndex { .. } => Ok(()),
-            Message::RequestVoteReply { term, granted: true, pre_vote: false } => {
-                let voted = self.term(term).votes.get(node_index(at.node)).copied().flatten();
-                ensure(voted == Some(to), "a vote is durable before it is sent", || {
-                    format!("{} gives {to} its vote of {term}, its disk holds {voted:?}", at.node)
-                })
-            }
-            Message::RequestVoteReply { .. } => Ok(()),
             Message::AppendEntries { term, prev_log, entries, leader_commit, .. } => {
                 self.on_leading(at, term)?;
                 let committed = self.committed();
@@ -196,7 +192,7 @@ impl History {
                         )
                     },
                 )?;
-                self.check_entries(at, prev_log, entries)
+                self.check_entries(at, prev_log, entries, leader_commit)
             }
             Message::InstallSnapshot { term, snapshot: of, .. } => {
                 self.on_leading(at, term)?;
@@ -211,7 +207,6 @@ impl History {
             Message::Heartbeat { term, .. }
             | Message::ReadIndexReply { term, .. }
             | Message::TimeoutNow { term, .. } => self.on_leading(at, term),
-            Message::AppendEntriesReply { term, matched, .. } => self.on_accepted(at, to, term, matched),
             Message::InstallSnapshotReply { snapshot, offset, .. } => {
                 let durable = &self.disks[node_index(at.node)].durable;
                 ensure(
@@ -223,53 +218,25 @@ impl History {
         }
     }
 
+    fn leads(&self, node: NodeId, term: Term) -> bool {
+        self.specification.leader(term.get() as usize) == Some(node.get() as usize)
+    }
+
     /// A node acts as the leader of a term.
     fn on_leading(&mut self, at: At, term: Term) -> Check {
-        let term_history = self.term(term);
-        if let Some(leader) = term_history.leader {
-            return ensure(leader == at.node, "at most one leader a term", || {
-                format!("{} leads in {term}, and so did {leader}", at.node)
-            });
+        ensure(self.leads(at.node, term), "at most one leader a term", || {
+            format!("{} leads in {term}, which is no step of the specification", at.node)
+        })?;
+        if std::mem::replace(&mut self.term(term).is_led, true) {
+            return Ok(());
         }
-        term_history.leader = Some(at.node);
         // The outputs of a slow node may show its leadership only after a later term has a leader.
-        if self.terms.iter().skip(term.get() as usize + 1).all(|later| later.leader.is_none()) {
+        if self.terms.iter().skip(term.get() as usize + 1).all(|later| !later.is_led) {
             self.leader = Some(at.node);
         }
         self.leader_count += 1;
         self.critical_node = Some(at.node);
-        self.check_leader_votes(at)?;
-        // Raft 5.4: a leader has all entries committed in earlier terms. An old leader may lack later ones.
-        let count = self.commit_terms.partition_point(|&committed| committed < term);
-        let Some(last) = count.checked_sub(1).and_then(|place| self.committed.get(place)) else {
-            return Ok(());
-        };
-        let last = Position { term: last.term, index: Index::new(count as u64) };
-        let log = &self.disks[node_index(at.node)].written;
-        ensure(log.covers(last), "a leader has all committed entries", || {
-            format!("{} leads in {term}, its log ends at {}, {last} is committed", at.node, log.last())
-        })
-    }
-
-    /// A follower reports that its durable log matches the leader's.
-    fn on_accepted(&mut self, at: At, to: NodeId, term: Term, matched: Index) -> Check {
-        let durable = &self.disks[node_index(at.node)].durable;
-        ensure(
-            durable.last_restorable() >= matched,
-            "an entry is durable before it is acknowledged",
-            || format!("{} acknowledges {matched}, its disk holds up to {}", at.node, durable.last()),
-        )?;
-        let leaders = &self.disks[node_index(to)].written;
-        let leads = leaders.term == term && self.terms[term.get() as usize].leader == Some(to);
-        if !leads || durable.snapshot() >= matched {
-            return Ok(());
-        }
-        let (Some(ours), Some(theirs)) = (durable.term_at(matched), leaders.term_at(matched)) else {
-            return Ok(());
-        };
-        ensure(ours == theirs, "an acknowledged log matches the leader's", || {
-            format!("{} acknowledges {matched} of {ours} to {to}, which has it of {theirs}", at.node)
-        })
+        self.check_leader_votes(at)
     }
 
     /// A node writes a record.
@@ -282,7 +249,7 @@ impl History {
                 let log = &self.disks[node_index(at.node)].written;
                 let (term, last) = (log.term, log.last());
                 // The first entry of a leader may replace a placeholder.
-                let leads = self.term(term).leader == Some(at.node) && last.term == term;
+                let leads = self.leads(at.node, term) && last.term == term;
                 ensure(
                     !leads || after >= last.index,
                     "a leader never changes its log except at the end",
@@ -299,15 +266,15 @@ impl History {
                 self.on_truncation(at, after)?;
                 (prev, entries)
             }
-            Record::Checkpoint { snapshot, entries, term, .. } => {
+            Record::Checkpoint { snapshot, entries, .. } => {
                 let base = snapshot.map_or(Position::ORIGIN, |of| of.last_included);
                 if base.index > self.committed() {
                     // The machine reported this commit index in a poll loop that is not over yet.
-                    self.on_commit(at, base.index, term)?;
+                    self.on_commit(at, base.index)?;
                 }
                 (base, entries)
             }
-            Record::PartialCheckpoint { spans, entries, term, .. } => {
+            Record::PartialCheckpoint { spans, entries, .. } => {
                 let (log, mut last) = (&self.disks[node_index(at.node)].written, Position::ORIGIN);
                 spans.try_for_each(|span| {
                     last = span.last;
@@ -316,7 +283,7 @@ impl History {
                     })
                 })?;
                 if last.index > self.committed() {
-                    self.on_commit(at, last.index, term)?;
+                    self.on_commit(at, last.index)?;
                 }
                 (last, entries)
             }
@@ -328,9 +295,10 @@ impl History {
             }
             Record::HardState { .. } => (Position::ORIGIN, Batch::empty()),
         };
-        self.check_entries(at, prev, entries)?;
+        let commit = if let Record::Append { commit, .. } = *record { Some(commit) } else { None };
+        self.check_entries(at, prev, entries, commit.unwrap_or(Index::new(u32::MAX.into())))?;
         self.disks[node_index(at.node)].write(record, &mut self.hasher);
-        Ok(())
+        commit.map_or(Ok(()), |commit| self.count_up_to(at.node.get() as usize, commit.get() as usize))
     }
 
     /// A node never removes an entry that it has reported as committed.
@@ -342,14 +310,20 @@ impl History {
     }
 
     /// Compares sent or written entries with all earlier ones of the same index and term.
-    fn check_entries<C: Serialize>(&mut self, at: At, prev: Position, entries: Batch<'_, Entry<C>>) -> Check {
+    fn check_entries<C: Serialize>(
+        &mut self,
+        at: At,
+        prev: Position,
+        entries: Batch<'_, Entry<C>>,
+        commit: Index,
+    ) -> Check {
         let mut prev = prev;
         entries.try_for_each(|entry| {
             let seen = self.hasher.hash_entry(entry);
             let position = Position { term: seen.term, index: prev.index.next() };
-            self.term(seen.term).has_placeholder |= matches!(entry.content, Content::Placeholder);
-            if self.check_entry(at, prev, seen)? && self.first_members.is_some() {
+            if self.check_entry(at, prev, seen)? {
                 self.on_new_entry(at, prev, position, &entry.content)?;
+                self.take_entry(at.node, position, &entry.content, commit)?;
                 if !matches!(entry.content, Content::Noop | Content::Placeholder | Content::Command(_)) {
                     self.critical_node = Some(at.node);
                 }
@@ -387,32 +361,11 @@ impl History {
     /// The next records of a node become durable.
     ///
     /// # Errors
-    /// The node voted twice in a term.
+    /// The specification does not allow what they store.
     pub fn on_durable(&mut self, at: At, count: usize) -> Check {
-        for _ in 0..count {
-            let disk = &mut self.disks[node_index(at.node)];
-            let before = disk.durable.term;
-            disk.make_next_durable();
-            let (term, vote) = (disk.durable.term, disk.durable.vote);
-            ensure(term >= before, "a term never decreases", || {
-                format!("{} goes from {before} to {term}", at.node)
-            })?;
-            if term > before || vote.is_some() {
-                self.on_vote(at, term, vote)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn on_vote(&mut self, at: At, term: Term, vote: Option<NodeId>) -> Check {
-        let nodes = self.disks.len();
-        let term_history = self.term(term);
-        term_history.votes.resize(nodes, None);
-        let voted = &mut term_history.votes[node_index(at.node)];
-        let before = *voted;
-        *voted = before.or(vote);
-        ensure(vote.is_none() || *voted == vote, "at most one vote a term", || {
-            format!("{} votes for {vote:?} in {term}, and voted for {before:?}", at.node)
+        (0..count).try_for_each(|_| {
+            self.disks[node_index(at.node)].make_next_durable();
+            self.take_durable(at.node)
         })
     }
 
@@ -457,32 +410,18 @@ impl History {
         if status.role == Role::Leader {
             self.on_leading(at, status.term)?;
         }
-        if status.commit == before {
-            return Ok(());
-        }
-        ensure(status.commit > before, "a commit index never decreases", || {
+        ensure(status.commit >= before, "a commit index never decreases", || {
             format!("{} goes from {before} to {}", at.node, status.commit)
         })?;
-        let known = self.committed();
-        self.on_commit(at, status.commit, status.term)?;
-        if status.role == Role::Leader && self.first_members.is_some() {
-            self.check_commit_quorum(at, before, status.commit)?;
+        if status.commit > before {
+            let known = self.committed();
+            self.on_commit(at, status.commit)?;
+            let counts = status.role == Role::Leader && status.commit > known;
+            if counts && known <= self.term(status.term).previous.index {
+                self.critical_node = Some(at.node);
+            }
         }
-        let of = self.disks[node_index(at.node)].written.term_at(status.commit).unwrap_or_default();
-        let counts = status.role == Role::Leader && status.commit > known;
-        if counts && known <= self.term(status.term).previous.index {
-            self.critical_node = Some(at.node);
-        }
-        // A placeholder commits the entries before it, and only a later entry commits it.
-        let TermHistory { has_placeholder, previous, .. } = *self.term(status.term);
-        let is_counted = if has_placeholder && status.commit <= previous.index.next() {
-            status.commit == previous.index
-        } else {
-            of == status.term
-        };
-        ensure(!counts || is_counted, "a leader commits by counting only entries of its own term", || {
-            format!("{} leads in {} and commits {} of {of}", at.node, status.term, status.commit)
-        })
+        self.take_applied(at.node, status.applied)
     }
 }
 
@@ -492,20 +431,4 @@ pub(super) const fn node_index(node: NodeId) -> usize {
 
 pub(super) fn log_offset(index: Index) -> Option<usize> {
     index.get().checked_sub(1).map(|place| place as usize)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leader_of_an_earlier_term_that_shows_late_is_not_the_latest() {
-        let nodes = [1, 2, 3].map(NodeId::new);
-        let mut history = History::of(&nodes);
-        for (node, term) in [(nodes[1], 5), (nodes[0], 2)] {
-            let at = At { now: quorate::Instant::default(), node, clock: None };
-            assert_eq!(history.on_leading(at, Term::new(term)), Ok(()));
-        }
-        assert_eq!(history.leader(), Some(nodes[1]));
-    }
 }

@@ -44,7 +44,7 @@ enum LogChange {
 pub(super) struct ReplayedLog {
     pub(super) term: Term,
     pub(super) vote: Option<NodeId>,
-    base: Position,
+    pub(super) base: Position,
     entries: VecDeque<LoggedEntry>,
     /// The snapshot that the node is receiving, and the number of bytes received.
     incoming: Option<(SnapshotId, u64)>,
@@ -66,9 +66,9 @@ impl ReplayedLog {
         self.base.index.max(self.complete_snapshot().unwrap_or_default())
     }
 
-    /// Index of the last entry that the node can restore, snapshots included.
-    pub(super) fn last_restorable(&self) -> Index {
-        self.last().index.max(self.snapshot())
+    /// Returns true if the node has received a whole snapshot with this entry since the last checkpoint.
+    pub(super) fn has_received(&self, index: Index) -> bool {
+        self.received.iter().any(|(of, bytes)| of.size_bytes == *bytes && index <= of.last_included.index)
     }
 
     pub(super) fn entry(&self, index: Index) -> Option<LoggedEntry> {

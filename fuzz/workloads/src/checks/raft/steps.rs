@@ -1,0 +1,159 @@
+//! Translates the records, messages and statuses of nodes into steps of the specification.
+//!
+//! No output shows the moment at which a leader counts. That step is taken when its commit index first shows.
+
+use super::history::{History, node_index};
+use quorate::raft::{Campaign, Content, MembershipChange, Message};
+use quorate::{Index, NodeId, Position};
+use quorate_sim::{BrokenInvariant, Check, ensure};
+use quorate_specification::Conformance;
+use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
+
+pub(super) fn specification(nodes: usize, voters: &[NodeId]) -> Conformance<Raft> {
+    let (node, first_voters) = ((1..=nodes).collect(), voters.iter().map(|id| id.get() as usize).collect());
+    Conformance::new(&Constants { node, first_voters, max_term: 0 })
+}
+
+const fn log(last: Position) -> Log {
+    Log { term: last.term.get() as usize, len: last.index.get() as usize }
+}
+
+impl History {
+    fn take(&mut self, step: Step) -> Check {
+        let refused =
+            |claim| BrokenInvariant::new(claim, format!("{step:?} is no step of the specification"));
+        self.specification.take(&step).map_err(refused)
+    }
+
+    pub(super) fn take_message<C>(&mut self, from: NodeId, to: NodeId, message: &Message<'_, C>) -> Check {
+        let (n, t) = (from.get() as usize, message.term().get() as usize);
+        match *message {
+            Message::RequestVote { campaign: Campaign::Election | Campaign::Transfer, .. } => {
+                self.take_own_vote(n, t)
+            }
+            Message::RequestVoteReply { granted: true, pre_vote: false, .. } => {
+                self.take(Step::Grant(n, t, to.get() as usize))
+            }
+            Message::AppendEntriesReply { matched, .. } if !self.is_installing(from, matched) => {
+                self.take(Step::Acknowledge(n, t, matched.get() as usize))
+            }
+            Message::AppendEntries { leader_commit, .. } | Message::Heartbeat { leader_commit, .. } => {
+                self.take_commit(from, leader_commit)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn take_own_vote(&mut self, n: usize, t: usize) -> Check {
+        let node = self.specification.node(n);
+        if node.term == t && node.granted.contains(n) { Ok(()) } else { self.take(Step::Grant(n, t, n)) }
+    }
+
+    /// A node writes an entry that no node has written before. It has committed no more than `commit`.
+    pub(super) fn take_entry<C>(
+        &mut self,
+        node: NodeId,
+        entry: Position,
+        content: &Content<C>,
+        commit: Index,
+    ) -> Check {
+        use MembershipChange::{AddLearner, RemoveLearner};
+        let (n, Log { term: t, len }) = (node.get() as usize, log(entry));
+        let (kind, step) = match content {
+            Content::Noop | Content::Command(_) => (Kind::Plain, Step::Propose(n, t)),
+            Content::Placeholder => (Kind::Placeholder, Step::Propose(n, t)),
+            Content::LeaveJoint => (Kind::Change, Step::LeaveJoint(n, t)),
+            Content::Membership(change) if matches!(change.get(), AddLearner(_) | RemoveLearner(_)) => {
+                (Kind::Plain, Step::Propose(n, t))
+            }
+            Content::Membership(_) => {
+                (Kind::Change, Step::Change(n, t, self.members_at(entry).voters().collect()))
+            }
+        };
+        if kind == Kind::Placeholder || self.specification.leader(t).is_none() {
+            self.take_own_vote(n, t)?;
+            return self.take(Step::Elect(n, t, len - 1, kind));
+        }
+        if kind == Kind::Change {
+            // The leader may have counted under the voters before this entry.
+            self.count_up_to(n, commit.get() as usize)?;
+        }
+        self.take(step)
+    }
+
+    /// Lets a leader count as many of these entries as the specification allows.
+    pub(super) fn count_up_to(&mut self, n: usize, commit: usize) -> Check {
+        let (raft, t) = (&self.specification, self.specification.node(n).term);
+        let known = raft.commit(t);
+        if commit <= known || raft.leader(t) != Some(n) {
+            return Ok(());
+        }
+        let advances = |k| raft.committed_by(n, t, k).is_ok_and(|log| known < log.len && log.len <= commit);
+        let counted =
+            (known + 1..=raft.appended(t).len.min(commit.saturating_add(1))).rfind(|&k| advances(k));
+        counted.map_or(Ok(()), |k| self.take(Step::Count(n, t, k)))
+    }
+
+    /// A node shows its commit index.
+    pub(super) fn take_commit(&mut self, node: NodeId, index: Index) -> Check {
+        let n = node.get() as usize;
+        self.count_up_to(n, index.get() as usize)?;
+        let Some(term) = self.disks[node_index(node)].written.term_at(index) else { return Ok(()) };
+        let (last, t) = (log(Position { term, index }), self.specification.node(n).term);
+        if self.specification.is_committed(last) {
+            return Ok(());
+        }
+        if self.specification.leader(t) == Some(n) {
+            // Its refusal names the rule.
+            self.take(Step::Count(n, t, last.len))?;
+        }
+        ensure(false, "a commit index follows a leader's count", || {
+            format!("{node} commits {index} of {term}, which is no step of the specification")
+        })
+    }
+
+    /// A node shows the last entry that it has applied.
+    pub(super) fn take_applied(&mut self, node: NodeId, applied: Index) -> Check {
+        let (n, k) = (node.get() as usize, applied.get() as usize);
+        if k <= self.specification.node(n).applied || self.is_installing(node, applied) {
+            return Ok(());
+        }
+        self.take(Step::Apply(n, k))
+    }
+
+    /// Returns true if an entry is in a durable snapshot from a leader. `Install` follows with the checkpoint.
+    fn is_installing(&self, node: NodeId, index: Index) -> bool {
+        self.disks[node_index(node)].durable.has_received(index)
+    }
+
+    /// A record has become durable. The steps lead to what the disk has now.
+    pub(super) fn take_durable(&mut self, node: NodeId) -> Check {
+        let (n, disk) = (node.get() as usize, &self.disks[node_index(node)].durable);
+        let (t, vote) = (disk.term.get() as usize, disk.vote.map_or(0, NodeId::get) as usize);
+        let (before, base, last) = (self.specification.node(n), log(disk.base), log(disk.last()));
+        if (t, vote) != (before.term, before.vote) {
+            self.take(Step::Vote(n, t, vote))?;
+        }
+        if base.len > before.snapshot {
+            if self.specification.is_prefix(base, before.log) {
+                self.take(Step::Apply(n, base.len))?;
+                self.take(Step::Compact(n, base.len))?;
+            } else {
+                self.take(Step::Install(n, self.sender_of(n, base), base.len))?;
+            }
+        }
+        let stored = self.specification.node(n).log;
+        if stored == last {
+            return Ok(());
+        }
+        let kept = self.specification.common_prefix(stored, last);
+        self.take(Step::Store(n, self.sender_of(n, last), kept, last.len))
+    }
+
+    /// The first term whose leader may have sent these entries to a node. Records do not name it.
+    fn sender_of(&self, n: usize, entries: Log) -> usize {
+        let (raft, node) = (&self.specification, self.specification.node(n));
+        let mut terms = node.accepted.max(entries.term)..=node.term;
+        terms.find(|&t| raft.is_prefix(entries, raft.appended(t))).unwrap_or(entries.term)
+    }
+}
