@@ -89,3 +89,26 @@ fn programs_in_documents_are_examples() {
         assert!(read(page).contains(code), "{page} differs from the example {example}");
     }
 }
+
+#[test]
+fn specification_names_functions_and_rules_that_exist() {
+    let read = |place: &str, ending| -> String {
+        files(&root().join(place), ending)
+            .iter()
+            .map(|path| fs::read_to_string(path).expect("text"))
+            .collect()
+    };
+    let (code, modules, models) = (read("core/src", "rs"), read("docs", "tla"), read("docs", "cfg"));
+    let functions = between(&modules, "Code:", '\n').flat_map(|line| line.split('`').skip(1).step_by(2));
+    for name in functions.filter(|name| !name.contains("::")) {
+        assert!(['(', '<'].iter().any(|next| code.contains(&format!("fn {name}{next}"))), "{name}");
+    }
+    let switches = between(&modules, "Off(", ')').flat_map(|inside| inside.split('"').skip(1).step_by(2));
+    let mut count = 0;
+    for rule in switches {
+        assert!(code.contains(&format!("// Rule {rule}:")), "{rule} is not in the code");
+        assert!(models.contains(&format!("Fails without: {rule}\n")), "no model needs {rule}");
+        count += 1;
+    }
+    assert!(count > 40, "only {count} rules have a switch");
+}

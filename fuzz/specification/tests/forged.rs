@@ -1,8 +1,9 @@
-//! Behaviours of two-phase commit and of the lease. Each forged step in them is refused, and changes nothing.
+//! Behaviours of each specification. Each forged step in them is refused, and changes nothing.
 
-use quorate_specification::Specification;
 use quorate_specification::lease::{self, Lease};
+use quorate_specification::raft::{self, Kind, Raft};
 use quorate_specification::two_phase::{self, TwoPhase};
+use quorate_specification::{Specification, Trace, TraceError};
 
 struct Script<S>(S);
 
@@ -20,6 +21,16 @@ impl<S: Specification> Script<S> {
         assert_eq!(self.0.take(step), Err(claim));
         self
     }
+}
+
+/// Node 1 of three has won term 1, and has stored its first entry.
+fn elected(kind: Kind) -> Script<Raft> {
+    use raft::Step::*;
+    let all = (1..=3).collect();
+    Script(Raft::new(&raft::Constants { node: all, first_voters: all, max_term: 2 }))
+        .takes(&[Vote(1, 1, 1), Grant(1, 1, 1), Vote(2, 1, 1)])
+        .refuses(&Elect(1, 1, 0, kind), "a leader has the votes of a quorum")
+        .takes(&[Grant(2, 1, 1), Elect(1, 1, 0, kind), Store(1, 1, 0, 1)])
 }
 
 fn writers(nodes: &[two_phase::Node]) -> Script<TwoPhase> {
@@ -114,4 +125,42 @@ fn holder_counts_from_its_call_with_a_margin() {
         .refuses(&Close(1), "a holder stops before it gives up its lock")
         .takes(&[Waive(1), Close(1)])
         .refuses(&Rely(1, 0, 2, 0, 990), "a holder that has stopped does not go on");
+}
+
+#[test]
+fn joint_configuration_needs_both_majorities_before_it_is_left() {
+    use raft::Step::*;
+    let shrink = Change(1, 1, vec![1].into());
+    elected(Kind::Plain)
+        .refuses(&shrink, "a leader changes the members only after a commit in its term")
+        .takes(&[Store(2, 1, 0, 1), Count(1, 1, 1), shrink, Store(1, 1, 1, 2)])
+        .refuses(&Count(1, 1, 2), "committed entries are on the disks of a quorum")
+        .refuses(&LeaveJoint(1, 1), "a joint configuration is left only after it is committed")
+        .takes(&[Store(3, 1, 0, 2), Count(1, 1, 2), LeaveJoint(1, 1)]);
+}
+
+#[test]
+fn placeholder_on_a_quorum_is_not_committed_and_may_be_replaced() {
+    use raft::Step::*;
+    elected(Kind::Placeholder)
+        .takes(&[Store(2, 1, 0, 1), Count(1, 1, 1)])
+        .refuses(&Apply(1, 1), "only committed entries are applied")
+        .takes(&[Vote(2, 2, 2), Grant(2, 2, 2), Vote(3, 2, 2), Grant(3, 2, 2)])
+        .refuses(&Elect(2, 2, 0, Kind::Plain), "a new leader replaces only a placeholder")
+        .takes(&[Elect(2, 2, 0, Kind::Placeholder), Store(1, 2, 0, 1)]);
+}
+
+#[test]
+fn trace_of_another_version_or_with_wild_steps_is_an_error() {
+    let check = |version: u8, step: &str| {
+        let constants = r#"{"Node":[1,900],"FirstVoters":[1],"MaxTerm":1}"#;
+        let text = format!(r#"{{"version":{version},"module":"Raft","constants":{constants}}} {step}"#);
+        Trace::parse_all(&text)?[0].check::<Raft>()
+    };
+    assert_eq!(check(1, r#"{"Vote":[1,1,1]}"#), Ok(()));
+    assert_eq!(check(2, ""), Err(TraceError::Version(2)));
+    assert!(matches!(check(1, r#"{"Veto":[1]}"#), Err(TraceError::Malformed(_))));
+    for step in [r#"{"Vote":[900,1,1]}"#, r#"{"Store":[1,4000000000,0,4000000000]}"#] {
+        assert!(matches!(check(1, step), Err(TraceError::Refused { number: 1, .. })));
+    }
 }

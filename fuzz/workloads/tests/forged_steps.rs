@@ -1,7 +1,8 @@
-//! Seeds of `commit` and `lock` are behaviours of their specifications, and are none with one step out of place.
+//! Seeds are behaviours of their specifications, and are none with one step out of place.
 
 use quorate_sim::Simulation;
 use quorate_specification::lease::Lease;
+use quorate_specification::raft::Raft;
 use quorate_specification::two_phase::TwoPhase;
 use quorate_specification::{Specification, Trace, TraceError, record};
 use quorate_workloads::SimulatedMachine;
@@ -27,6 +28,13 @@ fn assert_refuses_early_steps<S: Specification>(machine: &str, pairs: &[(&str, &
             "{verdict:?}"
         );
     }
+}
+
+#[test]
+fn early_step_of_raft_is_refused_there() {
+    let pairs =
+        [("Vote", "Grant"), ("Grant", "Elect"), ("Store", "Count"), ("Count", "Apply"), ("Apply", "Compact")];
+    assert_refuses_early_steps::<Raft>("raft", &pairs);
 }
 
 #[test]

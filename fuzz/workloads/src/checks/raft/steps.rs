@@ -3,9 +3,10 @@
 //! No output shows the moment at which a leader counts. That step is taken when its commit index first shows.
 
 use super::history::{History, node_index};
+use crate::checks::refusal;
 use quorate::raft::{Campaign, Content, MembershipChange, Message};
 use quorate::{Index, NodeId, Position};
-use quorate_sim::{BrokenInvariant, Check, ensure};
+use quorate_sim::Check;
 use quorate_specification::Conformance;
 use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
 
@@ -20,9 +21,7 @@ const fn log(last: Position) -> Log {
 
 impl History {
     fn take(&mut self, step: Step) -> Check {
-        let refused =
-            |claim| BrokenInvariant::new(claim, format!("{step:?} is no step of the specification"));
-        self.specification.take(&step).map_err(refused)
+        self.specification.take(&step).map_err(|claim| refusal(claim, format_args!("{step:?}")))
     }
 
     pub(super) fn take_message<C>(&mut self, from: NodeId, to: NodeId, message: &Message<'_, C>) -> Check {
@@ -107,9 +106,10 @@ impl History {
             // Its refusal names the rule.
             self.take(Step::Count(n, t, last.len))?;
         }
-        ensure(false, "a commit index follows a leader's count", || {
-            format!("{node} commits {index} of {term}, which is no step of the specification")
-        })
+        Err(refusal(
+            "a commit index follows a leader's count",
+            format_args!("the commit of {index} at {node}"),
+        ))
     }
 
     /// A node shows the last entry that it has applied.
