@@ -98,7 +98,7 @@ fn conflicting_entry_that_does_not_fit_removes_nothing() {
     let noops = vec![Entry { term: term(1), content: Content::Noop }; 63];
     deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &noops, 0));
     deliver_as(&mut cluster, 3, 2, append_entries(2, position(1, 62), &[entry(2, 44)], 0));
-    assert_eq!(cluster.raft(2).status().last.get(), 63);
+    assert_eq!(cluster.node(2).status().last.get(), 63);
 }
 
 #[test]
