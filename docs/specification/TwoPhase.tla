@@ -285,19 +285,18 @@ Apply(p) ==
   /\ applied' = [applied EXCEPT ![p] = @ + 1]
   /\ remembers' = [remembers EXCEPT ![p] = TRUE] /\ UNCHANGED aborted
 
-\* It learns that it has nothing to commit. That is not final for the only
-\* participant while the record of its yes is on its way: after a crash, a
-\* late request may still commit. The client has no outcome then.
-\* Code: `release`, `build_event`.
+\* It learns that it has nothing to commit. The only participant needs a
+\* record first, or a late request could commit after a crash.
+\* Code: `release`, `abort`, `build_event`.
 Release(p) ==
-  LET isUnrecorded == IsOnePhase /\ p \in Writer /\ record[p] = "None"
-      isFinal == /\ p \in Writer /\ applied[p] = 0
-                 /\ ~(isUnrecorded /\ work[p] = "Locked") IN
+  LET isFinal == p \in Writer /\ applied[p] = 0 IN
   /\ work[p] # "Committing" /\ record[p] # "ForcedCommit"
   /\ \/ record[p] \in {"Refused", "ForcedAbort"} \/ IsReaderDone(p)
      \/ IF IsInDoubt(p) THEN IsDecided(p, FALSE, vote[p])
         ELSE HasHeard(p, FALSE)
-  /\ isUnrecorded => (work[p] = "Locked" \/ Off("2pc.one-phase.abort"))
+  /\ (IsOnePhase /\ p \in Writer /\ record[p] = "None") =>
+       Off(IF work[p] = "Locked" THEN "2pc.one-phase.release"
+           ELSE "2pc.one-phase.abort")
   /\ aborted' = IF isFinal THEN aborted \cup {p} ELSE aborted
   /\ Work(p, "Idle") /\ UNCHANGED <<remembers, applied>>
 

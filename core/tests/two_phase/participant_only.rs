@@ -38,7 +38,8 @@ impl LoneParticipant {
     }
 
     fn prepare(&mut self, number: u64, is_one_phase: bool) -> Outputs {
-        let (participants, write_set) = (Participants::of(&NODES), [9]);
+        let nodes = if is_one_phase { &NODES[1..] } else { &NODES };
+        let (participants, write_set) = (Participants::of(nodes), [9]);
         let (timestamp, write_set) = (TxTimestamp::new(1), Batch::from_slice(&write_set));
         self.receive(Message::Prepare {
             tx: tx(number),
@@ -192,6 +193,20 @@ fn only_participant_without_a_commit_sends_a_vote() {
         let done = participant.on_synced(done.pending_writes);
         assert_eq!((done.other_votes, done.acks), (vec![vote], vec![]));
     }
+}
+
+/// After a crash without any record, a late request would commit in one phase what the application has aborted.
+#[test]
+fn only_participant_reports_an_abort_after_its_record() {
+    let mut participant = LoneParticipant::new();
+    // There is no room to retain a third outcome, so that transaction gets a vote.
+    let [.., voted] = [4, 5, 6].map(|number| {
+        participant.prepare(number, true);
+        participant.request(Request::VotePrepared(tx(number))).expect("the participant may vote")
+    });
+    let abort = Message::Decision { tx: tx(6), commit: false, prepare_id: PrepareId::default() };
+    assert_eq!(participant.receive(abort).aborts, []);
+    assert_eq!(participant.on_synced(voted.pending_writes).aborts, [tx(6)]);
 }
 
 #[test]

@@ -411,7 +411,7 @@ impl Participant {
             if self.is_in_doubt() { self.is_decided(false, self.vote) } else { self.has_heard(false) };
         require(is_own || is_aborted, "a participant in doubt does not decide alone")?;
         let is_unrecorded = is_one_phase && self.is_writer && self.record == Record::None;
-        require(!is_unrecorded || self.work == Work::Locked, "the only participant records an abort")
+        require(!is_unrecorded, "the only participant records an abort")
     }
 
     fn allows_recover(&self, locks: bool) -> Verdict {

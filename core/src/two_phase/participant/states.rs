@@ -193,8 +193,12 @@ impl<W> ParticipantTransaction<W> {
         self.owes_event = !self.owes_event && self.write_set.is_some();
         (self.state, self.owes_reply, self.pending_sends) =
             (ParticipantState::Aborted, false, NodeSet::EMPTY);
-        // The locks need not wait for the record of a vote that does not count.
-        self.epoch = Epoch::default();
+        // Rule 2pc.one-phase.release: The only participant reports an abort after the record of its vote is durable.
+        // Without a record, a late request could commit after a crash.
+        if self.participants.len() > 1 {
+            // The locks need not wait for the record of a vote that does not count.
+            self.epoch = Epoch::default();
+        }
     }
 
     /// Returns true if there is a vote or an acknowledgement for the coordinator.
