@@ -40,11 +40,10 @@ TIMEOUT = 300
 class Process:
     """An example whose input and output are lines."""
 
-    def __init__(self, scope, example, *arguments):
+    def __init__(self, scope, example, *arguments, **options):
         command = [scope.target / "examples" / example, *map(str, arguments)]
-        self.process = subprocess.Popen(
-            command, cwd=scope.directory, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-        )
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        self.process = subprocess.Popen(command, cwd=scope.directory, **pipes, **options)
         self.lines = queue.Queue()
         threading.Thread(target=lambda: [*map(self.lines.put, self.process.stdout), self.lines.put("ended")], daemon=True).start()
         scope.stack.callback(self.kill)
@@ -274,17 +273,17 @@ class Hook(http.server.BaseHTTPRequestHandler):
         pass
 
 
+def try_request(address, path, body=None):
+    """Returns the status and the text of a reply, unless the node is down or unavailable."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT)) as connection:
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            connection.request("POST" if body else "GET", path, body and json.dumps(body), {"Content-Type": "application/json"})
+            reply = connection.getresponse()
+            return reply.status != 503 and (reply.status, reply.read().decode())
+
+
 def request(address, path, body=None):
-    """Returns the status and the text of a reply. Repeats the request while the node is down or unavailable."""
-
-    def attempt():
-        with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT)) as connection:
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                connection.request("POST" if body else "GET", path, body and json.dumps(body), {"Content-Type": "application/json"})
-                reply = connection.getresponse()
-                return reply.status != 503 and (reply.status, reply.read().decode())
-
-    return until(attempt)
+    return until(lambda: try_request(address, path, body))
 
 
 def scheduler(scope):

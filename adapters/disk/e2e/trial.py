@@ -1,0 +1,239 @@
+"""A trial: the life of one cluster, with a power cut in each of its phases."""
+
+import contextlib
+import dataclasses
+import json
+import pathlib
+import random
+import re
+import shutil
+import tempfile
+import threading
+import time
+
+from machines import FILE_SYSTEMS, Machine, cut_power, execute, until
+from programs import PAUSE, PROGRAMS
+
+# For each phase: a pattern for the call with which it begins, one for the calls that belong to it, and about their number.
+PHASES = {
+    "bootstrap": ("", "", 24),
+    "load": ("", "", 8),
+    "restart": ("", "", 10),
+    "snapshot written": ("snapshot-", "snapshot", 8),
+    "snapshot received": (r"/0{16}-.*\.partial", "partial|snapshot|state-|replies", 4),
+    "state replaced": ("^create .*incomplete", "state-|replies", 10),
+    "compaction": ("snapshot-", r"snapshot|\.log|spare", 10),
+    "restore": ("", "", 32),
+    "recover": ("", "", 32),
+}
+# The power fails this long after a call was stopped, so that a reply which does not wait for the call gets out.
+HOLD_SECONDS = 0.03
+# Of a segment of the log.
+HEADER_BYTES = 4096
+
+
+@dataclasses.dataclass
+class Aim:
+    """Stops the first of `nodes` that begins a phase, after it has made a number of calls in that phase."""
+
+    phase: str
+    nodes: list
+    calls: int
+    # All nodes if they lose their power with it, or else none.
+    others: list
+    node: Machine = None
+    stopped_call: str = None
+    is_over: threading.Event = dataclasses.field(default_factory=threading.Event)
+    mutex: threading.Lock = dataclasses.field(default_factory=threading.Lock)
+
+    def victims(self):
+        return self.others or [self.node or self.nodes[0]]
+
+    def on_call(self, node, call):
+        first, counted, _ = PHASES[self.phase]
+        with self.mutex:
+            if not self.node and node in self.nodes and re.search(first, call):
+                self.node = node
+            if node is self.node and not self.stopped_call and re.search(counted, call):
+                self.stopped_call, self.calls = None if self.calls else call, self.calls - 1
+        if self.stopped_call and node in self.victims():
+            self.is_over.wait()
+
+
+class Trial:
+    """The seed chooses the program, the file system, the story and the aims. It cannot repeat the timing."""
+
+    def __init__(self, target, library, seed):
+        self.target, self.library, self.seed, self.random = target, library, seed, random.Random(seed)
+        rest, program = divmod(seed, len(PROGRAMS))
+        rest, file_system = divmod(rest, len(FILE_SYSTEMS))
+        self.name, self.file_system = list(PROGRAMS)[program], list(FILE_SYSTEMS)[file_system]
+        self.program = PROGRAMS[self.name](self)
+        self.story = self.program.stories[rest % len(self.program.stories)]
+        self.is_direct, self.has_syncs = self.random.random() < 0.5, True
+        self.nodes, self.aim, self.cuts, self.outputs = [], None, [], {}
+        # The first identity of each node, and the nodes that have received a snapshot since they were verified.
+        self.identities, self.copied = {}, set()
+
+    def run(self, script):
+        """Runs `with_syncs` or `without_syncs`, and returns its error."""
+        with tempfile.TemporaryDirectory(prefix="power-cuts-") as directory, contextlib.ExitStack() as self.stack:
+            self.directory = pathlib.Path(directory).resolve()
+            try:
+                self.founders = [Machine(self, number) for number in (1, 2, 3)]
+                self.nodes = self.founders.copy()
+                script(self)
+            except Exception as error:
+                self.outputs = {str(node): node.output().splitlines()[-30:] for node in self.nodes if node.process}
+                return error
+
+    def with_syncs(self):
+        self.cut_starts("bootstrap")
+        self.verify()
+        self.cut_load()
+        getattr(self, self.story)()
+        self.cut_load()
+
+    def without_syncs(self):
+        """Has to fail. The cluster begins with syncs, so that it loses writes and not its whole directories."""
+        self.is_direct = False
+        self.verify()
+        self.has_syncs = False
+        for _ in range(10):
+            self.cut("load", is_total=True)
+            self.verify()
+
+    def cut_starts(self, phase):
+        """The power fails again and again, each time while a node recovers from the last cut."""
+        for _ in range(4):
+            node = self.random.choice(self.down())
+            self.cut(phase, self.start, lambda: self.serves([node]), [node])
+
+    def cut_load(self):
+        self.cut("load")
+        self.cut_starts("restart")
+        self.verify()
+
+    def join(self):
+        """A new node begins with a snapshot, which the leader has to write."""
+        self.nodes.append(new := Machine(self, 4))
+        has_joined = lambda: self.serves([new])
+        self.cut("snapshot written", self.start, has_joined, self.founders)
+        self.cut("snapshot received", self.start, has_joined, [new])
+        if any(new.data.glob("state-*")):
+            self.cut("state replaced", self.start, has_joined, [new])
+        self.verify(may_copy=self.nodes)
+
+    def compact(self):
+        """A node that is short of space replaces its log. Its snapshot omits a state on disk, which is only synced."""
+        node = self.random.choice(self.nodes)
+        segments = lambda: len(list(node.data.glob("*.log")))
+        # 32 MB fill three segments, which is enough to be worth a snapshot.
+        for _ in range(64):
+            until("a large write is acknowledged", lambda: self.program.write_next(node, "x" * 500_000))
+        until(f"{node} has them", lambda: segments() >= 4)
+        with contextlib.ExitStack() as ballast:
+            self.cut("compaction", lambda: ballast.enter_context(node.disk.filled(20 << 20)), lambda: segments() < 4, [node])
+        self.verify(may_copy=set(self.nodes) - {node})
+
+    def restore(self):
+        node, acknowledged = self.nodes[0], self.program.acknowledged.copy()
+        execute(self.target / "quorate", "backup", node.disk.path / "backup", "--connect", node.client_address)
+        self.cut("load", is_total=True)
+        self.program.acknowledged = acknowledged
+        self.begin_again("restore", node.disk.path / "backup")
+
+    def recover(self):
+        """Any two nodes of three have all acknowledged writes."""
+        self.cut("load", is_total=True)
+        survivors = ",".join(str(node.data) for node in self.random.sample(self.nodes, 2))
+        self.begin_again("recover", "--from", survivors, "--accept-data-loss")
+
+    def begin_again(self, verb, *options):
+        """The node of an interrupted command has all data, or refuses to start. It has no peers to heal from."""
+        self.founders, self.nodes = [], [node := Machine(self, 4)]
+        begin = lambda: node.start(*self.program.quorate(verb, node, "--peer-address", node.address, *options))
+        has_ended = lambda: node.status() is not None
+        refuses = lambda: has_ended() or "waiting for an ID" in node.output()
+        for _ in range(4):
+            self.cut(verb, begin, has_ended)
+            if node.status() == 0:
+                break
+            self.start()
+            until(f"{node} serves or refuses", lambda: refuses() or self.program.serves(node))
+            if not refuses():
+                break
+            node.process.kill()
+            shutil.rmtree(node.data, ignore_errors=True)
+        else:
+            begin()
+            until(f"{verb} ends", has_ended)
+            self.cut(verb, is_over=has_ended)
+        self.verify()
+
+    def cut(self, phase, begin=lambda: None, is_over=lambda: False, nodes=None, is_total=False):
+        """Cuts the power of one of `nodes`, or of all nodes, at a call of a phase or else just after that phase."""
+        nodes = nodes or [self.random.choice(self.nodes)]
+        is_total, commits_journal = self.random.random() < 0.6 or is_total, self.random.random() < 0.5
+        self.aim = aim = Aim(phase, nodes, self.random.randrange(PHASES[phase][2]), self.nodes if is_total else [])
+        try:
+            begin()
+            until(f"the phase '{phase}' goes on", lambda: aim.stopped_call or is_over())
+            call, victims = aim.stopped_call, aim.victims()
+            time.sleep(HOLD_SECONDS)
+            self.expect_no_healing()
+            cut_power(victims, commits_journal)
+            self.cuts.append({"phase": phase, "call": call, "nodes": [node.number for node in victims], "all": victims == self.nodes})
+        finally:
+            self.aim = None
+            aim.is_over.set()
+
+    def is_cut_near(self):
+        return (aim := self.aim) and (aim.phase == "load" or aim.node)
+
+    def allows(self, node, call):
+        """Called by the thread of each machine, whose node waits meanwhile."""
+        if ".partial" in call:
+            self.copied.add(node)
+        if "bank" in call:
+            time.sleep(PAUSE / 4)  # the transfers make no pauses of their own
+        # The zeros of preallocated files would draw most cuts.
+        if (aim := self.aim) and "zeros-" not in call:
+            aim.on_call(node, call)
+        return self.has_syncs or not call.startswith("sync /data")
+
+    def down(self):
+        return [node for node in self.nodes if not node.process or node.status() is not None]
+
+    def start(self):
+        for node in self.down():
+            self.program.start(node)
+
+    def serves(self, nodes):
+        for node in self.nodes:
+            assert node.status() is None, f"{node} has ended with status {node.status()}"
+        return all(map(self.program.serves, nodes))
+
+    def verify(self, may_copy=()):
+        """Starts the nodes that are down. Only a node whose peer has just shortened its log `may_copy` a snapshot."""
+        self.start()
+        for node in self.nodes:
+            until(f"{node} acknowledges a write", lambda: self.serves([node]))
+        self.program.verify(self.nodes)
+        for node in self.nodes:
+            member = json.loads((node.data / "identity.json").read_text())["Member"]
+            identity = member["cluster"], member["id"]
+            assert self.identities.setdefault(node, identity) == identity, f"{node} has a new identity"
+            assert node in may_copy or node not in self.copied, f"{node} has needed a copy of the data"
+        self.copied.clear()
+        self.expect_no_healing()
+
+    def expect_no_healing(self):
+        """Peers would hide the loss of a node that heals."""
+        for node in self.nodes:
+            assert node.status() in (None, 0), f"{node} has ended with status {node.status()}"
+            assert "Q401" not in node.output(), f"{node} reports that it has lost data"
+            # A cut between a new log and its identity leaves a log without batches, which the next start sets aside.
+            for log in node.data.glob("*/*.log"):
+                assert not log.read_bytes()[HEADER_BYTES:].strip(b"\0"), f"{node} has set its log aside"
+            assert not (node.data / "state-previous").exists(), f"{node} has set its state aside"
