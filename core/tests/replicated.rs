@@ -819,7 +819,7 @@ fn follower_that_is_a_little_behind_a_snapshot_gets_entries() {
         let mut cluster = Cluster::with(keeping);
         let (leader, sum) = (cluster.leader(), cluster.add(1, 100));
         let follower = leave_behind(&mut cluster, missed);
-        assert!(cluster.hosts[&leader].written_snapshots.len() > 0);
+        assert!(!cluster.hosts[&leader].written_snapshots.is_empty());
         cluster.isolated.clear();
         cluster.advance(Duration::from_secs(2));
         assert_eq!(cluster.add(follower, 0), sum + missed);
@@ -945,6 +945,39 @@ fn log_on_disk_is_bounded_while_no_snapshot_ends() {
 }
 
 #[test]
+fn log_on_disk_never_yields_an_entry_that_was_not_committed() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    cluster.hosts.values_mut().for_each(|host| host.holds_snapshots = true);
+    let old = cluster.leader();
+    cluster.add(old, 1);
+    cluster.isolated.push(old);
+    cluster.request(old, Request::Command(SumCommand::Add(1_000)));
+    (0..28).for_each(|client_id| _ = cluster.request(old, Request::OpenSession { client_id }));
+    cluster.advance(Duration::from_secs(2));
+    cluster.restart(old);
+    assert_eq!(cluster.node(old).application().total, 1, "a full window does not evict it");
+    cluster.assert_refilled(1);
+    cluster.flood(cluster.leader(), 100);
+    cluster.restart(old);
+    assert_eq!(cluster.node(old).application().total, 1, "it was replaced, but its record is still there");
+}
+
+#[test]
+fn large_state_is_written_when_the_log_reaches_its_limit() {
+    let mut cluster = Cluster::with(on_disk::<20_000>);
+    cluster.host(1).holds_snapshots = true;
+    cluster.flood(1, 10);
+    let last = cluster.host(1).held_snapshots.pop().expect("a snapshot is due");
+    cluster.end_snapshot(SnapshotResult::Written(SnapshotId::new(last.last_included, 1 << 30)));
+    for (bytes, snapshots) in [(19_000, 0), (22_000, 1)] {
+        while cluster.node(1).disk_usage().is_some_and(|(used, _)| used < bytes) {
+            cluster.flood(1, 1);
+        }
+        assert_eq!(cluster.host(1).held_snapshots.len(), snapshots);
+    }
+}
+
+#[test]
 fn short_wait_for_a_snapshot_costs_no_eviction() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     cluster.hosts.values_mut().for_each(|host| host.holds_snapshots = true);
@@ -992,7 +1025,11 @@ fn transfer_ends_although_the_leader_writes_many_windows() {
     let first = cluster.hosts[&follower].disk.snapshots.last().expect("it has a chunk").0;
     cluster.flood(leader, 300);
     cluster.advance(Duration::from_secs(10));
-    cluster.call(leader, Node::checkpoint);
+    // The first call gives up the trailing entries.
+    cluster.act(leader, Node::checkpoint);
+    let records = cluster.host(leader).disk.log.len();
+    cluster.act(leader, Node::checkpoint);
+    assert_eq!(cluster.host(leader).disk.log.len(), records, "a checkpoint waits for the end of the fill");
     cluster.flood(leader, 300);
     cluster.assert_refilled(20);
     assert_eq!(cluster.hosts[&follower].app.loaded_snapshots, [first.last_included.index]);
@@ -1234,6 +1271,33 @@ fn refill_keeps_the_later_entries_and_the_commit_index() {
     assert!(cluster.hosts[&follower].app.loaded_snapshots[0] < before.commit);
     let after = cluster.node(follower).status();
     assert_eq!((after.last, after.commit, after.applied), (before.last, before.commit, before.commit));
+}
+
+#[test]
+fn refill_refuses_a_copy_from_before_the_applied_entry() {
+    let mut cluster = Cluster::with(|id| Settings { is_state_durable: true, ..settings(id) });
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let old = cluster.node(leader).last_entry();
+    cluster.add(leader, 1);
+    cluster.node_mut(follower).lose_state();
+    let (term, round, snapshot) = (old.term, raft::Round::default(), SnapshotId::new(old, 100));
+    let chunk = raft::Message::InstallSnapshot { term, round, snapshot, offset: 0, bytes: &[0; 16] };
+    cluster.receive(leader, follower, Message::Raft(chunk));
+    cluster.drain(follower);
+    assert_eq!(cluster.host(follower).disk.snapshots, []);
+}
+
+#[test]
+fn refill_request_tells_the_leader_of_a_commit() {
+    let mut cluster = Cluster::with(with_durable_state);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.request(leader, Request::OpenSession { client_id: 1 });
+    let applied = cluster.node(leader).last_entry();
+    assert!(cluster.node(leader).status().commit < applied.index);
+    let request =
+        raft::Message::RequestSnapshot { term: applied.term, applied, round: raft::Round::default() };
+    cluster.receive(follower, leader, Message::Raft(request));
+    assert_eq!(cluster.node(leader).status().commit, applied.index);
 }
 
 #[test]
