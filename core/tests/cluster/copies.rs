@@ -231,3 +231,23 @@ fn old_copy_forms_no_majority_with_a_lagging_node_while_its_accuser_runs() {
         assert_eq!(hosts.add(lagging, 1), Some(101));
     }
 }
+
+#[test]
+fn suspension_ends_the_sessions_of_a_node_at_once() {
+    let mut hosts = Hosts::three();
+    hosts.run_seconds(1);
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    let (old, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let copy = hosts.disk(old);
+    assert_eq!(hosts.add(leader, 100), Some(100));
+    hosts.cuts = links(leader, old).into();
+    hosts.swap_disk(old, copy);
+    hosts.until(|hosts| hosts.node(old).status().admitted.contains(&id(third)));
+    // The third node does not learn of the suspension.
+    hosts.cuts = vec![(old, third)];
+    hosts.until(|hosts| {
+        hosts.problems(old).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(leader) }))
+    });
+    hosts.step();
+    assert_eq!(hosts.node(old).status().admitted, []);
+}

@@ -744,12 +744,15 @@ fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
         id: node(id),
         role: if id == removed { WantedRole::Removed } else { WantedRole::Voter },
     };
-    for _ in 0..4 {
-        cluster.call(leader, |node, now| node.steer(now, group(0), &NODES.map(wanted)));
-        cluster.advance(SECOND / 4);
-    }
-    cluster.advance(5 * SECOND);
-    assert!(cluster.node(leader).is_quiescent(group(0)));
+    let before = cluster.status(leader, 0).last;
+    let is_quiescent = (0..500).any(|_| {
+        if cluster.status(leader, 0).last == before {
+            cluster.call(leader, |node, now| node.steer(now, group(0), &NODES.map(wanted)));
+        }
+        cluster.advance(SECOND / 100);
+        cluster.node(leader).is_quiescent(group(0))
+    });
+    assert!(is_quiescent);
     let last = cluster.status(leader, 0).last;
     assert_eq!(cluster.status(removed, 0).last, last);
     cluster.add(leader, 0, 1);
