@@ -251,3 +251,21 @@ fn suspension_ends_the_sessions_of_a_node_at_once() {
     hosts.step();
     assert_eq!(hosts.node(old).status().admitted, []);
 }
+
+#[test]
+fn node_that_its_leader_accuses_does_not_go_on_for_a_moment() {
+    let mut hosts = Hosts::three();
+    hosts.run_seconds(1);
+    let leader = hosts.leader(1).expect("the cluster has settled");
+    let (old, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    // The leader has no majority without the old copy, and all know that.
+    hosts.cuts = links(leader, lagging).into();
+    hosts.run_seconds(5);
+    let copy = hosts.disk(old);
+    assert_eq!(hosts.add(leader, 100), Some(100));
+    hosts.swap_disk(old, copy);
+    hosts.until(|hosts| {
+        assert!(!hosts.problems(old).contains(&Problem::OtherHistory { address: address(leader) }));
+        hosts.problems(old).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(leader) }))
+    });
+}
