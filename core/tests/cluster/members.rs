@@ -101,6 +101,19 @@ fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
 }
 
 #[test]
+fn time_in_which_the_leader_is_frozen_is_no_silence_of_a_voter() {
+    let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(30));
+    (1..=3).for_each(|host| hosts.launch(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
+    hosts.launch(4, joining(4, 1, Role::Spare, None));
+    hosts.run_seconds(5);
+    hosts.kill(3);
+    hosts.run_seconds(5);
+    hosts.now = hosts.now.after(2 * replace_after);
+    hosts.run_seconds(5);
+    hosts.settle(1, &[1, 2, 3]);
+}
+
+#[test]
 fn promoted_spare_stays_a_voter_when_it_repeats_its_first_command() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Spare, None));

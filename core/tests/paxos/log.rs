@@ -136,10 +136,11 @@ fn ballot_of_another_node_is_ignored() {
 #[test]
 fn ballot_below_the_promise_is_refused() {
     let (mut cluster, after) = (Cluster::<Node>::of(3, config), Index::default());
-    for from in [3, 2] {
-        cluster.receive(from.into(), 1, Message::Prepare { ballot: Ballot::ZERO.next(from), after });
-        cluster.drain(1);
-    }
+    cluster.receive(3, 1, Message::Prepare { ballot: Ballot::ZERO.next(3), after });
+    cluster.drain(1);
+    let (ballot, entries) = (Ballot::ZERO.next(2), Batch::empty());
+    cluster.receive(2, 1, Message::Accept { ballot, after, entries, chosen: after });
+    cluster.drain(1);
     let answers: Vec<_> = cluster.sent.iter().map(|sent| sent.decode::<Node>()).collect();
     assert!(matches!(answers[..], [Message::Promise { .. }, Message::Conflict(_)]), "{answers:?}");
 }
