@@ -1,3 +1,5 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz::target("disk_log").run(bytes));
+const TARGET: quorate_fuzz::Target = quorate_fuzz::target("disk_log");
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET.run(bytes));

@@ -8,22 +8,29 @@
 //! one decision, which helps the fuzzer, and a real run can be written down as an input.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "server")]
 pub mod acl;
+#[cfg(feature = "server")]
 pub mod backup;
+#[cfg(feature = "server")]
 pub mod config;
 pub mod disk_log;
 mod driver;
 pub mod frame;
 mod generate;
 mod harness;
+#[cfg(feature = "server")]
 pub mod import;
 pub mod lock_manager;
 mod peer;
 pub mod placement;
+#[cfg(feature = "radio")]
 pub mod radio;
 pub mod record;
 mod records;
+#[cfg(feature = "server")]
 pub mod resp;
+#[cfg(feature = "server")]
 pub mod script;
 pub mod spaces;
 mod tape;
@@ -33,67 +40,89 @@ pub mod two_phase;
 pub use tape::Tape;
 
 use quorate_sim::Simulation;
-use quorate_workloads::SimulatedMachine;
+use quorate_workloads::{MACHINES, SimulatedMachine};
 use std::fs;
 use std::path::Path;
-use std::sync::LazyLock;
 
-type Function = Box<dyn Fn(&[u8]) + Send + Sync>;
-
-/// A function of bytes that panics when it finds a defect.
-pub struct Target {
-    /// Name of the target and of its corpus.
-    pub name: String,
-    function: Function,
+/// Something that takes any bytes, and panics when it finds a defect.
+#[derive(Clone, Copy)]
+pub enum Target {
+    /// A function of this crate, with its name.
+    Function(&'static str, fn(&[u8])),
+    /// A machine of the simulator.
+    World(SimulatedMachine),
 }
 
 impl Target {
-    fn new(name: impl Into<String>, function: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
-        Self { name: name.into(), function: Box::new(function) }
+    /// The name of the target and of its corpus.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Function(name, _) | Self::World(SimulatedMachine { name, .. }) => name,
+        }
     }
 
     /// Runs the target with one input.
     pub fn run(&self, bytes: &[u8]) {
-        (self.function)(bytes);
+        match self {
+            Self::Function(_, function) => function(bytes),
+            Self::World(machine) => simulate(machine, bytes),
+        }
     }
 }
 
-/// All targets: those listed here, and a world for each machine of the simulator.
-pub static TARGETS: LazyLock<Vec<Target>> = LazyLock::new(|| {
-    let mut targets = vec![
-        Target::new("frame", frame::run),
-        Target::new("record", record::run),
-        Target::new("disk_log", disk_log::run),
-        Target::new("resp", resp::run),
-        Target::new("spaces", spaces::run),
-        Target::new("radio", radio::run),
-        Target::new("two_phase", two_phase::run),
-        Target::new("transactions", transactions::run),
-        Target::new("lock_manager", lock_manager::run),
-        Target::new("placement", placement::run),
-        Target::new("backup", backup::run),
-        Target::new("config", config::run),
-        Target::new("acl", acl::run),
-        Target::new("import", import::run),
-        Target::new("script", script::run),
-    ];
-    targets.extend(
-        quorate_server_sim::machines()
-            .map(|machine| Target::new(machine.name, |bytes: &[u8]| simulate(machine, bytes))),
-    );
-    targets
-});
+/// The targets besides [`MACHINES`]. A `static` would have the code of all generated for each.
+const TARGETS: &[Target] = &[
+    #[cfg(feature = "server")]
+    Target::Function("acl", acl::run),
+    #[cfg(feature = "server")]
+    Target::Function("backup", backup::run),
+    #[cfg(feature = "server")]
+    Target::Function("config", config::run),
+    Target::Function("disk_log", disk_log::run),
+    Target::Function("frame", frame::run),
+    #[cfg(feature = "server")]
+    Target::Function("import", import::run),
+    Target::Function("lock_manager", lock_manager::run),
+    Target::Function("placement", placement::run),
+    #[cfg(feature = "radio")]
+    Target::Function("radio", radio::run),
+    Target::Function("record", record::run),
+    #[cfg(feature = "server")]
+    Target::Function("resp", resp::run),
+    #[cfg(feature = "server")]
+    Target::Function("script", script::run),
+    Target::Function("spaces", spaces::run),
+    Target::Function("transactions", transactions::run),
+    Target::Function("two_phase", two_phase::run),
+    #[cfg(feature = "server")]
+    Target::World(quorate_server_sim::SERVER),
+];
 
-/// The target of this name.
+/// All targets.
+pub fn targets() -> impl Iterator<Item = Target> {
+    TARGETS.iter().copied().chain(MACHINES.iter().copied().map(Target::World))
+}
+
+/// The target of this name. A program that calls this in a constant contains no other target.
 ///
 /// # Panics
 /// If there is none.
 #[must_use]
-pub fn target(name: &str) -> &'static Target {
-    TARGETS
-        .iter()
-        .find(|target| target.name == name)
-        .unwrap_or_else(|| panic!("`cargo fuzz list` has no target {name}"))
+pub const fn target(name: &str) -> Target {
+    let mut at = 0;
+    while at < TARGETS.len() + MACHINES.len() {
+        let target = match at.checked_sub(TARGETS.len()) {
+            None => TARGETS[at],
+            Some(at) => Target::World(MACHINES[at].without_search()),
+        };
+        // `==` is not `const`.
+        if target.name().eq_ignore_ascii_case(name) {
+            return target;
+        }
+        at += 1;
+    }
+    panic!("no target has this name: see `cargo +nightly fuzz list`")
 }
 
 /// A world whose faults, delays and client requests come from the input.

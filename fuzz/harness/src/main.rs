@@ -3,5 +3,5 @@
 fn main() {
     let mut arguments = std::env::args().skip(1);
     let name = arguments.next().expect("usage: quorate-fuzz TARGET FILE_OR_FOLDER...");
-    println!("{name}: {} inputs passed", quorate_fuzz::replay(quorate_fuzz::target(&name), arguments));
+    println!("{name}: {} inputs passed", quorate_fuzz::replay(&quorate_fuzz::target(&name), arguments));
 }

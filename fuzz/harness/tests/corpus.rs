@@ -1,6 +1,6 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
-use quorate_fuzz::{TARGETS, Target, replay};
+use quorate_fuzz::{Target, replay, targets};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -14,21 +14,21 @@ fn run_generated_inputs(target: &Target) {
 }
 
 fn check(target: &Target) {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(&target.name);
-    let is_world = quorate_server_sim::machines().any(|machine| machine.name == target.name);
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target.name());
+    let is_world = matches!(target, Target::World(_));
     if is_world {
         run_generated_inputs(target);
     }
     let count = if corpus.exists() { replay(target, [corpus]) } else { 0 };
-    assert!(is_world || count > 5, "the corpus of {} has only {count} inputs", target.name);
+    assert!(is_world || count > 5, "the corpus of {} has only {count} inputs", target.name());
 }
 
 #[test]
 fn corpus_reveals_no_defect() {
     let next = AtomicUsize::new(0);
     let check_targets = || {
-        while let Some(target) = TARGETS.get(next.fetch_add(1, Ordering::Relaxed)) {
-            check(target);
+        while let Some(target) = targets().nth(next.fetch_add(1, Ordering::Relaxed)) {
+            check(&target);
         }
     };
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -40,7 +40,7 @@ fn each_corpus_belongs_to_a_target() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").read_dir().expect("the corpora");
     for corpus in corpora {
         let name = corpus.expect("a directory").file_name();
-        assert!(TARGETS.iter().any(|target| *target.name == *name), "{} has no target", name.display());
+        assert!(targets().any(|target| target.name() == name), "{} has no target", name.display());
     }
 }
 
@@ -49,16 +49,17 @@ fn cargo_fuzz_knows_each_target() {
     let read =
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
     let manifest = read("Cargo.toml").expect("the manifest");
-    assert_eq!(manifest.matches("[[bin]]").count(), TARGETS.len());
-    for Target { name, .. } in TARGETS.iter() {
+    assert_eq!(manifest.matches("[[bin]]").count(), targets().count());
+    for name in targets().map(|target| target.name()) {
         let file = format!("fuzz_targets/{name}.rs");
         assert!(
             manifest.contains(&format!("name = \"{name}\"\npath = \"{file}\"")),
             "fuzz/Cargo.toml lacks {name}"
         );
         assert!(
-            read(&file).is_ok_and(|code| code.contains(&format!("target(\"{name}\")"))),
-            "{file} runs another target"
+            read(&file)
+                .is_ok_and(|code| code.contains(&format!("Target = quorate_fuzz::target(\"{name}\")"))),
+            "{file} does not choose its target in a constant"
         );
     }
 }

@@ -101,6 +101,12 @@ impl SimulatedMachine {
         Self { search: Some(search), ..self }
     }
 
+    /// The same machine for a fuzzer, which needs no code of the search.
+    #[must_use]
+    pub const fn without_search(self) -> Self {
+        Self { search: None, ..self }
+    }
+
     /// Runs the machine in one world, with the further nodes and faults that its workload is made for.
     #[must_use]
     pub fn run(&self, simulation: Simulation) -> Outcome {
