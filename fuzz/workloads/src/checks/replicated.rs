@@ -1,11 +1,11 @@
 //! Helpers for the workloads of replicated applications.
 
-mod base;
+mod modelled;
 mod reference;
 mod sessions;
 mod time;
 
-pub(crate) use base::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
+pub(crate) use modelled::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
 pub(crate) use reference::{Model, Reference, agree};
 pub(crate) use time::{Stamp, fastest_micros};
 
