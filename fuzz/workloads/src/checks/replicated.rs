@@ -1,11 +1,16 @@
 //! Helpers for the workloads of replicated applications.
 
+mod base;
+mod groups;
 mod modelled;
 mod reference;
 mod sessions;
 mod time;
 
-pub(crate) use modelled::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
+pub use base::Checked;
+pub(crate) use base::{Base, Liveness, ReplicatedClients, repeat_timer, start_timers};
+pub(crate) use groups::Group;
+pub(crate) use modelled::{ModelledClients, Node, NodeSpace, Replicas};
 pub(crate) use reference::{Model, Reference, agree};
 pub(crate) use time::{Stamp, fastest_micros};
 

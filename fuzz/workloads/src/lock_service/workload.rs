@@ -4,9 +4,7 @@ use super::client::{Connection, LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
-use crate::checks::replicated::{
-    Checked, Milestone, Node, NodeSpace, Reference, Replicas, ReplicatedClients,
-};
+use crate::checks::replicated::{Checked, Liveness, ModelledClients, Node, NodeSpace, Reference, Replicas};
 use quorate::lock_service::lease_holder::{Input, Reason, Status};
 use quorate::lock_service::{self, LockOptions, Name, Query, Reply};
 use quorate::raft::Role;
@@ -14,7 +12,7 @@ use quorate::replicated::{Outcome, Request, Sequence};
 use quorate::{Application, EntryMeta, Index, Instant, NodeId};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::hash_snapshot;
-use quorate_sim::{At, BrokenInvariant, Check, SimRng, WorkloadContext};
+use quorate_sim::{At, Check, SimRng, WorkloadContext};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -117,7 +115,6 @@ pub struct Clients {
     pub(super) reported: Index,
     /// The first violation that a step of a client has found.
     pub(super) verdict: Check,
-    last_number: u64,
     /// In the liveness phase, whether the last client has acquired a lock.
     final_client_is_done: bool,
     pub(super) history_lines: Vec<String>,
@@ -132,8 +129,11 @@ impl Clients {
         let count = if erratic.is_some() { 1 + rng.below(4) } else { 2 + rng.below(10) };
         let name_count = rng.choose(&[1, 2, 3, 3, KEYS.len()]);
         let client = |number| LockClient::new(Instant::default(), number, name_count, &mut rng);
+        let mut replicas = Replicas::new(seed, Comparison::new(), Path::NAMES);
+        // The holders have the first numbers.
+        replicas.base.last_tag = count;
         Checked(Self {
-            replicas: Replicas::new(seed, Comparison::new(), Path::NAMES),
+            replicas,
             names: lock_names(),
             name_count,
             erratic,
@@ -144,24 +144,18 @@ impl Clients {
             closed: BTreeSet::new(),
             reported: Index::default(),
             verdict: Ok(()),
-            last_number: count,
             final_client_is_done: false,
             history_lines: Vec::new(),
         })
     }
 
     pub(super) fn hit(&mut self, path: Path) {
-        self.replicas.coverage.hit(path as usize);
-    }
-
-    fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+        self.replicas.base.coverage.hit(path as usize);
     }
 
     /// Begins the next request of a client. Its connection completes the last command, without a holder.
     fn replace_client(&mut self, client: usize, now: Instant, rng: &mut SimRng) {
-        self.clients[client] = LockClient::new(now, self.next_number(), self.name_count, rng);
+        self.clients[client] = LockClient::new(now, self.replicas.base.next_tag(), self.name_count, rng);
         self.connections[client].pending.iter_mut().for_each(|pending| pending.call = None);
     }
 
@@ -185,7 +179,7 @@ impl Clients {
     fn step_connection(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
         let (connection, owner) = (&mut self.connections[client], &mut self.clients[client]);
         if let Some(pending) = &mut connection.pending {
-            if !self.replicas.is_healed && context.rng.below(16) == 0 {
+            if !self.replicas.base.is_healed && context.rng.below(16) == 0 {
                 owner.inputs.extend(pending.call.take().map(Input::InDoubt));
             }
             if now > pending.last_sent_micros + RETRY_AFTER_MICROS {
@@ -205,7 +199,7 @@ impl Clients {
         if let Some(Command::Close { .. }) = command {
             self.hit(Path::Closed);
         }
-        let id = self.next_number();
+        let id = self.replicas.base.next_tag();
         self.replies.insert(id, None);
         if self.replies.len() > MAX_REMEMBERED {
             self.replies.pop_first();
@@ -219,7 +213,7 @@ impl Clients {
     fn step_owner(&mut self, client: usize, now: Instant, context: &mut WorkloadContext<Machine>) {
         let (owner, rng) = (&mut self.clients[client], &mut context.rng);
         let (status, session) = (owner.holder.status(), owner.holder.session());
-        let mut hit = |path: Path| self.replicas.coverage.hit(path as usize);
+        let mut hit = |path: Path| self.replicas.base.coverage.hit(path as usize);
         if let Some((_, token)) = owner.grant() {
             if status.remaining(now).is_zero() && now.since(owner.stepped_at) > LONGEST_STEP {
                 hit(Path::Suspended);
@@ -254,7 +248,7 @@ impl Clients {
                     Some(session) => Query::Status { session, name },
                     None => Query::Owner { name },
                 };
-                let id = self.next_number();
+                let id = self.replicas.base.next_tag();
                 self.replicas.send(id, Request::Query(query), context);
             }
             // A node has loaded a snapshot instead of the entries with these notifications.
@@ -267,7 +261,7 @@ impl Clients {
     }
 }
 
-impl ReplicatedClients<8> for Clients {
+impl ModelledClients<8> for Clients {
     type Application = Table;
     type Model = Comparison;
 
@@ -288,7 +282,7 @@ impl ReplicatedClients<8> for Clients {
 
     /// In the liveness phase, clients give up. The last one continues until it holds a lock.
     fn step(&mut self, client: usize, now_micros: u64, context: &mut WorkloadContext<Machine>) {
-        let (is_healed, is_last) = (self.replicas.is_healed, client + 1 == self.clients.len());
+        let (is_healed, is_last) = (self.replicas.base.is_healed, client + 1 == self.clients.len());
         let now = Instant::from_micros(now_micros);
         if !is_healed && now >= self.clients[client].suspended_until {
             self.step_owner(client, now, context);
@@ -326,8 +320,10 @@ impl ReplicatedClients<8> for Clients {
     fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
         let Some(client) = &mut self.erratic else { return };
         let names = &self.names[..self.name_count];
-        let (request, id) =
-            (client.next_request(&self.replicas.reference, names, &mut context.rng), self.next_number());
+        let (request, id) = (
+            client.next_request(&self.replicas.reference, names, &mut context.rng),
+            self.replicas.base.next_tag(),
+        );
         self.replicas.send(id, request, context);
     }
 
@@ -345,14 +341,6 @@ impl ReplicatedClients<8> for Clients {
         self.on_notice(notice)
     }
 
-    fn on_milestone(&mut self, milestone: Milestone) {
-        self.hit(match milestone {
-            Milestone::LeaderChanged => Path::LeaderChanged,
-            Milestone::SnapshotWritten => Path::Snapshot,
-            Milestone::SnapshotLoaded => Path::Loaded,
-        });
-    }
-
     fn on_faults_stopped(&mut self, context: &mut WorkloadContext<Machine>) {
         let last = self.clients.len() - 1;
         self.replace_client(last, self.clients[last].stepped_at, &mut context.rng);
@@ -360,11 +348,10 @@ impl ReplicatedClients<8> for Clients {
 
     /// The liveness phase requires one leader, no pending requests, no expired sessions, equal replicas, and
     /// a lock for a new client.
-    fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Result<Option<String>, BrokenInvariant> {
+    fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Liveness {
         self.verdict.clone()?;
         let leaders = machines.iter().filter(|(_, machine)| machine.status().role == Role::Leader).count();
-        let up = |node: NodeId| machines.iter().any(|&(id, _)| id == node);
-        let owed = self.replicas.tags.keys().filter(|(node, _)| up(*node)).count();
+        let owed = self.replicas.base.pending(machines);
         let totals = machines.iter().map(|(_, machine)| machine.application().totals());
         let left: u32 = totals.map(|totals| totals.sessions + totals.locks + totals.waiters).sum();
         let first =

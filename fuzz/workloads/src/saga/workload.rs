@@ -5,7 +5,7 @@ use super::clients::{Client, Job, PendingCommand, Role, random_saga};
 use super::erratic::random_request;
 use super::model::SagaModel;
 use super::services::{Effect, Services};
-use crate::checks::replicated::{Checked, Milestone, Node, NodeSpace, Replicas, ReplicatedClients};
+use crate::checks::replicated::{Checked, Liveness, ModelledClients, Node, NodeSpace, Replicas};
 use quorate::NodeId;
 use quorate::lock_service::Name;
 use quorate::raft::Role as RaftRole;
@@ -81,7 +81,6 @@ pub struct Clients {
     sagas: BTreeMap<Name, (u32, Option<u32>)>,
     attempts: AttemptChecker,
     services: Services,
-    last_number: u64,
     /// In the liveness phase, all sagas have ended, so workers stop looking for steps.
     is_finished: bool,
 }
@@ -100,22 +99,16 @@ impl Clients {
             sagas: BTreeMap::new(),
             attempts: AttemptChecker::default(),
             services: Services::default(),
-            last_number: 0,
             is_finished: false,
         })
     }
 
     fn hit(&mut self, path: Path) {
-        self.replicas.coverage.hit(path as usize);
-    }
-
-    fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+        self.replicas.base.coverage.hit(path as usize);
     }
 
     fn new_saga(&mut self, rng: &mut SimRng) -> SagaCommand {
-        let name = Name::new(self.next_number().to_string()).expect("short enough");
+        let name = Name::new(self.replicas.base.next_tag().to_string()).expect("short enough");
         let command = random_saga(name.clone(), rng);
         if let Command::Start { steps, pivot, .. } = &command {
             self.sagas.insert(name, (steps.len() as u32, *pivot));
@@ -145,7 +138,7 @@ impl Clients {
         }
         let (step, operation) = ((job.task.saga.clone(), job.task.step), job.task.operation);
         let is_pivot = self.sagas[&step.0].1 == Some(step.1);
-        let choice = if self.replicas.is_healed { u64::MAX } else { rng.below(16) };
+        let choice = if self.replicas.base.is_healed { u64::MAX } else { rng.below(16) };
         let reason = Name::new(b"reason").expect("short enough");
         if choice == 0 {
             job.answer = Some(Answer::Retry(reason));
@@ -225,7 +218,7 @@ impl Clients {
     }
 
     fn begin_job(&mut self, client: usize, now: u64, sent: u64, task: Task, rng: &mut SimRng) {
-        let dozes = !self.replicas.is_healed && rng.below(4) == 0;
+        let dozes = !self.replicas.base.is_healed && rng.below(4) == 0;
         let span = if dozes { 3 * self.clients[client].ttl_micros } else { 300_000 };
         if let Role::Worker { job, .. } = &mut self.clients[client].role {
             let performs_at_micros = now + rng.below(span);
@@ -235,7 +228,7 @@ impl Clients {
     }
 }
 
-impl ReplicatedClients<16> for Clients {
+impl ModelledClients<16> for Clients {
     type Application = Table;
     type Model = SagaModel;
 
@@ -262,7 +255,7 @@ impl ReplicatedClients<16> for Clients {
             }
             return;
         }
-        if !self.replicas.is_healed && context.rng.below(100) == 0 {
+        if !self.replicas.base.is_healed && context.rng.below(100) == 0 {
             self.hit(Path::ClientCrashed);
             return self.clients[client].restart();
         }
@@ -274,7 +267,7 @@ impl ReplicatedClients<16> for Clients {
             Role::Worker { .. } => self.clients[client].work(now),
             Role::Customer { started } => match started.take() {
                 Some(saga) if context.rng.below(3) == 0 => Some(Command::Abort { saga }),
-                None if !self.replicas.is_healed && context.rng.below(8) == 0 => {
+                None if !self.replicas.base.is_healed && context.rng.below(8) == 0 => {
                     Some(self.new_saga(&mut context.rng))
                 }
                 Some(_) | None => None,
@@ -284,7 +277,7 @@ impl ReplicatedClients<16> for Clients {
         if let Command::Answer { saga, token, .. } = &command {
             self.attempts.on_answer_sent(saga, *token, now);
         }
-        let id = self.next_number();
+        let id = self.replicas.base.next_tag();
         self.clients[client].pending =
             Some(PendingCommand { id, command, first_sent_micros: now, last_sent_micros: now });
         self.send(client, now, context);
@@ -296,7 +289,7 @@ impl ReplicatedClients<16> for Clients {
 
     fn step_erratic_client(&mut self, context: &mut WorkloadContext<Machine>) {
         let (request, id) =
-            (random_request(&self.replicas.reference.model, &mut context.rng), self.next_number());
+            (random_request(&self.replicas.reference.model, &mut context.rng), self.replicas.base.next_tag());
         self.replicas.send(id, request, context);
     }
 
@@ -323,16 +316,8 @@ impl ReplicatedClients<16> for Clients {
         }
     }
 
-    fn on_milestone(&mut self, milestone: Milestone) {
-        self.hit(match milestone {
-            Milestone::LeaderChanged => Path::LeaderChanged,
-            Milestone::SnapshotWritten => Path::Snapshot,
-            Milestone::SnapshotLoaded => Path::Loaded,
-        });
-    }
-
     /// The liveness phase requires one leader, equal replicas, the end of all sagas, and idle clients.
-    fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Result<Option<String>, BrokenInvariant> {
+    fn unfinished(&mut self, machines: &[(NodeId, &Machine)]) -> Liveness {
         let leaders =
             machines.iter().filter(|(_, machine)| machine.status().role == RaftRole::Leader).count();
         let applied = machines.iter().map(|(_, machine)| machine.applied());

@@ -1,17 +1,16 @@
-//! The base of a workload of a replicated application: its settings, and the checks of logs, states and
-//! outcomes. The application brings its model and its clients.
+//! Clients of one group whose states and outcomes are compared with a model of the application.
 
-use super::{Model, Reference, random_elections, random_limits, random_settings};
-use crate::checks::raft::{History, Observation, TimingChecker};
+use super::{
+    Base, Group, Liveness, Model, Reference, ReplicatedClients, random_elections, random_limits,
+    random_settings, repeat_timer, start_timers,
+};
+use crate::checks::raft::Observation;
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{Config, Record};
 use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
 use quorate::{Application, Instant, NodeId, Replicated, Rng};
-use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, Health, NodeView, SubmitResult, Workload, WorkloadContext,
-};
-use std::collections::BTreeMap;
+use quorate_sim::{At, Check, NodeView, SubmitResult, WorkloadContext};
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -36,10 +35,10 @@ impl<A> Comparable for A where
 {
 }
 
-/// What clients do with the nodes of an application. [`Checked`] makes a [`Workload`] of it.
-pub(crate) trait ReplicatedClients<const REPLIES: usize> {
+/// What clients do with the nodes of an application.
+pub(crate) trait ModelledClients<const REPLIES: usize> {
     type Application: Comparable;
-    type Model: Model<Self::Application>;
+    type Model: Model<Self::Application> + 'static;
 
     /// The time that the nodes and the clients have to finish, once the faults have stopped.
     const LIVENESS_TIMEOUT: Duration;
@@ -75,72 +74,42 @@ pub(crate) trait ReplicatedClients<const REPLIES: usize> {
         Ok(())
     }
 
-    fn on_milestone(&mut self, milestone: Milestone);
-
     fn on_faults_stopped(&mut self, _: &mut Context<Self::Application, REPLIES>) {}
 
-    /// As [`Workload::check_liveness`].
-    fn unfinished(
-        &mut self,
-        machines: &[(NodeId, &Node<Self::Application, REPLIES>)],
-    ) -> Result<Option<String>, BrokenInvariant>;
+    /// As `Workload::check_liveness`.
+    fn unfinished(&mut self, machines: &[(NodeId, &Node<Self::Application, REPLIES>)]) -> Liveness;
 
-    /// As [`Workload::history`].
+    /// As `Workload::history`.
     fn lines(&self) -> Option<&[String]> {
         None
     }
 
-    /// As [`Workload::actors`].
+    /// As `Workload::actors`.
     fn labels(&self) -> Vec<(String, String)> {
         Vec::new()
     }
 }
 
-/// What each workload counts among its rare paths.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Milestone {
-    LeaderChanged,
-    SnapshotWritten,
-    SnapshotLoaded,
-}
-
 /// The nodes, as the checks and the clients know them.
 #[derive(Debug)]
 pub(crate) struct Replicas<A: Application, M, const REPLIES: usize> {
-    seed: u64,
-    /// The nodes that clients use.
-    nodes: Vec<NodeId>,
-    history: History,
-    timing: TimingChecker,
+    pub(crate) base: Base<Ticket>,
     pub(crate) reference: Reference<A, M, 10, REPLIES>,
-    /// The tag of each request that a node has accepted and not ended.
-    pub(crate) tags: BTreeMap<(NodeId, Ticket), u64>,
-    pub(crate) is_healed: bool,
-    pub(crate) coverage: Coverage,
 }
 
 impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
     pub(crate) fn new(seed: u64, model: M, paths: &'static [&'static str]) -> Self {
-        Self {
-            seed,
-            nodes: Vec::new(),
-            history: History::default(),
-            timing: TimingChecker::default(),
-            reference: Reference::new(model),
-            tags: BTreeMap::new(),
-            is_healed: false,
-            coverage: Coverage::of(paths),
-        }
+        Self { base: Base::new(seed, 1, paths), reference: Reference::new(model) }
     }
 
     /// Transfers the leadership to a random node, more often than a lease lasts, until the faults stop.
     fn transfer(&mut self, now: Instant, context: &mut Context<A, REPLIES>) {
-        if self.is_healed {
+        if self.base.is_healed {
             return;
         }
-        let (to, pause_micros) = (context.rng.choose(&self.nodes), context.rng.below(1_500_000));
-        if let Some(leader) = self.history.leader() {
-            self.timing.on_transfer_requested(now);
+        let (to, pause_micros) = (context.rng.choose(&self.base.healthy), context.rng.below(1_500_000));
+        if let Some(leader) = self.base.groups[0].history.leader() {
+            self.base.groups[0].timing.on_transfer_requested(now);
             context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, to));
         }
         context.set_timer(Duration::from_micros(pause_micros), TRANSFER_TIMER);
@@ -148,60 +117,58 @@ impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
 
     /// Sends a request to a random node.
     pub(crate) fn send(&mut self, tag: u64, request: Request<A>, context: &mut Context<A, REPLIES>) {
-        let node = context.rng.choose(&self.nodes);
+        let node = context.rng.choose(&self.base.healthy);
         self.reference.on_request(node, tag, &request);
         context.submit(node, tag, request);
     }
 }
 
-/// The workload of these clients.
-#[derive(Debug)]
-pub struct Checked<C>(pub(crate) C);
-
-impl<A, C, const REPLIES: usize> Workload<Node<A, REPLIES>> for Checked<C>
+impl<A, C, const REPLIES: usize> ReplicatedClients<Node<A, REPLIES>> for C
 where
-    A: Comparable,
-    C: ReplicatedClients<REPLIES, Application = A>,
+    A: Comparable + 'static,
+    C: ModelledClients<REPLIES, Application = A>,
 {
+    const LIVENESS_TIMEOUT: Duration = <C as ModelledClients<REPLIES>>::LIVENESS_TIMEOUT;
+
+    fn base(&self) -> &Base<Ticket> {
+        &self.replicas().base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<Ticket> {
+        &mut self.replicas_mut().base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<NodeSpace> {
-        let mut rng = Rng::new(self.0.replicas().seed ^ 0x5E77);
+        let mut rng = Rng::new(self.base().seed ^ 0x5E77);
         let config = random_elections(Config::new(node, nodes), &mut rng);
         random_settings(random_limits(config, &mut rng), &mut rng)
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        let (settings, replicas) = (self.settings(nodes[0], nodes), self.0.replicas_mut());
-        (replicas.nodes, replicas.history) = (nodes.to_vec(), History::of(nodes));
-        replicas.reference.on_start(nodes.len(), &settings);
+        let settings = self.settings(nodes[0], nodes);
+        self.replicas_mut().reference.on_start(nodes.len(), &settings);
     }
 
     fn on_clients_start(&mut self, context: &mut Context<A, REPLIES>) {
-        for timer in (0..self.0.client_count() as u64).chain([ERRATIC_TIMER]) {
-            context.set_timer(Duration::from_millis(100), timer);
-        }
+        start_timers((0..self.client_count() as u64).chain([ERRATIC_TIMER]), context);
         if context.rng.below(3) == 0 {
             context.set_timer(Duration::from_millis(100), TRANSFER_TIMER);
         }
-        let nodes = self.0.replicas().nodes.clone();
+        let nodes = self.base().nodes.clone();
         let configs: Vec<_> = nodes.iter().map(|&node| self.settings(node, &nodes).raft).collect();
-        self.0.replicas_mut().timing.start(&configs, &nodes, C::LONGEST_PAUSE);
-    }
-
-    fn on_health(&mut self, health: &Health) {
-        self.0.replicas_mut().timing.on_health(health);
+        self.base_mut().groups[0].timing.start(&configs, &nodes, C::LONGEST_PAUSE);
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<A, REPLIES>) -> Check {
         if timer == TRANSFER_TIMER {
-            self.0.replicas_mut().transfer(now, context);
+            self.replicas_mut().transfer(now, context);
         } else if timer != ERRATIC_TIMER {
-            let next = Duration::from_micros(1_000 + context.rng.below(60_000));
-            context.set_timer(next, timer);
-            self.0.step(timer as usize, now.as_micros(), context);
-        } else if self.0.has_erratic_client() && !self.0.replicas().is_healed {
+            repeat_timer(timer, 60_000, context);
+            self.step(timer as usize, now.as_micros(), context);
+        } else if self.has_erratic_client() && !self.base().is_healed {
             let next = Duration::from_micros(context.rng.below(30_000));
             context.set_timer(next, timer);
-            self.0.step_erratic_client(context);
+            self.step_erratic_client(context);
         }
         Ok(())
     }
@@ -214,36 +181,16 @@ where
         answer: SubmitResult<Node<A, REPLIES>>,
         _: &mut Context<A, REPLIES>,
     ) -> Check {
-        let (ticket, replicas) = (answer.ticket(), self.0.replicas_mut());
-        replicas.tags.extend(ticket.map(|ticket| ((at.node, ticket), tag)));
-        replicas.reference.on_submitted(at, tag, ticket);
+        self.replicas_mut().reference.on_submitted(at, tag, answer.ticket());
         Ok(())
     }
 
-    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, A::Command>) -> Check {
-        let Message::Raft(message) = message else { return Ok(()) };
-        let history = &mut self.0.replicas_mut().history;
-        let leaders = history.leader_count();
-        history.on_sent(at, to, message)?;
-        if history.leader_count() > leaders.max(1) {
-            self.0.on_milestone(Milestone::LeaderChanged);
-        }
-        Ok(())
-    }
-
-    fn on_delivered(&mut self, at: At, _: NodeId, message: &Message<'_, A::Command>) -> Check {
-        self.0.replicas_mut().reference.on_delivered(at, message);
-        Ok(())
+    fn on_delivered(&mut self, at: At, message: &Message<'_, A::Command>) {
+        self.replicas_mut().reference.on_delivered(at, message);
     }
 
     fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<A::Command>>) -> Check {
-        let Replicas { history, reference, .. } = self.0.replicas_mut();
-        history.on_record(at, record)?;
-        reference.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.0.replicas_mut().history.on_durable(at, count)
+        self.replicas_mut().reference.on_record(at, record)
     }
 
     fn on_event(
@@ -252,63 +199,31 @@ where
         event: Event<'_, A, NodeSpace, 10, REPLIES>,
         context: &mut Context<A, REPLIES>,
     ) -> Check {
-        self.0.replicas_mut().reference.on_event(at, &event)?;
+        self.replicas_mut().reference.on_event(at, &event)?;
         match event {
             Event::RequestCompleted { ticket, outcome } => {
-                if let Some(tag) = self.0.replicas_mut().tags.remove(&(at.node, ticket)) {
-                    self.0.on_outcome(at, tag, outcome, context)?;
-                }
+                let tag = self.base_mut().on_ended(at, ticket)?;
+                self.on_outcome(at, tag, outcome, context)
             }
-            Event::Notification(notification) => self.0.on_notification(at, &notification)?,
-            Event::WriteSnapshot { .. } => self.0.on_milestone(Milestone::SnapshotWritten),
-            Event::SnapshotLoaded { .. } => self.0.on_milestone(Milestone::SnapshotLoaded),
-            Event::SnapshotRefused(refused) => {
-                return Err(BrokenInvariant::new("a valid state is not refused", refused));
-            }
-            Event::Status(_)
-            | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. }
-            | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_) => {}
+            Event::Notification(notification) => self.on_notification(at, &notification),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
-    fn on_crash(&mut self, at: At, _: &mut Context<A, REPLIES>) -> Check {
-        let Replicas { history, timing, reference, tags, .. } = self.0.replicas_mut();
-        timing.on_crash(at);
-        history.on_crash(at);
-        reference.on_crash(at);
-        tags.retain(|(node, _), _| *node != at.node);
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
-        self.0.replicas_mut().history.on_restored(at, &machine.status())
+    fn on_crash(&mut self, at: At, _: &[u64]) {
+        self.replicas_mut().reference.on_crash(at);
     }
 
     fn after_step(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
-        let Replicas { history, timing, reference, .. } = self.0.replicas_mut();
-        History::check_one_history(at, machine.has_diverged())?;
-        history.after_step(at, &machine.status())?;
+        let Replicas { base, reference } = self.replicas_mut();
+        let Group { history, timing, .. } = &mut base.groups[0];
         timing.on_writes(at.now, machine.applied().get());
         timing.after_step(at, Observation::of(machine))?;
         reference.after_step(at, machine, history)
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.0.replicas().history.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.0.replicas_mut().history.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], context: &mut Context<A, REPLIES>) {
-        let replicas = self.0.replicas_mut();
-        (replicas.is_healed, replicas.nodes) = (true, healthy.to_vec());
-        replicas.timing.on_clients_stopped();
-        self.0.on_faults_stopped(context);
+    fn on_heal(&mut self, context: &mut Context<A, REPLIES>) {
+        self.on_faults_stopped(context);
     }
 
     fn check_liveness(
@@ -316,27 +231,19 @@ where
         _: Instant,
         machines: &[(NodeId, &Node<A, REPLIES>)],
         _: &mut Context<A, REPLIES>,
-    ) -> Result<Option<String>, BrokenInvariant> {
-        self.0.unfinished(machines)
-    }
-
-    fn liveness_timeout(&self) -> Duration {
-        C::LIVENESS_TIMEOUT
+    ) -> Liveness {
+        self.unfinished(machines)
     }
 
     fn history(&self) -> Option<&[String]> {
-        self.0.lines()
-    }
-
-    fn coverage(&self) -> Coverage {
-        self.0.replicas().coverage.clone()
+        self.lines()
     }
 
     fn view(&self, node: NodeId, machine: &Node<A, REPLIES>) -> NodeView {
-        self.0.replicas().history.view(node, &machine.status()).parts("state", machine.application())
+        self.base().groups[0].history.view(node, &machine.status()).parts("state", machine.application())
     }
 
     fn actors(&self) -> Vec<(String, String)> {
-        self.0.labels()
+        self.labels()
     }
 }
