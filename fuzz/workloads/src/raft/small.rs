@@ -1,13 +1,12 @@
 //! Simulates the configuration of a board: its [parts], calls of more clients than there are sessions, and numbers
 //! so narrow that many runs use them up.
 
-use crate::checks::raft::History;
-use crate::checks::replicated::random_elections;
-use quorate::raft::{Config, Record, Role};
-use quorate::replicated::{Call, CallStatus, Event, Message, Settings, StampedOperation};
+use crate::checks::replicated::{Base, Checked, Liveness, ReplicatedClients, random_elections, start_timers};
+use quorate::raft::{Config, Role};
+use quorate::replicated::{Call, CallStatus, Message, Settings, Ticket};
 use quorate::space::{Fixed, parts};
 use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng, State};
-use quorate_sim::{At, BrokenInvariant, Check, Coverage, NodeView, Workload, WorkloadContext, ensure};
+use quorate_sim::{At, Check, NodeView, WorkloadContext, ensure};
 use std::time::Duration;
 
 const CLIENTS: usize = 5;
@@ -20,6 +19,7 @@ const LAST: u64 = (1 << NUMBER_BITS) - 2;
 type Space = Fixed<16, WINDOW, 16, 1, false, { parts::UPGRADES | parts::PACING }, NUMBER_BITS>;
 /// A node that notices a call which takes effect twice.
 pub type Machine = Replicated<Latest, Space, SESSIONS, 1>;
+type Context = WorkloadContext<Machine>;
 /// A client, and the number of its call.
 type Command = (usize, u64);
 
@@ -64,31 +64,23 @@ struct Client {
 /// Clients that repeat their calls or give them up, and an attacker who repeats any earlier one.
 #[derive(Clone, Debug)]
 pub struct Clients {
-    seed: u64,
-    nodes: Vec<NodeId>,
-    history: History,
+    base: Base<Ticket>,
     clients: [Client; CLIENTS],
     recorded: Vec<Call>,
-    is_healed: bool,
     is_exhausted: bool,
-    coverage: Coverage,
 }
 
 impl Clients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Checked<Self> {
         let call = |client| Call { client: client as u64, number: 1, since: Index::default() };
-        Self {
-            seed,
-            nodes: Vec::new(),
-            history: History::default(),
+        Checked(Self {
+            base: Base::new(seed, 1, Path::NAMES),
             clients: std::array::from_fn(|client| Client { call: call(client), asks: None, is_done: false }),
             recorded: Vec::new(),
-            is_healed: false,
             is_exhausted: false,
-            coverage: Coverage::of(Path::NAMES),
-        }
+        })
     }
 
     /// Tells the clients that ask this node what has become of their calls.
@@ -103,11 +95,11 @@ impl Clients {
             let is_true = match status {
                 CallStatus::New => latest < call.number,
                 CallStatus::Applied(_, reply) => {
-                    *is_done = self.is_healed;
+                    *is_done = self.base.is_healed;
                     reply == Some(&call.number) && latest == call.number
                 }
                 CallStatus::Stale => {
-                    self.coverage.hit(Path::Stale as usize);
+                    self.base.coverage.hit(Path::Stale as usize);
                     machine.applied().get() >= call.since.get() + SESSIONS as u64
                 }
             };
@@ -121,35 +113,39 @@ impl Clients {
     }
 }
 
-impl Workload<Machine> for Clients {
+impl ReplicatedClients<Machine> for Clients {
+    fn base(&self) -> &Base<Ticket> {
+        &self.base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<Ticket> {
+        &mut self.base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
-        let mut rng = Rng::new(self.seed ^ 0x5A11);
+        let mut rng = Rng::new(self.base.seed ^ 0x5A11);
         let (trailing_entries, snapshot_entries) = (rng.below(2) as u32 * 16, 4 + rng.below(9) as usize);
         let config =
             Config { append_bytes: 112, inflight_bytes: 224, trailing_entries, ..Config::new(node, nodes) };
         Settings { snapshot_entries, ..Settings::with_raft(random_elections(config, &mut rng)) }
     }
 
-    fn on_start(&mut self, nodes: &[NodeId]) {
-        (self.nodes, self.history) = (nodes.to_vec(), History::of(nodes));
+    fn on_clients_start(&mut self, context: &mut Context) {
+        start_timers(0..CLIENTS as u64, context);
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
-        (0..CLIENTS as u64).for_each(|client| context.set_timer(Duration::from_millis(100), client));
-    }
-
-    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_timer(&mut self, _: Instant, timer: u64, context: &mut Context) -> Check {
         let (client, rng) = (&mut self.clients[timer as usize], &mut context.rng);
         if client.is_done {
             return Ok(());
         }
-        let pause = Duration::from_millis(1 + rng.below(80 << (self.seed % 4)));
-        let any = self.nodes[rng.below(self.nodes.len() as u64) as usize];
-        let node = self.history.leader().filter(|_| rng.below(8) > 0).unwrap_or(any);
-        client.call.number += u64::from(!self.is_healed && rng.below(8) == 0);
+        let pause = Duration::from_millis(1 + rng.below(80 << (self.base.seed % 4)));
+        let any = rng.choose(&self.base.nodes);
+        let node = self.base.groups[0].history.leader().filter(|_| rng.below(8) > 0).unwrap_or(any);
+        client.call.number += u64::from(!self.base.is_healed && rng.below(8) == 0);
         client.asks = Some(node);
         self.recorded.push(client.call);
-        let age = if self.is_healed || rng.below(4) > 0 {
+        let age = if self.base.is_healed || rng.below(4) > 0 {
             0
         } else {
             rng.below(self.recorded.len().min(30) as u64)
@@ -161,40 +157,9 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, Command>) -> Check {
-        let Message::Raft(message) = message else {
-            return Err(BrokenInvariant::new("a node without forwarding forwards nothing", at.node));
-        };
-        self.history.on_sent(at, to, message)
-    }
-
-    fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<Command>>) -> Check {
-        self.history.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.history.on_durable(at, count)
-    }
-
-    fn on_event(
-        &mut self,
-        _: At,
-        event: Event<'_, Latest, Space, SESSIONS, 1>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
-        if let Event::SnapshotLoaded { .. } = event {
-            self.coverage.hit(Path::Loaded as usize);
-        }
-        Ok(())
-    }
-
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.history.on_crash(at);
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
-        self.history.on_restored(at, &machine.status())
+    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<'_, Command>) -> Check {
+        let is_raft = matches!(message, Message::Raft(_));
+        ensure(is_raft, "a node without forwarding forwards nothing", || at.node.to_string())
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
@@ -210,30 +175,12 @@ impl Workload<Machine> for Clients {
         ensure(machine.counters().invalid_messages == 0, "a correct peer sends no invalid message", detail)?;
         ensure(!machine.application().has_gone_back, "a call takes effect once, and in order", detail)?;
         if is_exhausted && !std::mem::replace(&mut self.is_exhausted, true) {
-            self.coverage.hit(Path::Exhausted as usize);
+            self.base.coverage.hit(Path::Exhausted as usize);
         }
-        self.answer(at.node, machine)?;
-        self.history.after_step(at, &status)
+        self.answer(at.node, machine)
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.history.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.history.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.is_healed = true;
-    }
-
-    fn check_liveness(
-        &mut self,
-        _: Instant,
-        machines: &[(NodeId, &Machine)],
-        _: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+    fn check_liveness(&mut self, _: Instant, machines: &[(NodeId, &Machine)], _: &mut Context) -> Liveness {
         let all = || machines.iter().map(|(_, machine)| machine);
         let can_elect =
             all().all(|machine| machine.status().term.get().max(machine.status().last.get()) < LAST);
@@ -248,11 +195,7 @@ impl Workload<Machine> for Clients {
             .then(|| format!("caught up: {has_caught_up}, {waiting} clients wait")))
     }
 
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
-    }
-
     fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
-        self.history.view(node, &machine.status()).parts("state", machine.application())
+        self.base.groups[0].history.view(node, &machine.status()).parts("state", machine.application())
     }
 }

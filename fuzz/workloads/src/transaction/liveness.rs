@@ -3,10 +3,11 @@
 use super::accounts::BankWriteSet;
 use super::operation::{OperationKind, OperationResult};
 use super::workload::{Clients, Machine};
+use crate::checks::replicated::Liveness;
 use quorate::raft::Role;
 use quorate::{GroupId, Instant, NodeId};
 use quorate_sim::internals::hash_snapshot;
-use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure};
+use quorate_sim::{Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 /// Maximum duration of a transaction when there are no faults but a slow node.
@@ -52,7 +53,7 @@ impl Clients {
         now: Instant,
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+    ) -> Liveness {
         let Some(mut liveness) = self.liveness.take() else { return Ok(None) };
         let missing = self.advance_probes(&mut liveness, now, machines, context);
         self.liveness = Some(liveness);
@@ -65,7 +66,7 @@ impl Clients {
         now: Instant,
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+    ) -> Liveness {
         let has_conflicts = liveness.probe == Probe::Conflicts;
         for operation in liveness.tags.iter().map(|tag| &self.operations[tag]) {
             let latency = operation.completed_at.unwrap_or(now).since(operation.invoked_at);
@@ -79,7 +80,7 @@ impl Clients {
             liveness.latency = liveness.latency.max(latency);
         }
         let is_fast = self.commits_promptly && liveness.latency <= FAST_LATENCY;
-        let tag = self.last_tag + 1;
+        let tag = self.base.last_tag + 1;
         let (probe, operations) = match liveness.probe {
             Probe::Transfer => (Probe::Audit, vec![self.layout.audit(tag)]),
             Probe::Audit if is_fast => (Probe::Conflicts, self.conflicting_requests()),
@@ -108,7 +109,7 @@ impl Clients {
 
     /// Requests with the next tags that all need the first account of each group. Their commit groups differ.
     fn conflicting_requests(&self) -> Vec<OperationKind> {
-        let tag = self.last_tag + 1;
+        let tag = self.base.last_tag + 1;
         let read = |tag| BankWriteSet { tag, deltas: Vec::new(), reads: vec![0] };
         let is_funded =
             |(group, account)| self.write_history.balance(group, account) >= 3 * self.layout.groups as i64;
@@ -152,8 +153,7 @@ impl Clients {
     }
 
     fn unfinished(&self, machines: &[(NodeId, &Machine)]) -> Option<String> {
-        let up = |node: NodeId| machines.iter().any(|&(id, _)| id == node);
-        let owed = self.tickets.keys().filter(|(node, _)| up(*node)).count();
+        let owed = self.base.pending(machines);
         let coordinated: usize = machines.iter().map(|(_, machine)| machine.transaction_count()).sum();
         let in_doubt = machines.iter().map(|(_, machine)| machine.in_doubt().count()).sum::<usize>();
         let all = || machines.iter().flat_map(|(_, machine)| machine.groups().iter());

@@ -6,11 +6,12 @@ use super::liveness::LivenessPhase;
 use super::operation::{BankLayout, Operation, OperationKind, OperationResult};
 use super::transactions::TransactionTracker;
 use super::write_history::WriteHistory;
-use crate::checks::raft::History;
-use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
+use crate::checks::replicated::{
+    Base, Checked, Liveness, ReplicatedClients, random_limits, random_settings, repeat_timer, start_timers,
+};
 use crate::checks::timeouts::Timeouts;
 use crate::views;
-use quorate::multi_raft::{Message, WithGroup};
+use quorate::multi_raft::WithGroup;
 use quorate::raft::{CommitPropagation, Config, Content, Record};
 use quorate::replicated::{self, StampedOperation};
 use quorate::space::Heap;
@@ -19,16 +20,14 @@ use quorate::transaction::{
 };
 use quorate::{GroupId, Index, Instant, NodeId, Rng, Snapshot};
 use quorate_sim::internals::hash_snapshot;
-use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
-    node_index,
-};
+use quorate_sim::{At, Check, NodeView, SimRng, SubmitResult, WorkloadContext, ensure, node_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 type Space = Heap<16, 64, 64>;
 /// A node with accounts in several groups.
 pub type Machine = TransactionManager<Bank, Space, 10, 8>;
+type Context = WorkloadContext<Machine>;
 type LogEntry = StampedOperation<Command<BankWriteSet, BankWriteSet>>;
 
 /// Timeout after which a client switches to another node.
@@ -117,10 +116,8 @@ struct BankClient {
 /// The clients of a bank with several groups.
 #[derive(Debug)]
 pub struct Clients {
-    seed: u64,
-    nodes: Vec<NodeId>,
+    pub(super) base: Base<Ticket>,
     pub(super) layout: BankLayout,
-    histories: GroupHistories,
     /// The last log entry whose state was checked, by node and group.
     applied: Vec<Vec<Option<Index>>>,
     /// Pending transactions over several groups, and pending requests to one group.
@@ -136,7 +133,6 @@ pub struct Clients {
     state_hashes: BTreeMap<(GroupId, Index), u64>,
     clients: Vec<BankClient>,
     pub(super) operations: BTreeMap<u64, Operation>,
-    pub(super) tickets: BTreeMap<(NodeId, Ticket), u64>,
     /// Operations for one group, by node and incarnation, in the order of submission.
     pub(super) submission_order: BTreeMap<(NodeId, u64), Vec<u64>>,
     incarnations: BTreeMap<NodeId, u64>,
@@ -146,14 +142,12 @@ pub struct Clients {
     counters: Vec<Counters>,
     loaded: BTreeSet<(NodeId, GroupId)>,
     pub(super) liveness: Option<LivenessPhase>,
-    pub(super) last_tag: u64,
-    coverage: Coverage,
 }
 
 impl Clients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Checked<Self> {
         let mut rng = SimRng::seeded(seed ^ 0xBA4C);
         let layout = BankLayout { groups: 2 + rng.below(4), accounts: 2 + rng.below(3) as u8 };
         let count = 1 + rng.below(6);
@@ -163,11 +157,9 @@ impl Clients {
             waiting_since: Instant::default(),
             max_pending: if rng.below(4) == 0 { 2 + rng.below(6) as usize } else { 1 },
         };
-        Self {
-            seed,
-            nodes: Vec::new(),
+        Checked(Self {
+            base: Base::new(seed, layout.groups, Path::NAMES),
             layout,
-            histories: GroupHistories::default(),
             applied: Vec::new(),
             transaction_timeouts: Timeouts::default(),
             longest_grace: Duration::ZERO,
@@ -178,7 +170,6 @@ impl Clients {
             state_hashes: BTreeMap::new(),
             clients: (0..count).map(|_| client(&mut rng)).collect(),
             operations: BTreeMap::new(),
-            tickets: BTreeMap::new(),
             submission_order: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             write_history: WriteHistory::default(),
@@ -187,13 +178,11 @@ impl Clients {
             counters: Vec::new(),
             loaded: BTreeSet::new(),
             liveness: None,
-            last_tag: 0,
-            coverage: Coverage::of(Path::NAMES),
-        }
+        })
     }
 
     pub(super) fn hit(&mut self, path: Path) {
-        self.coverage.hit(path as usize);
+        self.base.coverage.hit(path as usize);
     }
 
     /// Submits an operation to a node, with the next tag.
@@ -203,10 +192,9 @@ impl Clients {
         node: NodeId,
         now: Instant,
         kind: OperationKind,
-        context: &mut WorkloadContext<Machine>,
+        context: &mut Context,
     ) -> u64 {
-        self.last_tag += 1;
-        let tag = self.last_tag;
+        let tag = self.base.next_tag();
         let operation = Operation {
             tag,
             client,
@@ -221,11 +209,11 @@ impl Clients {
     }
 
     /// Lets a client take its next step.
-    fn step_client(&mut self, at: usize, now: Instant, context: &mut WorkloadContext<Machine>) {
-        let anywhere = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
+    fn step_client(&mut self, at: usize, now: Instant, context: &mut Context) {
+        let anywhere = context.rng.choose(&self.base.healthy);
         match context.rng.below(200) {
             0 => {
-                let to = Some(context.rng.choose(&self.nodes)).filter(|_| context.rng.below(2) == 0);
+                let to = Some(context.rng.choose(&self.base.healthy)).filter(|_| context.rng.below(2) == 0);
                 context.call(anywhere, move |machine, now| {
                     quorate::DurableMachine::as_groups(machine)
                         .into_iter()
@@ -257,9 +245,9 @@ impl Clients {
             // A client with several pending operations sends commands only, because their order is
             // guaranteed.
             let commands_only = if room > 1 { context.rng.below(3) > 0 } else { false };
-            let mut ask = branches.random_operation(self.last_tag + 1, &mut context.rng);
+            let mut ask = branches.random_operation(self.base.last_tag + 1, &mut context.rng);
             while commands_only && !matches!(ask, OperationKind::Command(..)) {
-                ask = branches.random_operation(self.last_tag + 1, &mut context.rng);
+                ask = branches.random_operation(self.base.last_tag + 1, &mut context.rng);
             }
             let tag = self.submit(at, node, now, ask, context);
             self.clients[at].pending.push(tag);
@@ -292,8 +280,6 @@ impl Clients {
     fn observe_group(&mut self, at: At, group: GroupId, machine: &Machine) -> Check {
         let Some(member) = machine.groups().get(group) else { return Ok(()) };
         let status = member.status();
-        crate::checks::raft::History::check_one_history(at, member.has_diverged())?;
-        self.histories.group(group).after_step(at, &status)?;
         let before = self.applied[node_index(at.node)][group.get() as usize].replace(status.applied);
         if before == Some(status.applied) {
             return Ok(());
@@ -363,9 +349,19 @@ impl Clients {
     }
 }
 
-impl Workload<Machine> for Clients {
+impl ReplicatedClients<Machine> for Clients {
+    const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn base(&self) -> &Base<Ticket> {
+        &self.base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<Ticket> {
+        &mut self.base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> transaction::Settings<Space> {
-        let mut rng = Rng::new(self.seed ^ 0x5E77);
+        let mut rng = Rng::new(self.base.seed ^ 0x5E77);
         transaction::spread_leaders(
             self.layout.groups,
             nodes,
@@ -374,8 +370,6 @@ impl Workload<Machine> for Clients {
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        self.nodes = nodes.to_vec();
-        self.histories = GroupHistories::of((0..self.layout.groups).map(|_| History::of(nodes)));
         self.applied = vec![vec![None; self.layout.groups as usize]; nodes.len()];
         self.counters = vec![Counters::default(); nodes.len()];
         let (_, settings) = &self.settings(nodes[0], nodes).groups[0];
@@ -383,28 +377,24 @@ impl Workload<Machine> for Clients {
         self.commits_promptly = settings.raft.commit_propagation != CommitPropagation::Piggybacked;
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
-        (0..self.clients.len() as u64)
-            .for_each(|client| context.set_timer(Duration::from_millis(100), client));
+    fn on_clients_start(&mut self, context: &mut Context) {
+        start_timers(0..self.clients.len() as u64, context);
         if self.heuristics.is_enabled {
             context.set_timer(Duration::from_millis(500), OPERATOR_TIMER);
         }
     }
 
-    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
         if self.liveness.is_some() {
             return Ok(());
         }
         if timer != OPERATOR_TIMER {
-            let next = Duration::from_micros(1_000 + context.rng.below(60_000));
-            context.set_timer(next, timer);
+            repeat_timer(timer, 60_000, context);
             self.step_client(timer as usize, now, context);
             return Ok(());
         }
-        let next = Duration::from_micros(1_000 + context.rng.below(500_000));
-        context.set_timer(next, timer);
-        self.last_tag += 1;
-        let number = OPERATOR_TAGS + self.last_tag;
+        repeat_timer(timer, 500_000, context);
+        let number = OPERATOR_TAGS + self.base.next_tag();
         if let Some((InDoubtTransaction { node, group, tx, .. }, commit)) =
             self.heuristics.random_decision(number, &mut context.rng)
         {
@@ -413,18 +403,11 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn on_submitted(
-        &mut self,
-        at: At,
-        tag: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
+    fn on_submitted(&mut self, at: At, tag: u64, answer: SubmitResult<Machine>, _: &mut Context) -> Check {
         match answer {
             SubmitResult::Accepted(ticket) => {
                 ensure(tag != INVALID_TAG, "an invalid transaction is refused", || format!("{ticket:?}"))?;
                 self.timeouts_of(ticket).0.on_accepted(at, ticket);
-                self.tickets.insert((at.node, ticket), tag);
                 if self.operations.get(&tag).is_some_and(Operation::is_single_group) {
                     let incarnation = self.incarnations.get(&at.node).copied().unwrap_or_default();
                     self.submission_order.entry((at.node, incarnation)).or_default().push(tag);
@@ -437,51 +420,25 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn on_sent(
-        &mut self,
-        at: At,
-        to: NodeId,
-        message: &Message<'_, replicated::Message<'_, Command<BankWriteSet, BankWriteSet>>>,
-    ) -> Check {
-        let Message::Group { group, message: replicated::Message::Raft(message) } = message else {
-            return Ok(());
-        };
-        if self.histories.on_sent(at, to, *group, message)? {
-            self.hit(Path::LeaderChanged);
-        }
-        Ok(())
-    }
-
-    fn on_record(&mut self, at: At, record: &WithGroup<Record<'_, LogEntry>>) -> Check {
+    fn on_record(&mut self, _: At, record: &WithGroup<Record<'_, LogEntry>>) -> Check {
         if let Record::Append { entries, .. } = &record.inner {
-            let Self { transactions, coverage, .. } = self;
+            let Self { transactions, base, .. } = self;
             entries.for_each(|entry| {
                 if let Content::Command(StampedOperation { operation, .. }) = &entry.content
                     && let replicated::LogOperation::Apply { command: Some(command), .. } = operation
                     && transactions.on_entry(record.group, entry.term, command)
                 {
-                    coverage.hit(Path::HomeMoved as usize);
+                    base.coverage.hit(Path::HomeMoved as usize);
                 }
             });
         }
-        self.histories.on_record(at, record)
+        Ok(())
     }
 
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.histories.on_durable(at, count)
-    }
-
-    fn on_event(
-        &mut self,
-        at: At,
-        event: Event<'_, Bank, Space, 10, 8>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
+    fn on_event(&mut self, at: At, event: Event<'_, Bank, Space, 10, 8>, _: &mut Context) -> Check {
         match event {
             Event::Ended { ticket, outcome } => {
-                let tag = self.tickets.remove(&(at.node, ticket));
-                let tag =
-                    tag.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
+                let tag = self.base.on_ended(at, ticket)?;
                 self.stop_waiting_for(tag);
                 // A heuristic decision ends the wait of a transaction early.
                 let is_timeout =
@@ -504,7 +461,6 @@ impl Workload<Machine> for Clients {
                 self.heuristics.on_mixed_outcome(group, tx, heuristic_commit)
             }
             Event::Group(WithGroup { group, inner: replicated::Event::SnapshotLoaded { .. } }) => {
-                self.hit(Path::Loaded);
                 self.loaded.insert((at.node, group));
                 Ok(())
             }
@@ -520,29 +476,17 @@ impl Workload<Machine> for Clients {
         }
     }
 
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
+    fn on_crash(&mut self, at: At, lost: &[u64]) {
         *self.incarnations.entry(at.node).or_default() += 1;
         self.counters[node_index(at.node)] = Counters::default();
         self.applied[node_index(at.node)].fill(None);
         self.transaction_timeouts.on_crash(at.node);
         self.request_timeouts.on_crash(at.node);
         self.loaded.retain(|(node, _)| *node != at.node);
-        self.histories.on_crash(at);
         for path in self.transactions.on_crash(at.node) {
             self.hit(path);
         }
-        let lost: Vec<_> = self.tickets.keys().filter(|(node, _)| *node == at.node).copied().collect();
-        for ticket in lost {
-            if let Some(tag) = self.tickets.remove(&ticket) {
-                self.complete(tag, OperationResult::Unknown);
-            }
-        }
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
-        let members = machine.groups().iter().map(|(group, member)| (group, member.status()));
-        self.histories.on_restored(at, members)
+        lost.iter().for_each(|&tag| self.complete(tag, OperationResult::Unknown));
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
@@ -563,16 +507,7 @@ impl Workload<Machine> for Clients {
         self.request_timeouts.after_step(at, deadline, 2 * (LONGEST_WAIT + self.request_timeout))
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.histories.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.histories.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.nodes = healthy.to_vec();
+    fn on_heal(&mut self, _: &mut Context) {
         self.liveness = Some(LivenessPhase::default());
     }
 
@@ -580,17 +515,9 @@ impl Workload<Machine> for Clients {
         &mut self,
         now: Instant,
         machines: &[(NodeId, &Machine)],
-        context: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+        context: &mut Context,
+    ) -> Liveness {
         self.run_liveness_phase(now, machines, context)
-    }
-
-    fn liveness_timeout(&self) -> Duration {
-        Duration::from_secs(60)
-    }
-
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
     }
 
     fn view(&self, _: NodeId, machine: &Machine) -> NodeView {

@@ -75,7 +75,7 @@ impl Clients {
             }
             (Command::Close { .. }, _) => {
                 self.clients[at].forget_session();
-                self.final_client_is_done = self.is_healed;
+                self.final_client_is_done = self.base.is_healed;
                 Ok(())
             }
             (Command::Renew { session } | Command::Acquire { session, .. }, Reply::SessionExpired) => {

@@ -3,21 +3,19 @@
 use super::client::{Connection, LockClient, PendingCommand};
 use super::leases::LeaseChecker;
 use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
-use crate::checks::raft::History;
-use crate::checks::replicated::{GroupHistories, random_limits, random_settings};
+use crate::checks::replicated::{
+    Base, Checked, Liveness, ReplicatedClients, random_limits, random_settings, repeat_timer, start_timers,
+};
 use crate::lock_service::{GrantChecker, Held};
-use crate::views;
 use quorate::lock_service::{self, LockOptions, Name, Notification, Reply, SessionId};
-use quorate::multi_raft::{Message, MultiRaft, Request, Settings, WithGroup};
-use quorate::raft::{Config, Record, Role};
-use quorate::replicated::{self, Event, Outcome, StampedOperation, Ticket};
+use quorate::multi_raft::{MultiRaft, Request, Settings, WithGroup};
+use quorate::raft::{Config, Role};
+use quorate::replicated::{self, Event, Outcome, Ticket};
 use quorate::space::Heap;
 use quorate::{GroupId, Index, Instant, NodeId, Replicated, Rng};
 use quorate_kv::lock_sessions::SubsessionCache;
 use quorate_kv::service::LockCommand as Command;
-use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext,
-};
+use quorate_sim::{At, BrokenInvariant, Check, SimRng, SubmitResult, WorkloadContext};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,6 +27,7 @@ type Space = Heap<16, 64, 64>;
 pub type Table = lock_service::LockTable<Space, 9, 16, 4, 64, Box<LockOptions>>;
 /// A node with several lock tables.
 pub type Machine = MultiRaft<Replicated<Table, Space, 10, 16>>;
+type Context = WorkloadContext<Machine>;
 
 /// Interval at which an operation looks for the end of its wait.
 const WAIT_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,11 +73,9 @@ struct PendingStep {
 /// Clients with sessions that span groups. They pause, restart, lose connections and switch nodes, while
 /// operations that they have given up continue.
 pub struct Clients {
-    seed: u64,
-    nodes: Vec<NodeId>,
+    pub(super) base: Base<(GroupId, Ticket)>,
     pub(super) groups: u64,
     pub(super) names: Vec<Name>,
-    histories: GroupHistories,
     /// The last log entry whose state was checked, by node and group.
     applied: BTreeMap<(NodeId, GroupId), Index>,
     /// By group.
@@ -88,28 +85,22 @@ pub struct Clients {
     pub(super) clients: Vec<LockClient>,
     operations: BTreeMap<u64, Operation>,
     steps: BTreeMap<u64, PendingStep>,
-    tickets: BTreeMap<(NodeId, (GroupId, Ticket)), u64>,
     caches: BTreeMap<NodeId, Rc<RefCell<SubsessionCache>>>,
-    last_id: u64,
-    pub(super) is_healed: bool,
     /// In the liveness phase, whether the last client has held all locks and closed its session.
     pub(super) final_client_is_done: bool,
-    coverage: Coverage,
 }
 
 impl Clients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Checked<Self> {
         let mut rng = SimRng::seeded(seed ^ 0x5E55);
         let (groups, count) = (2 + rng.below(3), 2 + rng.below(5));
         // Two locks in each group.
         let names: Vec<_> = (0..2 * groups).filter_map(|number| Name::new([number as u8])).collect();
         let mut clients = Self {
-            seed,
-            nodes: Vec::new(),
+            base: Base::new(seed, groups, Path::NAMES),
             groups,
-            histories: GroupHistories::default(),
             applied: BTreeMap::new(),
             grants: (0..groups).map(|_| GrantChecker::of(names.len())).collect(),
             names,
@@ -117,24 +108,15 @@ impl Clients {
             clients: Vec::new(),
             operations: BTreeMap::new(),
             steps: BTreeMap::new(),
-            tickets: BTreeMap::new(),
             caches: BTreeMap::new(),
-            last_id: 0,
-            is_healed: false,
             final_client_is_done: false,
-            coverage: Coverage::of(Path::NAMES),
         };
         clients.clients = (0..count).map(|_| clients.random_client(&mut rng)).collect();
-        clients
+        Checked(clients)
     }
 
     pub(super) fn hit(&mut self, path: Path) {
-        self.coverage.hit(path as usize);
-    }
-
-    fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+        self.base.coverage.hit(path as usize);
     }
 
     /// The number of a lock of the clients. Operations also hold locks with reserved names.
@@ -143,15 +125,15 @@ impl Clients {
     }
 
     fn random_client(&mut self, rng: &mut SimRng) -> LockClient {
-        LockClient::new(self.next_id(), 300_000 + rng.below(2_500_000))
+        LockClient::new(self.base.next_tag(), 300_000 + rng.below(2_500_000))
     }
 
     /// Lets a client take its next step.
-    fn step_client(&mut self, at: usize, now: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn step_client(&mut self, at: usize, now: u64, context: &mut Context) -> Check {
         if now < self.clients[at].paused_until_micros {
             return Ok(());
         }
-        if !self.is_healed {
+        if !self.base.is_healed {
             match context.rng.below(1_000) {
                 0..4 => self.clients[at].paused_until_micros = now + context.rng.below(6_000_000),
                 4..7 => self.clients[at].restart(),
@@ -169,11 +151,11 @@ impl Clients {
         at: usize,
         connection: Connection,
         now: u64,
-        context: &mut WorkloadContext<Machine>,
+        context: &mut Context,
     ) -> Check {
-        let (id, client) = (self.next_id(), &mut self.clients[at]);
+        let (id, client) = (self.base.next_tag(), &mut self.clients[at]);
         if !client.pending.contains_key(&connection) {
-            let work = match client.session.filter(|_| self.is_healed) {
+            let work = match client.session.filter(|_| self.base.is_healed) {
                 Some(session) if connection == Connection::Requests => {
                     Some(Work::Command(client.next_final_request(session, &self.names)))
                 }
@@ -195,7 +177,7 @@ impl Clients {
         pending.next_attempt_micros = now + 400_000 + context.rng.below(2_000_000);
         pending.attempts += 1;
         let is_repeated = pending.attempts > 1;
-        if is_repeated && !self.is_healed && context.rng.below(4) == 0 {
+        if is_repeated && !self.base.is_healed && context.rng.below(4) == 0 {
             pending.give_up();
         }
         let work = pending.work.clone();
@@ -203,42 +185,35 @@ impl Clients {
             self.hit(Path::Repeated);
             self.on_connection_lost(previous, now, context)?;
         }
-        let node = self.nodes[context.rng.below(self.nodes.len() as u64) as usize];
+        let node = context.rng.choose(&self.base.healthy);
         self.start(id, node, work, now, context)
     }
 
     /// A client has closed a connection. If the node notices, it stops the operation and abandons its
     /// attempt. Otherwise, the operation continues.
-    fn on_connection_lost(&mut self, id: u64, now: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_connection_lost(&mut self, id: u64, now: u64, context: &mut Context) -> Check {
         if context.rng.below(2) == 0
             && let Some(Operation { node, work, .. }) = self.operations.remove(&id)
             && let Some((session, names)) = work.acquires()
         {
-            let (abandon, id) = (Work::Abandon { session, names, attempt: id }, self.next_id());
+            let (abandon, id) = (Work::Abandon { session, names, attempt: id }, self.base.next_tag());
             return self.start(id, node, abandon, now, context);
         }
         Ok(())
     }
 
     /// Starts an operation on a node.
-    fn start(
-        &mut self,
-        id: u64,
-        node: NodeId,
-        work: Work,
-        now: u64,
-        context: &mut WorkloadContext<Machine>,
-    ) -> Check {
+    fn start(&mut self, id: u64, node: NodeId, work: Work, now: u64, context: &mut Context) -> Check {
         let cache = Rc::clone(self.caches.entry(node).or_default());
         self.operations.insert(id, Operation::new(id, node, self.groups, cache, work));
         self.continue_operation(id, now, context)
     }
 
-    fn continue_operation(&mut self, id: u64, now: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn continue_operation(&mut self, id: u64, now: u64, context: &mut Context) -> Check {
         let Some(operation) = self.operations.get_mut(&id) else { return Ok(()) };
         let (node, result, steps) = (operation.node, operation.poll(), operation.take_steps());
         for (step, slot) in steps {
-            let number = self.next_id();
+            let number = self.base.next_tag();
             let mut pending = PendingStep { operation: id, slot, acquires: None };
             match step {
                 Step::Pause => context.set_timer(WAIT_INTERVAL, STEP_TIMERS + number),
@@ -263,7 +238,7 @@ impl Clients {
         step: u64,
         outcome: Result<Outcome<Table>, Unavailable>,
         now: u64,
-        context: &mut WorkloadContext<Machine>,
+        context: &mut Context,
     ) -> Check {
         let Some(PendingStep { operation, slot, acquires }) = self.steps.remove(&step) else {
             return Ok(());
@@ -294,54 +269,37 @@ impl Clients {
         }
         Ok(())
     }
-
-    /// Returns the missing condition of the liveness phase. It requires one leader in each group, no pending
-    /// requests, and empty lock tables after a new client has held all locks.
-    fn unfinished(&self, machines: &[(NodeId, &Machine)]) -> Option<String> {
-        let members = || machines.iter().flat_map(|(_, machine)| machine.iter());
-        let leaders = members().filter(|(_, member)| member.status().role == Role::Leader);
-        let mut leaders: Vec<_> = leaders.map(|(group, _)| group).collect();
-        leaders.sort_unstable();
-        let led = leaders.iter().copied().eq((0..self.groups).map(GroupId::new));
-        let totals = members().map(|(_, member)| member.application().totals());
-        let left: u32 = totals.map(|totals| totals.sessions + totals.locks + totals.waiters).sum();
-        let (running, through) = (self.operations.len(), self.final_client_is_done);
-        let done = led && left == 0 && running == 0 && through;
-        (!done).then(|| {
-            format!(
-                "one leader in each group: {led}, {running} operations, {left} entries in the lock tables, a \
-                 new client held all locks: {through}"
-            )
-        })
-    }
 }
 
-impl Workload<Machine> for Clients {
+impl ReplicatedClients<Machine> for Clients {
+    const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn base(&self) -> &Base<(GroupId, Ticket)> {
+        &self.base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<(GroupId, Ticket)> {
+        &mut self.base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<replicated::Settings<Space>> {
-        let mut rng = Rng::new(self.seed ^ 0x5E77);
+        let mut rng = Rng::new(self.base.seed ^ 0x5E77);
         let settings = random_settings(random_limits(Config::new(node, nodes), &mut rng), &mut rng);
         Settings::new((0..self.groups).map(|group| (GroupId::new(group), settings.clone())))
     }
 
-    fn on_start(&mut self, nodes: &[NodeId]) {
-        self.nodes = nodes.to_vec();
-        self.histories = GroupHistories::of((0..self.groups).map(|_| History::of(nodes)));
+    fn on_clients_start(&mut self, context: &mut Context) {
+        start_timers(0..self.clients.len() as u64, context);
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
-        (0..self.clients.len() as u64)
-            .for_each(|client| context.set_timer(Duration::from_millis(100), client));
-    }
-
-    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
         if timer >= STEP_TIMERS {
             return self.on_outcome(timer - STEP_TIMERS, Err(Unavailable), now.as_micros(), context);
         }
         if timer as usize >= self.clients.len() || self.final_client_is_done {
             return Ok(());
         }
-        let next = Duration::from_micros(1_000 + context.rng.below(60_000));
-        context.set_timer(next, timer);
+        repeat_timer(timer, 60_000, context);
         self.step_client(timer as usize, now.as_micros(), context)
     }
 
@@ -350,54 +308,24 @@ impl Workload<Machine> for Clients {
         at: At,
         step: u64,
         answer: SubmitResult<Machine>,
-        context: &mut WorkloadContext<Machine>,
+        context: &mut Context,
     ) -> Check {
-        match answer {
-            SubmitResult::Accepted(ticket) => {
-                self.tickets.insert((at.node, ticket), step);
-                Ok(())
-            }
-            SubmitResult::Refused(_) | SubmitResult::Unreachable => {
-                self.on_outcome(step, Err(Unavailable), at.now.as_micros(), context)
-            }
+        match answer.ticket() {
+            Some(_) => Ok(()),
+            None => self.on_outcome(step, Err(Unavailable), at.now.as_micros(), context),
         }
-    }
-
-    fn on_sent(
-        &mut self,
-        at: At,
-        to: NodeId,
-        message: &Message<'_, replicated::Message<'_, Command>>,
-    ) -> Check {
-        let Message::Group { group, message: replicated::Message::Raft(message) } = message else {
-            return Ok(());
-        };
-        if self.histories.on_sent(at, to, *group, message)? {
-            self.hit(Path::LeaderChanged);
-        }
-        Ok(())
-    }
-
-    fn on_record(&mut self, at: At, record: &WithGroup<Record<'_, StampedOperation<Command>>>) -> Check {
-        self.histories.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.histories.on_durable(at, count)
     }
 
     fn on_event(
         &mut self,
         at: At,
         event: WithGroup<Event<'_, Table, Space, 10, 16>>,
-        context: &mut WorkloadContext<Machine>,
+        context: &mut Context,
     ) -> Check {
         let (group, now) = (event.group, at.now.as_micros());
         match event.inner {
             Event::RequestCompleted { ticket, outcome } => {
-                let step = self.tickets.remove(&(at.node, (group, ticket)));
-                let step =
-                    step.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
+                let step = self.base.on_ended(at, (group, ticket))?;
                 self.on_outcome(step, Ok(outcome), now, context)
             }
             Event::Notification(Notification::Granted { session, name, token }) => {
@@ -408,41 +336,19 @@ impl Workload<Machine> for Clients {
             Event::Notification(Notification::Expired { session }) => {
                 self.leases.on_expired(SessionId::new(session.get() * self.groups + group.get()), now)
             }
-            Event::SnapshotRefused(refused) => {
-                Err(BrokenInvariant::new("a valid state is not refused", refused))
-            }
-            Event::SnapshotLoaded { .. } => {
-                self.hit(Path::Loaded);
-                Ok(())
-            }
-            Event::Notification(_)
-            | Event::WriteSnapshot { .. }
-            | Event::Status(_)
-            | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. }
-            | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.histories.on_crash(at);
+    fn on_crash(&mut self, at: At, _: &[u64]) {
         self.applied.retain(|(node, _), _| *node != at.node);
-        self.tickets.retain(|(node, _), _| *node != at.node);
         self.operations.retain(|_, operation| operation.node != at.node);
         self.caches.remove(&at.node);
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
-        self.histories.on_restored(at, machine.iter().map(|(group, member)| (group, member.status())))
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         for (group, member) in machine.iter() {
             let status = member.status();
-            crate::checks::raft::History::check_one_history(at, member.has_diverged())?;
-            self.histories.group(group).after_step(at, &status)?;
             let before = self.applied.insert((at.node, group), status.applied).unwrap_or_default();
             if status.applied == before {
                 continue;
@@ -455,39 +361,28 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.histories.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.histories.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.is_healed = true;
-        self.nodes = healthy.to_vec();
+    fn on_heal(&mut self, _: &mut Context) {
         // The last client has a lease that is longer than an acquire over slow links.
-        self.clients = vec![LockClient::new(self.next_id(), 10_000_000)];
+        self.clients = vec![LockClient::new(self.base.next_tag(), 10_000_000)];
     }
 
-    fn check_liveness(
-        &mut self,
-        _: Instant,
-        machines: &[(NodeId, &Machine)],
-        _: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
-        Ok(self.unfinished(machines))
-    }
-
-    fn liveness_timeout(&self) -> Duration {
-        Duration::from_secs(60)
-    }
-
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
-    }
-
-    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
-        views::groups(machine.iter().map(|(group, member)| (group, member.status())))
+    /// The liveness phase requires one leader in each group, no pending
+    /// requests, and empty lock tables after a new client has held all locks.
+    fn check_liveness(&mut self, _: Instant, machines: &[(NodeId, &Machine)], _: &mut Context) -> Liveness {
+        let members = || machines.iter().flat_map(|(_, machine)| machine.iter());
+        let leaders = members().filter(|(_, member)| member.status().role == Role::Leader);
+        let mut leaders: Vec<_> = leaders.map(|(group, _)| group).collect();
+        leaders.sort_unstable();
+        let led = leaders.iter().copied().eq((0..self.groups).map(GroupId::new));
+        let totals = members().map(|(_, member)| member.application().totals());
+        let left: u32 = totals.map(|totals| totals.sessions + totals.locks + totals.waiters).sum();
+        let (running, through) = (self.operations.len(), self.final_client_is_done);
+        let done = led && left == 0 && running == 0 && through;
+        Ok((!done).then(|| {
+            format!(
+                "one leader in each group: {led}, {running} operations, {left} entries in the lock tables, a \
+                 new client held all locks: {through}"
+            )
+        }))
     }
 }
