@@ -107,7 +107,10 @@ fn healing() -> Vec<TraceEvent> {
 }
 
 fn groups() -> Vec<TraceEvent> {
-    let mut script = recorded::<multi_raft::Machine, _>(3, multi_raft::BurstClients::new(1));
+    let mut script = recorded::<multi_raft::Machine, _>(
+        3,
+        multi_raft::BurstClients::new(1, quorate_sim::Leases::default()),
+    );
     script.run_for(Duration::from_secs(2));
     script.release_syncs(NodeId::new(1));
     script.crash(NodeId::new(3));

@@ -25,6 +25,7 @@ mod replica;
 #[cfg(not(target_family = "wasm"))]
 mod xa;
 
+pub use checks::replicated::Checked;
 pub use machine::SimulatedMachine;
 
 use quorate_sim::{Fault, Simulation, explore};
@@ -43,9 +44,9 @@ pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("members", "Raft with members that join and leave", |run| {
         let run = run.with_more_nodes(raft::members::SPARE_NODES).with_slowness().with_leases();
         let leases = run.leases();
-        run.workload(|seed| raft::members::Operators::new(seed).with_leases(leases))
+        run.workload(|seed| raft::members::Operators::new(seed, leases))
     })
-    .explored(explore::search::<raft::members::Machine, raft::members::Operators>),
+    .explored(explore::search::<raft::members::Machine, Checked<raft::members::Operators>>),
     SimulatedMachine::new("small", "The machine of a board, to the end of narrow numbers", |run| {
         run.workload(raft::small::Clients::new)
     }),
@@ -64,7 +65,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     }),
     SimulatedMachine::new("groups", "Many Raft groups on each node", |run| {
         let leases = run.leases();
-        run.workload(|seed| multi_raft::BurstClients::new(seed).with_leases(leases))
+        run.workload(|seed| multi_raft::BurstClients::new(seed, leases))
     })
     .prepared(|run| run.with_slowness().with_leases()),
     SimulatedMachine::new("cluster", "A cluster of one group, whose operator is a fault", |run| {

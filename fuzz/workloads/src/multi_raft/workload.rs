@@ -4,19 +4,17 @@
 use super::checker::CounterChecker;
 use super::counter::{CounterApplication, CounterCommand};
 use crate::checks::raft::{History, Observation, TimingChecker};
-use crate::checks::replicated::{GroupHistories, random_settings};
+use crate::checks::replicated::{
+    Base, Checked, Group, Liveness, ReplicatedClients, random_settings, start_timers,
+};
 use crate::checks::timeouts::{Timeouts, check_deadline};
-use crate::views;
 use quorate::codec::ByteCounter;
 use quorate::multi_raft::{Message, MultiRaft, Refusal, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role, Status};
-use quorate::replicated::{self, Event, Outcome, Reason, StampedOperation};
+use quorate::replicated::{self, Event, Outcome, Reason};
 use quorate::space::Heap;
 use quorate::{DurableMachine, GroupId, Instant, NodeId, Replicated, Rng, raft};
-use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SimRng, SubmitResult, Workload,
-    WorkloadContext, ensure,
-};
+use quorate_sim::{At, BrokenInvariant, Check, Leases, SimRng, SubmitResult, WorkloadContext, ensure};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -24,8 +22,9 @@ type Space = Heap<16, 64, 64>;
 type ReplicatedCounter = Replicated<CounterApplication, Space, 10, 8>;
 /// Some groups on each node.
 pub type Machine = MultiRaft<ReplicatedCounter>;
+type Context = WorkloadContext<Machine>;
 type GroupTicket = (GroupId, replicated::Ticket);
-type GroupRecord<'r> = WithGroup<raft::Record<'r, StampedOperation<CounterCommand>>>;
+type GroupMessage<'m> = Message<'m, replicated::Message<'m, CounterCommand>>;
 
 /// The timer of the clients of a group is its number.
 const MAX_GROUPS: u64 = 4;
@@ -91,7 +90,6 @@ struct GroupState {
     /// The target of the last leadership transfer, until another node leads.
     transfer_target: Option<NodeId>,
     checker: CounterChecker,
-    timing: TimingChecker,
     /// The greatest total on any node, and its value at the last pause of the clients.
     total: u64,
     total_at_pause: u64,
@@ -110,60 +108,40 @@ struct GroupState {
 /// The clients of some groups: each increments and reads a counter for a while, and then pauses.
 #[derive(Debug)]
 pub struct BurstClients {
-    seed: u64,
+    base: Base<GroupTicket>,
     leases: Leases,
-    nodes: Vec<NodeId>,
     groups: Vec<GroupState>,
-    histories: GroupHistories,
     up: Vec<NodeId>,
-    tickets: BTreeMap<(NodeId, GroupTicket), u64>,
     timeouts: Timeouts<GroupTicket>,
     request_timeout: Duration,
     liveness_timeout: Duration,
-    last_id: u64,
-    liveness: Option<LivenessPhase>,
-    coverage: Coverage,
-}
-
-/// The liveness phase: each group answers two requests, and becomes quiescent after each of them.
-#[derive(Debug)]
-struct LivenessPhase {
-    healthy: Vec<NodeId>,
+    /// In the liveness phase, each group answers two requests, and becomes quiescent after each of them.
     round: u64,
 }
 
 impl BurstClients {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            leases: Leases::default(),
-            nodes: Vec::new(),
+    pub fn new(seed: u64, leases: Leases) -> Checked<Self> {
+        Checked(Self {
+            base: Base::new(seed, 0, Path::NAMES),
+            leases,
             groups: Vec::new(),
-            histories: GroupHistories::default(),
             up: Vec::new(),
-            tickets: BTreeMap::new(),
             timeouts: Timeouts::default(),
             request_timeout: Duration::from_millis(500 + SimRng::seeded(seed ^ 0x71E0).below(5_000)),
             liveness_timeout: Duration::ZERO,
-            last_id: 0,
-            liveness: None,
-            coverage: Coverage::of(Path::NAMES),
-        }
-    }
-
-    pub(crate) fn with_leases(self, leases: Leases) -> Self {
-        Self { leases, ..self }
+            round: 0,
+        })
     }
 
     fn hit(&mut self, path: Path) {
-        self.coverage.hit(path as usize);
+        self.base.coverage.hit(path as usize);
     }
 
     /// The groups of a seed, each with its nodes and its preferred leader. The first group is on all nodes.
     fn layout(&self, nodes: &[NodeId]) -> Vec<(GroupId, Vec<NodeId>, Option<NodeId>)> {
-        let mut rng = SimRng::seeded(self.seed ^ 0x6C0B);
+        let mut rng = SimRng::seeded(self.base.seed ^ 0x6C0B);
         let count = 1 + rng.below(MAX_GROUPS);
         let group = |number| {
             let mut nodes = nodes.to_vec();
@@ -183,24 +161,20 @@ impl BurstClients {
     }
 
     /// Sends a request to a node of a group, and sometimes to one that does not host it.
-    fn submit(&mut self, at: usize, context: &mut WorkloadContext<Machine>) -> u64 {
-        let anyone = self.liveness.is_none() && context.rng.below(20) == 0;
+    fn submit(&mut self, at: usize, context: &mut Context) -> u64 {
+        let anyone = !self.base.is_healed && context.rng.below(20) == 0;
         let of = if anyone && context.rng.below(2) == 0 { UNHOSTED_GROUP } else { self.groups[at].id };
-        let among = if anyone { &self.nodes } else { &self.groups[at].nodes };
-        let healthy =
-            |node: &&NodeId| self.liveness.as_ref().is_none_or(|liveness| liveness.healthy.contains(node));
-        let among: Vec<NodeId> = among.iter().filter(healthy).copied().collect();
-        let node = among[context.rng.below(among.len() as u64) as usize];
-        self.last_id += 1;
-        let id = self.last_id;
+        let among = if anyone { &self.base.nodes } else { &self.groups[at].nodes };
+        let among = Vec::from_iter(among.iter().copied().filter(|node| self.base.healthy.contains(node)));
+        let (node, id) = (context.rng.choose(&among), self.base.next_tag());
         let (adds, request) = match context.rng.below(20) {
-            0..4 if self.liveness.is_none() => {
+            0..4 if !self.base.is_healed => {
                 let author = (context.rng.below(16) > 0).then_some(1);
                 let note = "n".repeat(context.rng.below(APPEND_BYTES as u64 * 5 / 4) as usize);
                 (true, replicated::Request::Command(CounterCommand::AddWithNote { author, note }))
             }
             0..12 => (true, replicated::Request::Command(CounterCommand::Add)),
-            12 if self.liveness.is_none() => {
+            12 if !self.base.is_healed => {
                 let delay = Duration::from_millis(context.rng.below(1_000));
                 (true, replicated::Request::Command(CounterCommand::SetAlarm(delay)))
             }
@@ -213,8 +187,8 @@ impl BurstClients {
     }
 
     /// Some nodes transfer their leaderships at the same time, as nodes do that stop together.
-    fn resign(&self, context: &mut WorkloadContext<Machine>) {
-        for &node in &self.nodes {
+    fn resign(&self, context: &mut Context) {
+        for &node in &self.base.nodes {
             if context.rng.below(2) == 0 {
                 context.call(node, |groups, now| groups.transfer_leaderships(now, None));
             }
@@ -277,7 +251,7 @@ impl BurstClients {
             return Ok(());
         }
         let all = seen.quiescent.len() == seen.nodes.len();
-        let down = up < self.nodes.len();
+        let down = up < self.base.nodes.len();
         self.hit(if status.role == Role::Leader { Path::LeaderQuiesced } else { Path::FollowerQuiesced });
         if all {
             self.hit(Path::AllQuiesced);
@@ -290,7 +264,6 @@ impl BurstClients {
 
     /// Returns what a group has left to do after the faults have stopped.
     fn unfinished(&self, now: Instant, seen: &GroupState, machines: &[(NodeId, &Machine)]) -> Option<String> {
-        let LivenessPhase { round, .. } = self.liveness.as_ref()?;
         let here: Vec<_> = machines
             .iter()
             .filter(|(node, _)| seen.nodes.contains(node))
@@ -311,7 +284,7 @@ impl BurstClients {
         let alike = here.iter().all(|(_, _, member)| member.application().total == total);
         let sound = (seen.checker.min_total()..=seen.checker.additions).contains(&total);
         let quiet = now.as_micros().saturating_sub(seen.last_sent_micros);
-        let answered = seen.probes_answered > *round;
+        let answered = seen.probes_answered > self.round;
         let done = leaders == 1
             && !not_at_preferred_leader
             && quiescent == here.len()
@@ -321,30 +294,41 @@ impl BurstClients {
             && quiet >= QUIET_MICROS;
         (!done).then(|| {
             format!(
-                "{} in round {round}: {leaders} leaders, not at the preferred leader: \
+                "{} in round {}: {leaders} leaders, not at the preferred leader: \
                  {not_at_preferred_leader}, {quiescent} of {} quiescent, no message for {quiet} us, \
                  equal: {alike}, correct: {sound}, answered: {answered}",
                 seen.id,
+                self.round,
                 here.len()
             )
         })
     }
 
     /// Sends one request in each round of the liveness phase.
-    fn probe(&mut self, at: usize, context: &mut WorkloadContext<Machine>) {
-        let Some(LivenessPhase { healthy, round }) = &self.liveness else { return };
+    fn probe(&mut self, at: usize, context: &mut Context) {
+        let healthy = &self.base.healthy;
         let seen = &self.groups[at];
         let can = seen.nodes.iter().filter(|node| healthy.contains(node)).count() * 2 > seen.nodes.len();
-        if can && seen.probe.is_none() && seen.probes_answered <= *round {
+        if can && seen.probe.is_none() && seen.probes_answered <= self.round {
             let id = self.submit(at, context);
             self.groups[at].probe = Some(id);
         }
     }
 }
 
-impl Workload<Machine> for BurstClients {
+impl ReplicatedClients<Machine> for BurstClients {
+    const LIVENESS_TIMEOUT: Duration = Duration::from_secs(120);
+
+    fn base(&self) -> &Base<GroupTicket> {
+        &self.base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<GroupTicket> {
+        &mut self.base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<replicated::Settings<Space>> {
-        let mut rng = Rng::new(self.seed ^ 0x5E77);
+        let mut rng = Rng::new(self.base.seed ^ 0x5E77);
         let (mut groups, mut preferred_leaders) = (Vec::new(), Vec::new());
         for (group, nodes, preferred_leader) in self.layout(nodes) {
             preferred_leaders.extend(preferred_leader.map(|node| (group, node)));
@@ -375,18 +359,19 @@ impl Workload<Machine> for BurstClients {
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        self.nodes = nodes.to_vec();
         self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
         let layout = self.layout(nodes);
-        let history = |(_, group, _): &(GroupId, Vec<NodeId>, _)| History::of(nodes).among(group);
-        self.histories = GroupHistories::of(layout.iter().map(history));
+        let timing = TimingChecker::quiescing(self.liveness_timeout);
+        let histories = layout.iter().map(|(_, voters, _)| History::of(nodes).among(voters));
+        self.base.groups = histories
+            .map(|history| Group { history, timing: timing.clone(), has_new_leader: false })
+            .collect();
         let seen = |(id, group, preferred_leader): (GroupId, Vec<NodeId>, _)| GroupState {
             preferred_leader,
             transfer_target: None,
             id,
             nodes: group,
             checker: CounterChecker::default(),
-            timing: TimingChecker::quiescing(self.liveness_timeout),
             total: 0,
             total_at_pause: 0,
             quiescent: BTreeMap::new(),
@@ -398,24 +383,21 @@ impl Workload<Machine> for BurstClients {
         self.groups = layout.into_iter().map(seen).collect();
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
-        (0..self.groups.len() as u64).for_each(|group| context.set_timer(Duration::from_millis(100), group));
-        let settings: Vec<_> = self.nodes.iter().map(|&node| self.settings(node, &self.nodes)).collect();
-        for group in &mut self.groups {
+    fn on_clients_start(&mut self, context: &mut Context) {
+        start_timers(0..self.groups.len() as u64, context);
+        let settings: Vec<_> =
+            self.base.nodes.iter().map(|&node| self.settings(node, &self.base.nodes)).collect();
+        for group in &self.groups {
             let config = |(node, settings): (&NodeId, &Settings<replicated::Settings<Space>>)| {
                 let hosted = settings.groups.iter().find(|(id, _)| *id == group.id);
                 hosted.map_or_else(|| Config::new(*node, &[]), |(_, settings)| settings.raft.clone())
             };
-            let configs: Vec<_> = self.nodes.iter().zip(&settings).map(config).collect();
-            group.timing.start(&configs, &group.nodes, Duration::from_secs(4));
+            let configs: Vec<_> = self.base.nodes.iter().zip(&settings).map(config).collect();
+            self.base.group(group.id).timing.start(&configs, &group.nodes, Duration::from_secs(4));
         }
     }
 
-    fn on_health(&mut self, health: &Health) {
-        self.groups.iter_mut().for_each(|group| group.timing.on_health(health));
-    }
-
-    fn on_timer(&mut self, now: Instant, group: u64, context: &mut WorkloadContext<Machine>) -> Check {
+    fn on_timer(&mut self, now: Instant, group: u64, context: &mut Context) -> Check {
         // Pauses between the bursts are long enough for most groups to become quiescent. A burst goes on until
         // a write succeeds.
         let seen = &mut self.groups[group as usize];
@@ -426,11 +408,11 @@ impl Workload<Machine> for BurstClients {
             context.rng.below(30_000)
         };
         context.set_timer(Duration::from_micros(1_000 + next), group);
-        if self.liveness.is_some() {
+        if self.base.is_healed {
             self.probe(group as usize, context);
         } else {
             if context.rng.below(200) == 0 {
-                self.groups.iter_mut().for_each(|group| group.timing.on_transfer_requested(now));
+                self.base.groups.iter_mut().for_each(|group| group.timing.on_transfer_requested(now));
                 self.resign(context);
             }
             self.submit(group as usize, context);
@@ -438,19 +420,12 @@ impl Workload<Machine> for BurstClients {
         Ok(())
     }
 
-    fn on_submitted(
-        &mut self,
-        at: At,
-        id: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
+    fn on_submitted(&mut self, at: At, id: u64, answer: SubmitResult<Machine>, _: &mut Context) -> Check {
         match answer {
             SubmitResult::Accepted(ticket) => {
                 if self.group(ticket.0).quiescent.contains_key(&at.node) {
                     self.hit(Path::Woken);
                 }
-                self.tickets.insert((at.node, ticket), id);
                 self.timeouts.on_accepted(at, ticket);
             }
             SubmitResult::Refused(Refusal::NotHosted(_)) => {
@@ -474,12 +449,7 @@ impl Workload<Machine> for BurstClients {
         Ok(())
     }
 
-    fn on_sent(
-        &mut self,
-        at: At,
-        to: NodeId,
-        message: &Message<'_, replicated::Message<'_, CounterCommand>>,
-    ) -> Check {
+    fn on_sent(&mut self, at: At, to: NodeId, message: &GroupMessage<'_>) -> Check {
         let mut size = ByteCounter::default();
         let fits = Machine::encode_message(message, &mut size).is_ok() && size.0 <= MESSAGE_BYTES;
         ensure(fits, "a message fits into a frame", || {
@@ -495,27 +465,21 @@ impl Workload<Machine> for BurstClients {
             }
             raft::Message::RequestVoteReply { granted: false, .. }
                 if self.group(*group).transfer_target == Some(at.node)
-                    && self.histories.group(*group).leader() == Some(to) =>
+                    && self.base.group(*group).history.leader() == Some(to) =>
             {
                 self.hit(Path::TransferRefused);
             }
             _ => {}
         }
-        if self.histories.on_sent(at, to, *group, message)? {
-            self.hit(Path::LeaderChanged);
-            if self.group(*group).transfer_target.take() == Some(at.node) {
-                self.hit(Path::TransferCompleted);
-            }
+        if self.base.group(*group).has_new_leader
+            && self.group(*group).transfer_target.take() == Some(at.node)
+        {
+            self.hit(Path::TransferCompleted);
         }
         Ok(())
     }
 
-    fn on_delivered(
-        &mut self,
-        at: At,
-        _: NodeId,
-        message: &Message<'_, replicated::Message<'_, CounterCommand>>,
-    ) -> Check {
+    fn on_delivered(&mut self, at: At, message: &GroupMessage<'_>) {
         match message {
             Message::Group { group, .. } => {
                 let known =
@@ -529,80 +493,33 @@ impl Workload<Machine> for BurstClients {
                 groups.for_each(|quiescent| self.group(quiescent.group).quiesce_received.push(at.node));
             }
         }
-        Ok(())
-    }
-
-    fn on_record(&mut self, at: At, record: &GroupRecord<'_>) -> Check {
-        self.histories.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.histories.on_durable(at, count)
     }
 
     fn on_event(
         &mut self,
         at: At,
         event: WithGroup<Event<'_, CounterApplication, Space, 10, 8>>,
-        _: &mut WorkloadContext<Machine>,
+        _: &mut Context,
     ) -> Check {
-        match event.inner {
-            Event::RequestCompleted { ticket, outcome } => {
-                let id = self.tickets.remove(&(at.node, (event.group, ticket)));
-                let id =
-                    id.ok_or_else(|| BrokenInvariant::new("a ticket ends once", format!("{ticket:?}")))?;
-                let is_timeout = matches!(outcome, Outcome::Failed(replicated::Failure::TimedOut));
-                self.timeouts.on_ended(
-                    at,
-                    &(event.group, ticket),
-                    is_timeout.then_some(self.request_timeout),
-                )?;
-                self.on_outcome(event.group, id, &outcome)
-            }
-            Event::SnapshotLoaded { .. } => {
-                self.hit(Path::Loaded);
-                Ok(())
-            }
-            Event::SnapshotRefused(refused) => {
-                Err(BrokenInvariant::new("a valid state is not refused", refused))
-            }
-            Event::Notification(_)
-            | Event::WriteSnapshot { .. }
-            | Event::Status(_)
-            | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => Ok(()),
-            Event::ReadEntries { .. } => {
-                self.hit(Path::EntriesRead);
-                Ok(())
-            }
-            Event::FillAbandoned(fill) => {
-                self.histories.group(event.group).fills.on_abandoned(at, fill);
-                Ok(())
-            }
-        }
+        let Event::RequestCompleted { ticket, outcome } = event.inner else { return Ok(()) };
+        let id = self.base.on_ended(at, (event.group, ticket))?;
+        let is_timeout = matches!(outcome, Outcome::Failed(replicated::Failure::TimedOut));
+        self.timeouts.on_ended(at, &(event.group, ticket), is_timeout.then_some(self.request_timeout))?;
+        self.on_outcome(event.group, id, &outcome)
     }
 
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
+    fn on_crash(&mut self, at: At, lost: &[u64]) {
         self.up.retain(|node| *node != at.node);
-        self.histories.on_crash(at);
         self.timeouts.on_crash(at.node);
         for seen in &mut self.groups {
-            seen.timing.on_crash(at);
             seen.quiescent.remove(&at.node);
             seen.quiesce_received.retain(|node| *node != at.node);
         }
-        let lost: Vec<_> = self.tickets.keys().filter(|(node, _)| *node == at.node).copied().collect();
-        for ticket in lost {
-            if let Some(id) = self.tickets.remove(&ticket) {
-                self.on_lost(id);
-            }
-        }
-        Ok(())
+        lost.iter().for_each(|&id| self.on_lost(id));
     }
 
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
+    fn on_restored(&mut self, at: At) {
         self.up.push(at.node);
-        self.histories.on_restored(at, machine.iter().map(|(group, member)| (group, member.status())))
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
@@ -610,17 +527,15 @@ impl Workload<Machine> for BurstClients {
         self.timeouts.after_step(at, deadline, self.request_timeout)?;
         for (group, member) in machine.iter() {
             let status = member.status();
-            let history = self.histories.group(group);
-            crate::checks::raft::History::check_one_history(at, member.has_diverged())?;
-            history.after_step(at, &status)?;
+            let history = &mut self.base.group(group).history;
             history.fills.after_step(at, member)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
-            let seen = self.group(group);
+            let (seen, timing) = (&mut self.groups[group.get() as usize], &mut self.base.group(group).timing);
             seen.total = seen.total.max(member.application().total);
-            seen.timing.on_writes(at.now, seen.total);
+            timing.on_writes(at.now, seen.total);
             let is_quiescent = machine.is_quiescent(group);
-            seen.timing.after_step(at, Observation { is_quiescent, ..Observation::of(member) })?;
+            timing.after_step(at, Observation { is_quiescent, ..Observation::of(member) })?;
             if status.role == Role::Follower && machine.is_quiescent(group) {
                 check_deadline(at, deadline, self.liveness_timeout, "check of a quiescent leader")?;
             }
@@ -628,50 +543,21 @@ impl Workload<Machine> for BurstClients {
         Ok(())
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.histories.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.histories.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.liveness = Some(LivenessPhase { healthy: healthy.to_vec(), round: 0 });
-        for seen in &mut self.groups {
-            seen.probes_answered = 0;
-            seen.timing.on_clients_stopped();
-        }
-    }
-
     fn check_liveness(
         &mut self,
         now: Instant,
         machines: &[(NodeId, &Machine)],
-        context: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+        context: &mut Context,
+    ) -> Liveness {
         let missing = self.groups.iter().find_map(|seen| self.unfinished(now, seen, machines));
         if missing.is_some() {
             return Ok(missing);
         }
         // All groups are quiescent. A second request wakes them up, and they become quiescent again.
-        let Some(liveness) = self.liveness.as_mut().filter(|liveness| liveness.round == 0) else {
+        if std::mem::replace(&mut self.round, 1) == 1 {
             return Ok(None);
-        };
-        liveness.round = 1;
+        }
         (0..self.groups.len()).for_each(|group| self.probe(group, context));
         Ok(Some("the second round".into()))
-    }
-
-    fn liveness_timeout(&self) -> Duration {
-        Duration::from_secs(120)
-    }
-
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
-    }
-
-    fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
-        views::groups(machine.iter().map(|(group, member)| (group, member.status())))
     }
 }

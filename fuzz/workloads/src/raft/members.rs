@@ -4,23 +4,22 @@
 //! deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a machine has places for peers.
 
 use super::explored::{explored_config, is_obsolete};
-use crate::checks::raft::{Configuration, History, Observation, TimingChecker};
-use crate::checks::replicated::random_settings;
+use crate::checks::raft::{Configuration, History, Observation};
+use crate::checks::replicated::{
+    Base, Checked, Group, Liveness, ReplicatedClients, random_settings, repeat_timer,
+};
 use crate::multi_raft::checker::CounterChecker;
 use crate::multi_raft::{CounterApplication, CounterCommand};
 use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{
-    ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Record, Role,
-    WantedMember, WantedRole,
+    ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Role, WantedMember,
+    WantedRole,
 };
-use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings, StampedOperation, Ticket};
+use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings, Ticket};
 use quorate::space::Heap;
 use quorate::{GroupId, Instant, NodeId, Replicated, Rng};
 use quorate_sim::explore::{ExploredWorkload, RequestKind};
-use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SimRng, SubmitResult, Workload,
-    WorkloadContext, ensure,
-};
+use quorate_sim::{At, Check, Leases, NodeView, SimRng, SubmitResult, WorkloadContext, ensure};
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
@@ -33,6 +32,7 @@ pub(crate) const SPARE_NODES: usize = 4;
 type Space = Heap<PEERS, 64, 64>;
 /// A replicated counter.
 pub type Machine = Replicated<CounterApplication, Space, 16, 8>;
+type Context = WorkloadContext<Machine>;
 
 /// Longer than a search.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -78,108 +78,77 @@ quorate_sim::paths! {
     }
 }
 
-/// A pending request: an increment, a read, or a change.
-#[derive(Clone, Copy, Debug, Hash)]
-enum Pending {
-    Count(u64),
-    Change(MembershipChange),
-}
-
 /// Clients that count, and an operator who changes the members at random.
 #[derive(Clone, Debug)]
 pub struct Operators {
-    /// `None` in a search.
-    seed: Option<u64>,
+    base: Base<Ticket>,
     leases: Leases,
+    is_explored: bool,
     /// A search uses pre-vote and check-quorum.
     has_pre_vote: bool,
-    nodes: Vec<NodeId>,
     first_voters: Vec<NodeId>,
     /// The greatest ID that a leader has added.
     greatest: NodeId,
-    history: History,
-    timing: TimingChecker,
     counter: CounterChecker,
-    pending: BTreeMap<(NodeId, Ticket), Pending>,
-    /// Requests that were submitted and not accepted yet, by tag.
-    submitted: BTreeMap<u64, Pending>,
-    last_tag: u64,
+    /// The changes without an outcome, by their tags. All other requests are those of the counter.
+    changes: BTreeMap<u64, MembershipChange>,
     leader: Option<NodeId>,
     /// The members as the latest leader knows them.
     members: Vec<Member>,
-    is_healed: bool,
-    coverage: Coverage,
 }
 
 impl Operators {
     /// The workload of a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
-        Self {
-            seed: Some(seed),
-            leases: Leases::default(),
+    pub fn new(seed: u64, leases: Leases) -> Checked<Self> {
+        Checked(Self {
+            base: Base::new(seed, 1, Path::NAMES),
+            leases,
+            is_explored: false,
             has_pre_vote: false,
-            nodes: Vec::new(),
             first_voters: Vec::new(),
             greatest: NodeId::default(),
-            history: History::default(),
-            timing: TimingChecker::default(),
             counter: CounterChecker::default(),
-            pending: BTreeMap::new(),
-            submitted: BTreeMap::new(),
-            last_tag: 0,
+            changes: BTreeMap::new(),
             leader: None,
             members: Vec::new(),
-            is_healed: false,
-            coverage: Coverage::of(Path::NAMES),
-        }
-    }
-
-    pub(crate) fn with_leases(self, leases: Leases) -> Self {
-        Self { leases, ..self }
+        })
     }
 
     fn hit(&mut self, path: Path) {
-        self.coverage.hit(path as usize);
+        self.base.coverage.hit(path as usize);
     }
 
-    fn request(
-        &mut self,
-        node: NodeId,
-        pending: Pending,
-        request: Request<CounterApplication>,
-        context: &mut WorkloadContext<Machine>,
-    ) {
-        self.last_tag += 1;
-        self.submitted.insert(self.last_tag, pending);
-        context.submit(node, self.last_tag, request);
-    }
-
-    fn count(&mut self, node: NodeId, adds: bool, context: &mut WorkloadContext<Machine>) {
-        self.counter.on_request(self.last_tag + 1, adds);
+    fn count(&mut self, node: NodeId, adds: bool, context: &mut Context) {
+        let tag = self.base.next_tag();
+        self.counter.on_request(tag, adds);
         let request = if adds { Request::Command(CounterCommand::Add) } else { Request::Query(()) };
-        self.request(node, Pending::Count(self.last_tag + 1), request, context);
+        context.submit(node, tag, request);
     }
 
-    fn change(&mut self, leader: NodeId, change: MembershipChange, context: &mut WorkloadContext<Machine>) {
-        self.request(leader, Pending::Change(change), Request::ChangeMembership(change), context);
+    fn change(&mut self, leader: NodeId, change: MembershipChange, context: &mut Context) {
+        let tag = self.base.next_tag();
+        self.changes.insert(tag, change);
+        context.submit(leader, tag, Request::ChangeMembership(change));
     }
 
     /// The nodes that start the cluster.
     fn choose_first_voters<'n>(&self, nodes: &'n [NodeId]) -> &'n [NodeId] {
-        let Some(seed) = self.seed else { return &nodes[..nodes.len().div_ceil(2)] };
-        let count = [1, 2, 3, 3, 3, 4, 4, 5, PEERS][Rng::new(seed ^ 0xF125).below(9) as usize];
+        if self.is_explored {
+            return &nodes[..nodes.len().div_ceil(2)];
+        }
+        let count = [1, 2, 3, 3, 3, 4, 4, 5, PEERS][Rng::new(self.base.seed ^ 0xF125).below(9) as usize];
         &nodes[..count.min(nodes.len())]
     }
 
     /// Takes a random step of the operator.
-    fn operate(&mut self, context: &mut WorkloadContext<Machine>) {
+    fn operate(&mut self, context: &mut Context) {
         let rng = &mut context.rng;
-        let any = self.nodes[rng.below(self.nodes.len() as u64) as usize];
+        let any = rng.choose(&self.base.nodes);
         let leader = self.leader.filter(|_| rng.below(8) > 0).unwrap_or(any);
         let next = NodeId::new(self.greatest.get() + 1);
         let change = match rng.below(16) {
-            0..4 if self.nodes.contains(&next) => MembershipChange::AddLearner(next),
+            0..4 if self.base.nodes.contains(&next) => MembershipChange::AddLearner(next),
             4 => MembershipChange::AddLearner(self.greatest),
             5 => MembershipChange::RemoveLearner(any),
             6 | 7 => MembershipChange::AddVoter(any),
@@ -235,15 +204,23 @@ impl Operators {
     }
 }
 
-impl Workload<Machine> for Operators {
+impl ReplicatedClients<Machine> for Operators {
+    fn base(&self) -> &Base<Ticket> {
+        &self.base
+    }
+
+    fn base_mut(&mut self) -> &mut Base<Ticket> {
+        &mut self.base
+    }
+
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
         let first = self.choose_first_voters(nodes);
         let mut config = if first.contains(&node) { Config::new(node, first) } else { Config::joining(node) };
-        let Some(seed) = self.seed else {
+        if self.is_explored {
             let config = explored_config(config, self.has_pre_vote);
             return Settings { request_timeout: YEAR, ..Settings::with_raft(config) };
-        };
-        let mut rng = Rng::new(seed ^ 0x3E3B);
+        }
+        let mut rng = Rng::new(self.base.seed ^ 0x3E3B);
         // With few entries in flight, a follower learns of a commit before it has the entries that the commit caused.
         config.inflight_bytes = [1, 1, 100, config.inflight_bytes][rng.below(4) as usize];
         config.append_bytes = [80, config.append_bytes][rng.below(2) as usize];
@@ -255,30 +232,25 @@ impl Workload<Machine> for Operators {
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        self.nodes = nodes.to_vec();
         self.first_voters = self.choose_first_voters(nodes).to_vec();
-        self.history = History::of(nodes).with_first_voters(&self.first_voters);
+        self.base.groups[0].history = History::of(nodes).with_first_voters(&self.first_voters);
     }
 
-    fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
+    fn on_clients_start(&mut self, context: &mut Context) {
         context.set_timer(Duration::from_millis(100), CLIENT_TIMER);
         context.set_timer(Duration::from_millis(300), MEMBERS_TIMER);
-        let configs: Vec<_> = self.nodes.iter().map(|&node| self.settings(node, &self.nodes).raft).collect();
+        let configs: Vec<_> =
+            self.base.nodes.iter().map(|&node| self.settings(node, &self.base.nodes).raft).collect();
         // A request may time out before the next one of its session can be applied.
-        self.timing.start(&configs, &self.first_voters, Duration::from_secs(2));
+        self.base.groups[0].timing.start(&configs, &self.first_voters, Duration::from_secs(2));
     }
 
-    fn on_health(&mut self, health: &Health) {
-        self.timing.on_health(health);
-    }
-
-    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut WorkloadContext<Machine>) -> Check {
-        if self.is_healed {
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
+        if self.base.is_healed {
             return Ok(());
         }
         if timer == CLIENT_TIMER {
-            let next = Duration::from_micros(1_000 + context.rng.below(40_000));
-            context.set_timer(next, CLIENT_TIMER);
+            repeat_timer(CLIENT_TIMER, 40_000, context);
             let node = NodeId::new(1 + context.rng.below(self.greatest.get().max(1)));
             let adds = context.rng.below(3) > 0;
             self.count(node, adds, context);
@@ -290,138 +262,73 @@ impl Workload<Machine> for Operators {
         let rests = now.since(Instant::default()) > Duration::from_secs(8) && context.rng.below(50) == 0;
         let next =
             Duration::from_micros(1 + context.rng.below(if rests { 20_000_000 } else { longest_micros }));
-        self.timing.on_transfer_requested(now);
+        self.base.groups[0].timing.on_transfer_requested(now);
         context.set_timer(next, MEMBERS_TIMER);
         self.operate(context);
         Ok(())
     }
 
-    fn on_submitted(
-        &mut self,
-        at: At,
-        tag: u64,
-        answer: SubmitResult<Machine>,
-        _: &mut WorkloadContext<Machine>,
-    ) -> Check {
-        let Some(pending) = self.submitted.remove(&tag) else { return Ok(()) };
-        match (answer, pending) {
-            (SubmitResult::Accepted(ticket), pending) => _ = self.pending.insert((at.node, ticket), pending),
-            (SubmitResult::Refused(refusal), Pending::Change(_)) => {
-                if let Reason::Membership(quorate::raft::Reason::Membership(refusal)) = refusal.reason {
-                    match refusal {
-                        ChangeRefusal::QuorumUnreachable => self.hit(Path::Unreachable),
-                        ChangeRefusal::IdUsed { .. } => self.hit(Path::IdUsed),
-                        ChangeRefusal::TooManyMembers => self.hit(Path::Full),
-                        _ => {}
-                    }
-                }
+    fn on_submitted(&mut self, _: At, tag: u64, answer: SubmitResult<Machine>, _: &mut Context) -> Check {
+        if !matches!(answer, SubmitResult::Accepted(_)) && self.changes.remove(&tag).is_none() {
+            self.counter.on_lost(tag);
+        }
+        if let SubmitResult::Refused(refusal) = answer
+            && let Reason::Membership(quorate::raft::Reason::Membership(refusal)) = refusal.reason
+        {
+            match refusal {
+                ChangeRefusal::QuorumUnreachable => self.hit(Path::Unreachable),
+                ChangeRefusal::IdUsed { .. } => self.hit(Path::IdUsed),
+                ChangeRefusal::TooManyMembers => self.hit(Path::Full),
+                _ => {}
             }
-            (SubmitResult::Refused(_) | SubmitResult::Unreachable, Pending::Count(id)) => {
-                self.counter.on_lost(id);
-            }
-            (SubmitResult::Unreachable, Pending::Change(_)) => {}
         }
         Ok(())
-    }
-
-    fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, CounterCommand>) -> Check {
-        let Message::Raft(message) = message else { return Ok(()) };
-        let leaders = self.history.leader_count();
-        self.history.on_sent(at, to, message)?;
-        if self.history.leader_count() > leaders.max(1) {
-            self.hit(Path::LeaderChanged);
-        }
-        Ok(())
-    }
-
-    fn on_record(&mut self, at: At, record: &Record<'_, StampedOperation<CounterCommand>>) -> Check {
-        self.history.on_record(at, record)
-    }
-
-    fn on_durable(&mut self, at: At, count: usize) -> Check {
-        self.history.on_durable(at, count)
     }
 
     fn on_event(
         &mut self,
         at: At,
         event: Event<'_, CounterApplication, Space, 16, 8>,
-        _: &mut WorkloadContext<Machine>,
+        _: &mut Context,
     ) -> Check {
-        let (ticket, outcome) = match event {
-            Event::RequestCompleted { ticket, outcome } => (ticket, outcome),
-            Event::SnapshotRefused(refused) => {
-                return Err(BrokenInvariant::new("a valid state is not refused", refused));
-            }
-            Event::SnapshotLoaded { .. } => {
-                self.hit(Path::Loaded);
-                return Ok(());
-            }
-            Event::Notification(_)
-            | Event::Status(_)
-            | Event::WriteSnapshot { .. }
-            | Event::LoadSnapshot { .. }
-            | Event::ReadSnapshot { .. } => return Ok(()),
-            Event::ReadEntries { .. } => {
-                self.hit(Path::EntriesRead);
-                return Ok(());
-            }
-            Event::FillAbandoned(fill) => {
-                self.hit(Path::FillAbandoned);
-                self.history.fills.on_abandoned(at, fill);
-                return Ok(());
-            }
-        };
-        match (self.pending.remove(&(at.node, ticket)), outcome) {
-            (Some(Pending::Count(id)), Outcome::Applied { reply: total, .. } | Outcome::Queried(total)) => {
+        let Event::RequestCompleted { ticket, outcome } = event else { return Ok(()) };
+        let id = self.base.on_ended(at, ticket)?;
+        match (self.changes.remove(&id), outcome) {
+            (None, Outcome::Applied { reply: total, .. } | Outcome::Queried(total)) => {
                 self.counter.on_reply(GroupId::default(), id, total)?;
             }
-            (Some(Pending::Count(id)), _) => self.counter.on_lost(id),
-            (Some(Pending::Change(change)), Outcome::MembersChanged) => self.hit(match change {
+            (None, _) => self.counter.on_lost(id),
+            (Some(change), Outcome::MembersChanged) => self.hit(match change {
                 MembershipChange::AddLearner(_) => Path::Joined,
                 MembershipChange::AddVoter(_) => Path::Promoted,
                 MembershipChange::RemoveVoter(_) | MembershipChange::RemoveLearner(_) => Path::Removed,
                 MembershipChange::DemoteVoter(_) => Path::Demoted,
             }),
-            (Some(Pending::Change(_)), _) => self.hit(Path::Undone),
-            (None, _) => return Err(BrokenInvariant::new("a request has one outcome", at.node)),
+            (Some(_), _) => self.hit(Path::Undone),
         }
         Ok(())
     }
 
-    fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.history.on_crash(at);
-        self.timing.on_crash(at);
-        self.pending.retain(|(node, _), _| *node != at.node);
-        Ok(())
-    }
-
-    fn on_restored(&mut self, at: At, machine: &Machine) -> Check {
-        self.history.on_restored(at, &machine.status())
-    }
-
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        let status = machine.status();
-        History::check_one_history(at, machine.has_diverged())?;
-        self.history.after_step(at, &status)?;
-        self.history.fills.after_step(at, machine)?;
-        self.history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
-        if status.role == Role::Leader && self.history.leader() == Some(at.node) {
+        let (status, Group { history, timing, .. }) = (machine.status(), &mut self.base.groups[0]);
+        history.fills.after_step(at, machine)?;
+        history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
+        if status.role == Role::Leader && history.leader() == Some(at.node) {
             let members = Configuration::of_members(machine.members());
             let is_stable =
                 !members.is_joint() && members == Configuration::of_members(&machine.applied_members());
-            let voters = self.nodes.iter().copied().filter(|node| members.has_voter(*node));
+            let voters = self.base.nodes.iter().copied().filter(|node| members.has_voter(*node));
             match is_stable {
-                true => self.timing.on_voters(at.now, status.term, voters.collect()),
-                false => self.timing.on_voters_changing(),
+                true => timing.on_voters(at.now, status.term, voters.collect()),
+                false => timing.on_voters_changing(),
             }
         }
         // A follower may hold a change that its leader has reversed in a later entry.
         if Configuration::of_members(machine.members()).is_joint() {
-            self.timing.on_voters_changing();
+            timing.on_voters_changing();
         }
-        self.timing.on_writes(at.now, machine.application().total);
-        self.timing.after_step(at, Observation::of(machine))?;
+        timing.on_writes(at.now, machine.application().total);
+        timing.after_step(at, Observation::of(machine))?;
         if status.role != Role::Leader {
             return Ok(());
         }
@@ -432,27 +339,9 @@ impl Workload<Machine> for Operators {
         Ok(())
     }
 
-    fn preferred_victim(&self) -> Option<NodeId> {
-        self.history.leader()
-    }
-
-    fn take_critical_node(&mut self) -> Option<NodeId> {
-        self.history.take_critical_node()
-    }
-
-    fn on_heal(&mut self, _: Instant, _: &[NodeId], _: &mut WorkloadContext<Machine>) {
-        self.is_healed = true;
-        self.timing.on_clients_stopped();
-    }
-
-    fn check_liveness(
-        &mut self,
-        _: Instant,
-        machines: &[(NodeId, &Machine)],
-        _: &mut WorkloadContext<Machine>,
-    ) -> Result<Option<String>, BrokenInvariant> {
+    fn check_liveness(&mut self, _: Instant, machines: &[(NodeId, &Machine)], _: &mut Context) -> Liveness {
         let ids: Vec<_> = machines.iter().map(|(id, _)| *id).collect();
-        if !self.history.can_elect(&ids) {
+        if !self.base.groups[0].history.can_elect(&ids) {
             return Ok(None);
         }
         let leaders: Vec<_> =
@@ -466,7 +355,7 @@ impl Workload<Machine> for Operators {
             Configuration::of_members(machine.members()) != members || machine.application().total != total
         });
         let behind = behind.count();
-        let pending = self.pending.len();
+        let pending = self.base.tags.len();
         let is_behind =
             leader.status().commit < leader.status().last || leader.applied() < leader.status().commit;
         if is_joint || behind + pending > 0 || is_behind {
@@ -480,12 +369,9 @@ impl Workload<Machine> for Operators {
         Ok(None)
     }
 
-    fn coverage(&self) -> Coverage {
-        self.coverage.clone()
-    }
-
     fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
-        self.history
+        self.base.groups[0]
+            .history
             .view(node, &machine.status())
             .field(
                 "members",
@@ -498,35 +384,30 @@ impl Workload<Machine> for Operators {
 /// Covers all that the invariants depend on.
 impl Hash for Operators {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (&self.history, &self.counter, &self.pending).hash(hasher);
+        let pending = self.base.tags.iter().map(|(ticket, tag)| (ticket, self.changes.get(tag).ok_or(tag)));
+        (&self.base.groups[0].history, &self.counter, Vec::from_iter(pending)).hash(hasher);
     }
 }
 
-impl ExploredWorkload<Machine> for Operators {
+impl ExploredWorkload<Machine> for Checked<Operators> {
     const IGNORED_FIELDS: &'static [&'static str] =
         &["timeout_micros", "next_peer", "rng", "round_trip_micros", "stored_commit"];
 
     fn explored() -> Self {
-        Self { seed: None, ..Self::new(0) }
+        Self(Operators { is_explored: true, ..Operators::new(0, Leases::default()).0 })
     }
 
     fn with_pre_vote(self) -> Self {
-        Self { has_pre_vote: true, ..self }
+        Self(Operators { has_pre_vote: true, ..self.0 })
     }
 
-    fn submit(
-        &mut self,
-        kind: RequestKind,
-        _: u64,
-        node: NodeId,
-        context: &mut WorkloadContext<Machine>,
-    ) -> bool {
-        let first = &self.first_voters;
-        let new = self.nodes.get(first.len()).copied();
+    fn submit(&mut self, kind: RequestKind, _: u64, node: NodeId, context: &mut Context) -> bool {
+        let first = &self.0.first_voters;
+        let new = self.0.base.nodes.get(first.len()).copied();
         let other = first.iter().copied().find(|voter| *voter != node);
         let change = match kind {
             RequestKind::Write | RequestKind::Read => {
-                self.count(node, kind == RequestKind::Write, context);
+                self.0.count(node, kind == RequestKind::Write, context);
                 return true;
             }
             RequestKind::Replace => {
@@ -537,7 +418,7 @@ impl ExploredWorkload<Machine> for Operators {
                 return true;
             }
             RequestKind::Transfer => {
-                let next = NodeId::new(node.get() % self.nodes.len() as u64 + 1);
+                let next = NodeId::new(node.get() % self.0.base.nodes.len() as u64 + 1);
                 context.call(node, move |machine, now| _ = machine.transfer_leadership(now, next));
                 return true;
             }
@@ -546,7 +427,7 @@ impl ExploredWorkload<Machine> for Operators {
             RequestKind::Promote => new.map(MembershipChange::AddVoter),
             RequestKind::Remove => other.map(MembershipChange::RemoveVoter),
         };
-        change.map(|change| self.change(node, change, context)).is_some()
+        change.map(|change| self.0.change(node, change, context)).is_some()
     }
 
     fn is_obsolete(machine: &Machine, message: &Message<'_, CounterCommand>) -> bool {
