@@ -98,6 +98,12 @@ pub struct Numbered<T: ?Sized> {
     numbers: HashMap<Rc<T>, u32>,
 }
 
+impl<T: ?Sized + Eq + Hash> Default for Numbered<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<T: ?Sized + Eq + Hash> Numbered<T> {
     /// Has no items.
     pub fn new() -> Self {

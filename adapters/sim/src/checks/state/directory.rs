@@ -11,6 +11,12 @@ const WORKS: &str = "the temporary directory can be used";
 /// nothing there.
 pub struct Scratch(TempDir);
 
+impl Default for Scratch {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Scratch {
     /// Creates it.
     pub fn new() -> Self {
