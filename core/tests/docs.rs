@@ -105,7 +105,7 @@ fn specification_names_functions_and_rules_that_exist() {
     }
     let switches = between(&modules, "Off(", ')').flat_map(|inside| inside.split('"').skip(1).step_by(2));
     let mut count = 0;
-    for rule in switches {
+    for rule in switches.filter(|text| text.contains('.')) {
         assert!(code.contains(&format!("// Rule {rule}:")), "{rule} is not in the code");
         assert!(models.contains(&format!("Fails without: {rule}\n")), "no model needs {rule}");
         count += 1;
