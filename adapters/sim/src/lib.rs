@@ -48,6 +48,7 @@ pub use checks::schema::check_schema;
 pub use checks::state::{Checkable, Checker, Failure, check, fuzz};
 pub use report::simulate;
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
+pub use world::aim::Deviation;
 pub use world::coverage::{Coverage, Fault};
 pub use world::disk_store::Disk;
 pub use world::driver::{node_id, node_index};

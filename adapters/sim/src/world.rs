@@ -1,5 +1,6 @@
 //! The simulated cluster and its event loop.
 
+pub(crate) mod aim;
 pub(crate) mod clock;
 pub(crate) mod coverage;
 pub(crate) mod disk_store;
@@ -11,6 +12,7 @@ pub mod panics;
 pub(crate) mod rng;
 pub(crate) mod script;
 pub(crate) mod simulation;
+pub(crate) mod watchdog;
 pub(crate) mod workload;
 
 mod disk;
@@ -20,6 +22,7 @@ mod node;
 mod process;
 
 use crate::trace::{Happening, Recorder, Trace, TraceEvent};
+use crate::world::aim::Aim;
 use crate::world::clock::SkewedClock;
 use crate::world::coverage::{Coverage, Fault};
 use crate::world::disk_store::{Disk, SnapshotJob};
@@ -41,6 +44,7 @@ pub(crate) const CLUSTER: ClusterId = ClusterId::new(0x5EED);
 
 /// Limit for the steps of a run. No correct run reaches it.
 pub(crate) const MAX_STEPS: u64 = 20_000_000;
+pub(crate) const BOUNDED_STEPS: &str = "a run ends within the limit of steps";
 
 /// Interval between two checks of the liveness phase.
 const CHECK_INTERVAL_MICROS: u64 = 100_000;
@@ -104,6 +108,7 @@ pub(crate) struct Environment {
     pub(crate) faults_end_micros: u64,
     /// No fault is aimed at a critical moment before this time.
     pub(crate) next_aim_micros: u64,
+    pub(crate) aim: Aim,
     /// The steps at which the generators get a new seed, with these seeds. The next one comes last.
     pub(crate) forks: Vec<(u64, u64)>,
     pub(crate) max_steps: u64,
@@ -233,6 +238,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             idle: 0..0,
             faults_end_micros: 0,
             next_aim_micros: 0,
+            aim: Aim::default(),
             forks: Vec::new(),
             max_steps: MAX_STEPS,
             next_stop: 0,
@@ -391,6 +397,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(true);
         }
         self.environment.trace.step(self.environment.queue.now_micros());
+        if self.environment.trace.steps().is_multiple_of(16) {
+            watchdog::note_progress();
+        }
         if self.environment.trace.steps() >= self.environment.next_stop {
             self.on_stop()?;
         }
@@ -414,7 +423,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             self.context.rng = rng.split();
         }
         *next_stop = forks.last().map_or(*max_steps, |(step, _)| *step.min(max_steps));
-        ensure(trace.steps() < *max_steps, "a run ends within the limit of steps", || "too many steps".into())
+        ensure(trace.steps() < *max_steps, BOUNDED_STEPS, || "too many steps".into())
     }
 
     fn handle_event(&mut self, event: SimEvent) -> Check {

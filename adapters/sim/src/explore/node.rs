@@ -4,7 +4,7 @@ use super::fingerprint::fingerprint;
 use super::visited::Numbered;
 use super::{RequestKind, hash_of};
 use crate::world::disk_store::{SimDisk, SnapshotJob};
-use crate::world::driver::MAX_OUTPUTS;
+use crate::world::driver::{BOUNDED_OUTPUTS, MAX_OUTPUTS};
 use crate::world::rng::SimRng;
 use crate::world::workload::{
     At, BrokenInvariant, Call, Check, SubmitResult, SubmittedRequest, Workload, WorkloadContext, ensure,
@@ -212,11 +212,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
     ) -> Check {
         while let Some(output) = self.machine.poll() {
             outputs.count += 1;
-            ensure(
-                outputs.count < MAX_OUTPUTS,
-                "a machine has a bounded number of outputs per poll loop",
-                || "too many outputs".into(),
-            )?;
+            ensure(outputs.count < MAX_OUTPUTS, BOUNDED_OUTPUTS, || "too many outputs".into())?;
             match output {
                 Output::Save(write) => {
                     workload.on_record(at, write.record())?;

@@ -191,12 +191,13 @@ fn simplified(mut run: Simulation, which: usize) -> Simulation {
                 interval,
                 span,
                 aimed,
+                deviations: faults.deviations,
                 usual_delays,
                 ..none
             };
         }
         6 => faults.outage = Duration::ZERO,
-        7 => faults.aimed = 0,
+        7 => (faults.aimed, faults.deviations) = (0, 0),
         8 => (faults.network.latency, faults.usual_delays) = (MicrosRange::new(500, 5_000), None),
         9 => faults.processes.clear(),
         10 => faults.duration = (faults.duration / 2).max(Duration::from_millis(500)).min(faults.duration),

@@ -6,12 +6,17 @@ use std::fmt::Write;
 
 /// A test that makes `simulation`, and ends with the statements `run`.
 pub(super) fn test_of(simulation: &Simulation, run: &str) -> String {
-    let Simulation { rng, seed, nodes, faults, forks, .. } = simulation;
+    let Simulation { rng, seed, nodes, faults, forks, deviations, .. } = simulation;
     let mut made = match rng.parts() {
         parts if parts == SimRng::for_world(*seed).parts() => format!("new({seed}, {nodes}, faults)"),
         (state, tape) => format!("with_rng(SimRng::taped({state}, vec!{tape:?}), {seed}, {nodes}, faults)"),
     };
     forks.iter().for_each(|(step, seed)| _ = write!(made, ".fork({step}, {seed})"));
+    if let Some(deviations) = deviations.as_ref().filter(|deviations| !deviations.is_empty()) {
+        let each =
+            deviations.iter().map(|(choice, deviation)| format!("({choice}, Deviation::{deviation:?})"));
+        let _ = write!(made, "\n    .deviating(&[{}])", Vec::from_iter(each).join(", "));
+    }
     let body = format!(
         "use quorate_sim::*;\nlet faults = Faults {{\n{}    ..Faults::none()\n}};\nlet simulation = Simulation::{made};\n{run}",
         changed_fields(faults)

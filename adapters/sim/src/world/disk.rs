@@ -93,8 +93,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         {
             return Ok(());
         }
-        let SimNode { machine, receipts, .. } = &mut self.nodes[node];
+        let SimNode { machine, receipts, effects, .. } = &mut self.nodes[node];
         let (Some(machine), Some(receipt)) = (machine, receipts.pop_front()) else { return Ok(()) };
+        effects.has_receipt = true;
         machine.handle(self.environment.read_clock(node), Input::Saved(receipt));
         self.after_input(node)
     }

@@ -1,6 +1,7 @@
 //! The driver of a node: passes inputs to the machine, and carries out its outputs.
 
 use crate::trace::Happening;
+use crate::world::aim::Deviation;
 use crate::world::coverage::Fault;
 use crate::world::disk_store::{SimDisk, SnapshotJob};
 use crate::world::event_queue::SimEvent;
@@ -16,6 +17,7 @@ use quorate::{ClusterId, DurableMachine, Input, NodeId, Output, SnapshotRequest,
 
 /// Limit for the outputs of one poll loop. No correct machine reaches it.
 pub(crate) const MAX_OUTPUTS: u32 = 100_000;
+pub(crate) const BOUNDED_OUTPUTS: &str = "a machine has a bounded number of outputs per poll loop";
 
 /// Result of one poll.
 #[derive(PartialEq, Eq)]
@@ -146,6 +148,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     pub(crate) fn on_wake(&mut self, index: usize) -> Check {
         let Some(machine) = &mut self.nodes[index].machine else { return Ok(()) };
         self.environment.trace.note(index, || Happening::Wake);
+        self.environment.aim.counts.wakes += 1;
         machine.handle(self.environment.read_clock(index), Input::Wake);
         self.after_input(index)
     }
@@ -216,9 +219,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 }
             }
         }
-        ensure(max_outputs < MAX_OUTPUTS, "a machine has a bounded number of outputs per poll loop", || {
-            "too many outputs".into()
-        })?;
+        ensure(max_outputs < MAX_OUTPUTS, BOUNDED_OUTPUTS, || "too many outputs".into())?;
         self.environment.hit(Fault::PartialDrain);
         self.environment.defer_poll(node, &mut self.nodes[node], MAX_POLL_DELAY_MICROS);
         self.finish_poll(node);
@@ -226,10 +227,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     }
 
     fn after_drain(&mut self, node: usize) -> Check {
-        self.finish_poll(node);
         let Self { nodes, environment, workload, .. } = self;
         let SimNode { id, machine, .. } = &nodes[node];
-        machine.as_ref().map_or(Ok(()), |machine| workload.after_step(environment.at(*id), machine))
+        machine.as_ref().map_or(Ok(()), |machine| workload.after_step(environment.at(*id), machine))?;
+        self.aim_at_node(node)?;
+        self.finish_poll(node);
+        Ok(())
     }
 
     /// Ends a poll loop: starts a sync, schedules the next wake-up, and adds the processing time of a slow
@@ -250,10 +253,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Carries out the next output of the machine.
     fn perform_next_output(&mut self, index: usize) -> Result<PollResult, BrokenInvariant> {
         let Self { nodes, environment, workload, context, hold_filter, held_frames, .. } = self;
-        let SimNode { id, machine, store, sync_state, crash_points, jobs, incarnation, .. } =
+        let SimNode { id, machine, store, sync_state, crash_points, effects, jobs, incarnation, .. } =
             &mut nodes[index];
         let (now, at) = (environment.queue.now_micros(), environment.at(*id));
         let Some(output) = machine.as_mut().and_then(M::poll) else { return Ok(PollResult::Nothing) };
+        environment.count_output(&output, effects);
         match output {
             Output::Save(write) => {
                 environment.trace.record(|recorder| {
@@ -269,7 +273,10 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                     // A message that violates an invariant is in the trace.
                     let checked = workload.on_sent(at, to, &message);
                     let is_held = hold_filter.as_ref().is_some_and(|hold| hold(*id, to, &message));
-                    let (fate, held) = environment.send::<M>(index, node_index(to), is_held, &message);
+                    let deviation =
+                        environment.aim_at_message::<M>((index, node_index(to)), &message, effects);
+                    let (fate, held) =
+                        environment.send::<M>(index, node_index(to), is_held, deviation, &message);
                     held_frames.extend(held);
                     environment.trace.record(|recorder| {
                         let (link, frame) =
@@ -378,11 +385,13 @@ impl Environment {
         from: usize,
         to: usize,
         held: bool,
+        deviation: Option<Deviation>,
         message: &M::Message<'_>,
     ) -> (Fate, Option<u32>) {
         self.network.last_number += 1;
         let fate = match held {
             true => Fate::Delivered,
+            false if deviation == Some(Deviation::Lose) => Fate::Lost,
             false => self.network.fate(from, to, &mut self.rng, &mut self.coverage),
         };
         if fate == Fate::Lost {
@@ -410,7 +419,17 @@ impl Environment {
         if self.faults.max_batch_micros > 0 && fate == Fate::Delivered {
             self.network.remember(index, self.queue.now_micros());
         }
-        self.network.dispatch(index, fate, &mut self.queue, &mut self.rng, &mut self.coverage);
+        let (round_trip_micros, delay_micros) = (self.round_trip_micros(), self.delay_micros());
+        let Self { network, queue, rng, coverage, .. } = self;
+        if deviation == Some(Deviation::Duplicate) {
+            let copy = network.copy(index);
+            network.schedule(copy, round_trip_micros, queue, rng, coverage);
+        }
+        if deviation == Some(Deviation::Delay) && fate == Fate::Delivered {
+            network.schedule(index, delay_micros, queue, rng, coverage);
+        } else {
+            network.dispatch(index, fate, queue, rng, coverage);
+        }
         (fate, None)
     }
 }

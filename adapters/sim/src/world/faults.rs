@@ -265,6 +265,9 @@ pub struct Faults {
     /// Probability that a fault hits a node just after it has restarted, or has passed
     /// [a critical moment](crate::Workload::take_critical_node).
     pub aimed: PartsPerMillion,
+    /// Probability that a class of moments gets a [`Deviation`](crate::Deviation), where a machine writes, gets a
+    /// receipt or has an event, and at its first messages. After the first 16, one occurs in 300 ms at most.
+    pub deviations: PartsPerMillion,
     /// Probability that a driver asks for a checkpoint or for free storage after an input.
     pub checkpoints: PartsPerMillion,
     /// Probability that a driver delays a poll. Half as often, it stops before the machine has no more
@@ -301,6 +304,7 @@ impl Faults {
             interval: MicrosRange::new(1_000_000, 1_000_000),
             span: None,
             aimed: 0,
+            deviations: 0,
             checkpoints: 0,
             partial_polls: 0,
             max_batch_micros: 0,
@@ -332,6 +336,7 @@ impl Faults {
             },
             span: None,
             aimed: if rng.below(2) == 0 { rng.below(700_000) as u32 } else { 0 },
+            deviations: 0,
             checkpoints: if is_enabled(rng) { rng.below(20_000) as u32 } else { 0 },
             partial_polls: if is_enabled(rng) { rng.below(500_000) as u32 } else { 0 },
             max_batch_micros: 0,

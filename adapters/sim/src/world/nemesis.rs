@@ -66,7 +66,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return;
         }
         environment.next_aim_micros = now + AIM_INTERVAL_MICROS;
-        let round_trip = 2 * environment.faults.network.latency.max + environment.faults.disk.sync_time.max;
+        let round_trip = environment.round_trip_micros();
         let delay = environment.rng.below(2) * environment.rng.below(round_trip);
         environment.queue.schedule_after(delay, SimEvent::AimedFault { node: node as u8 });
     }
@@ -216,7 +216,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
     }
 
-    fn stall(&mut self, victim: usize, span_micros: u64) {
+    pub(crate) fn stall(&mut self, victim: usize, span_micros: u64) {
         self.environment.hit(Fault::Stalled);
         // A sync that has started still ends after the earlier stall.
         let until = &mut self.nodes[victim].sync_state.stalled_until_micros;

@@ -292,7 +292,8 @@ impl Network {
         self.schedule(index, 0, queue, rng, coverage);
     }
 
-    fn schedule(
+    /// Schedules one arrival of a frame. Later frames overtake one with a delay.
+    pub(crate) fn schedule(
         &mut self,
         index: u32,
         delay_micros: u64,

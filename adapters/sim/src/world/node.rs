@@ -1,5 +1,6 @@
 //! A simulated node: machine, disk, clock, and process state.
 
+use crate::world::aim::Effects;
 use crate::world::disk_store::{SimDisk, SnapshotJob};
 use crate::world::event_queue::SimEvent;
 use crate::world::workload::SubmittedRequest;
@@ -100,6 +101,7 @@ pub(crate) struct SimNode<M: DurableMachine> {
     /// A poll is scheduled for later.
     pub(crate) poll_is_due: bool,
     pub(crate) crash_points: CrashPoints,
+    pub(crate) effects: Effects,
     /// A restart is scheduled.
     pub(crate) restart_is_scheduled: bool,
     /// The node never restarts.
@@ -124,6 +126,7 @@ impl<M: DurableMachine> SimNode<M> {
             wake_at_micros: None,
             poll_is_due: false,
             crash_points: CrashPoints::default(),
+            effects: Effects::default(),
             restart_is_scheduled: false,
             is_retired: false,
             has_external_snapshots: false,
@@ -159,6 +162,7 @@ impl<M: DurableMachine> SimNode<M> {
         self.wake_at_micros = None;
         self.poll_is_due = false;
         self.crash_points.trigger = None;
+        self.effects = Effects::default();
         std::mem::take(&mut self.inbox)
     }
 }

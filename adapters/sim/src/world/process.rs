@@ -23,6 +23,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         let (records, snapshots) = node.store.durable();
+        let mut records = records.peekable();
+        environment.aim.counts.restarts_with_records += u64::from(records.peek().is_some());
         let stored = StoredState { records, snapshots: &snapshots };
         let machine =
             M::restore(&node.settings, environment.rng.next_u64(), environment.read_clock(index), stored)
@@ -71,15 +73,20 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Crashes a node. It keeps synced records, and a random prefix of the unsynced ones if the faults
     /// include that.
     pub(crate) fn crash(&mut self, index: usize) -> Check {
-        let Self { nodes, environment, workload, context, .. } = self;
-        let node = &mut nodes[index];
+        let (node, disk) = (&self.nodes[index], self.environment.faults.disk);
         if !node.is_up() {
             return Ok(());
         }
-        let unsynced = node.store.unsynced();
-        let torn =
-            environment.faults.disk.keeps_unsynced_prefix && !environment.faults.disk.loses_synced_writes;
-        let kept = if torn { environment.rng.below(unsynced as u64 + 1) as usize } else { 0 };
+        let torn = disk.keeps_unsynced_prefix && !disk.loses_synced_writes;
+        let kept =
+            if torn { self.environment.rng.below(node.store.unsynced() as u64 + 1) as usize } else { 0 };
+        self.crash_keeping(index, kept)
+    }
+
+    /// Crashes a running node. It keeps this many of its unsynced records.
+    pub(crate) fn crash_keeping(&mut self, index: usize, kept: usize) -> Check {
+        let Self { nodes, environment, workload, context, .. } = self;
+        let node = &mut nodes[index];
         let at = environment.at(node.id);
         if kept > 0 {
             environment.trace.note(index, || Happening::Durable { count: kept });

@@ -1,6 +1,7 @@
 //! The parameters and the result of one run, without the types of its machine.
 
 use crate::trace::TraceEvent;
+use crate::world::aim::{Aim, Deviation};
 use crate::world::faults::{Faults, ProcessFault};
 use crate::world::rng::SimRng;
 use crate::world::workload::Workload;
@@ -16,6 +17,7 @@ pub struct Simulation {
     pub(crate) nodes: usize,
     pub(crate) faults: Faults,
     pub(crate) forks: Vec<(u64, u64)>,
+    pub(crate) deviations: Option<Vec<(usize, Deviation)>>,
     pub(crate) max_steps: u64,
     pub(crate) is_recorded: bool,
 }
@@ -48,7 +50,16 @@ impl Simulation {
     /// A run whose random decisions come from `rng`, as in [`World::with_rng`].
     #[must_use]
     pub const fn with_rng(rng: SimRng, seed: u64, nodes: usize, faults: Faults) -> Self {
-        Self { rng, seed, nodes, faults, forks: Vec::new(), max_steps: MAX_STEPS, is_recorded: false }
+        Self {
+            rng,
+            seed,
+            nodes,
+            faults,
+            forks: Vec::new(),
+            deviations: None,
+            max_steps: MAX_STEPS,
+            is_recorded: false,
+        }
     }
 
     /// The same past with another future: from this step on, the random decisions follow from `seed`.
@@ -57,6 +68,20 @@ impl Simulation {
         self.forks.retain(|(earlier, _)| *earlier < step);
         self.forks.push((step, seed));
         self
+    }
+
+    /// The same run with [deviations](Faults::deviations) at writes and events, in four of five seeds.
+    #[must_use]
+    pub const fn aimed(mut self) -> Self {
+        self.faults.deviations = [200_000, 150_000, 300_000, 70_000, 0][(self.seed % 5) as usize];
+        self
+    }
+
+    /// The same run with exactly these deviations, each at the choice with its number, from 0 to 79. Each message is
+    /// a choice, and so is the end of each poll loop with an output or after a receipt.
+    #[must_use]
+    pub fn deviating(self, deviations: &[(usize, Deviation)]) -> Self {
+        Self { deviations: Some(deviations.to_vec()), ..self }
     }
 
     /// The same run, whose [`Outcome`] has its events.
@@ -147,10 +172,18 @@ impl Simulation {
         M: DurableMachine + 'static,
         W: Workload<M>,
     {
-        let Self { rng, seed, nodes, faults, forks, max_steps, is_recorded } = self;
+        self.run(new).0
+    }
+
+    pub(crate) fn run<M: DurableMachine + 'static, W: Workload<M>>(
+        self,
+        new: impl FnOnce(u64) -> W,
+    ) -> (Outcome, Aim) {
+        let Self { rng, seed, nodes, faults, forks, deviations, max_steps, is_recorded } = self;
         let mut world = World::with_rng(rng, seed, nodes, faults, new(seed));
         (world.environment.forks, world.environment.max_steps) =
             (forks.into_iter().rev().collect(), max_steps);
+        world.environment.aim.planned = deviations;
         if is_recorded {
             world.record();
         }
@@ -158,7 +191,8 @@ impl Simulation {
         let history = world.workload().history().map(<[_]>::to_vec);
         let events =
             world.environment.trace.recorder.take().map(|recorder| recorder.events).unwrap_or_default();
-        Outcome { report: world.report(), violation, known_violation: None, history, events }
+        let outcome = Outcome { report: world.report(), violation, known_violation: None, history, events };
+        (outcome, world.environment.aim)
     }
 }
 

@@ -1,0 +1,82 @@
+//! Ends the process if the code under test does not return. Nothing else can stop the thread of the caller.
+
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Once, Weak};
+use std::time::Duration;
+
+/// A call counts as endless after this many looks without progress. A suspended process misses only one.
+pub(crate) const LOOKS: u32 = 10;
+
+struct Watched {
+    progress: AtomicU64,
+    /// The end of the report, while the thread is watched.
+    advice: Mutex<Option<String>>,
+    start: Once,
+}
+
+thread_local! {
+    static WATCHED: Arc<Watched> =
+        Arc::new(Watched { progress: AtomicU64::new(0), advice: Mutex::new(None), start: Once::new() });
+}
+
+/// The real time after which a call counts as endless.
+pub(crate) fn patience() -> Duration {
+    Duration::from_secs(std::env::var("QUORATE_PATIENCE").map_or(20, |text| {
+        let seconds = text.parse().ok().filter(|seconds| *seconds > 0);
+        seconds.unwrap_or_else(|| panic!("QUORATE_PATIENCE is '{text}': set it to seconds, or unset it"))
+    }))
+}
+
+/// Notes that the code under test has returned.
+pub(crate) fn note_progress() {
+    WATCHED.with(|watched| watched.progress.fetch_add(1, Ordering::Relaxed));
+}
+
+/// This thread is watched until the value is dropped.
+pub(crate) struct Watchdog(());
+
+impl Watchdog {
+    pub(crate) fn start(advice: String) -> Self {
+        WATCHED.with(|watched| {
+            watched.start.call_once(|| {
+                let (watched, patience) = (Arc::downgrade(watched), patience());
+                // A platform without threads runs unwatched.
+                drop(std::thread::Builder::new().spawn(move || watch(&watched, patience)));
+            });
+        });
+        set_advice(Some(advice));
+        Self(())
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        set_advice(None);
+    }
+}
+
+fn set_advice(advice: Option<String>) {
+    note_progress();
+    WATCHED.with(|watched| *watched.advice.lock().expect("no holder panics") = advice);
+}
+
+/// Ends with the watched thread.
+fn watch(watched: &Weak<Watched>, patience: Duration) {
+    let (mut last, mut looks) = (0, 0);
+    while let Some(watched) = watched.upgrade() {
+        std::thread::sleep(patience / LOOKS);
+        let advice = watched.advice.lock().expect("no holder panics");
+        let progress = watched.progress.load(Ordering::Relaxed);
+        (last, looks) = (progress, if progress == last && advice.is_some() { looks + 1 } else { 0 });
+        if let Some(advice) = advice.as_ref().filter(|_| looks == LOOKS) {
+            // The test harness would capture `eprintln`, and lose it.
+            let _ = writeln!(
+                io::stderr(),
+                "violated: each call ends\n  seen: a call has not returned within {patience:?}\n  \
+                 If it is only slow, set QUORATE_PATIENCE to more seconds.\n  {advice}"
+            );
+            std::process::exit(101);
+        }
+    }
+}
