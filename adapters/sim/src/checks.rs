@@ -1,6 +1,7 @@
 //! The checks of an application, and an invariant that any workload can use.
 
 pub(crate) mod availability;
+pub(crate) mod protocol;
 #[cfg(not(target_family = "wasm"))]
 #[doc(hidden)]
 pub(crate) mod replicas;

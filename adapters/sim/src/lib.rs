@@ -26,7 +26,7 @@
 //! clocks. It uses a machine only as drivers do, and passes each message and record through its codec. The
 //! same seed gives the same run in every build.
 //!
-//! - [`simulate`] runs it under the random [`Faults`] of many seeds. [`Coverage`] counts what they reach.
+//! - [`simulate`] searches its first steps, runs it under the [`Faults`] of many seeds, and says what they hit.
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
 //! - [`explore`] visits all schedules of a small cluster.
 //!
@@ -42,11 +42,11 @@ mod trace;
 mod world;
 
 pub use checks::availability::Availability;
+pub use checks::protocol::simulate;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::schema::check_schema;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::state::{Checkable, Checker, Failure, check, fuzz};
-pub use report::simulate;
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::aim::Deviation;
 pub use world::coverage::{Coverage, Fault};

@@ -1,55 +1,19 @@
 //! Explains a run to a person: shrinks it, finds the moment of its cause, and draws it.
 
+mod call;
 pub(crate) mod page;
 mod picture;
 mod shrink;
 pub(crate) mod source;
 
+pub(crate) use call::Call;
 pub use page::{Page, Run};
 pub use picture::Picture;
 pub(crate) use source::as_test;
 
-use crate::{Outcome, Script, Simulation, Violation, Workload};
+use crate::{Script, Violation, Workload};
 use quorate::DurableMachine;
 use std::ops::Range;
-
-/// Runs a machine with the workload of each seed, under the random faults of that seed. The environment
-/// variable `QUORATE_SEED` selects one seed instead.
-///
-/// ```
-/// # #[path = "../examples/simulated_register.rs"]
-/// # mod register;
-/// # use register::{Register, RegisterWorkload};
-/// # fn main() {
-/// quorate_sim::simulate::<Register, _>(0..20, 3, |_seed| RegisterWorkload::default());
-/// # }
-/// ```
-///
-/// # Panics
-/// At the first violation, as [`Simulation::check`] does.
-#[track_caller]
-pub fn simulate<M, W>(seeds: Range<u64>, nodes: usize, workload: impl Fn(u64) -> W)
-where
-    M: DurableMachine + 'static,
-    W: Workload<M>,
-{
-    for seed in selected(seeds) {
-        let run = |simulation: Simulation| simulation.workload(&workload);
-        expect_no_violation(&run, &Simulation::random(seed, nodes), &repeat_test(seed));
-    }
-}
-
-impl Simulation {
-    /// Runs a machine with the workload that `new` makes from the seed.
-    ///
-    /// # Panics
-    /// At a violation. The run is shrunk first, and its page is written below `target/`. The message has the
-    /// invariant, the path of the page, and the shrunk run as a test.
-    #[track_caller]
-    pub fn check<M: DurableMachine + 'static, W: Workload<M>>(&self, new: impl Fn(u64) -> W) {
-        expect_no_violation(&|simulation| simulation.workload(&new), self, "");
-    }
-}
 
 impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
     /// Records the [events](Self::events) from now on. If the script then panics, it writes their page below
@@ -61,14 +25,6 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
             eprintln!("  page: {}", page.save(&test_name()));
         });
     }
-}
-
-#[track_caller]
-fn expect_no_violation(run: &dyn Fn(Simulation) -> Outcome, simulation: &Simulation, repeat: &str) {
-    let Some(violation) = run(simulation.clone()).violation else { return };
-    let mut page = Page::investigate(test_name(), run, simulation, "simulation.check(workload);");
-    page.repeat = repeat.into();
-    panic!("{}", page.announce(&violation, &test_name()).1);
 }
 
 impl Page {
@@ -104,4 +60,16 @@ pub(crate) fn repeat_test(seed: u64) -> String {
         .filter(|name| *name != "main")
         .map(|name| format!(" cargo test {name}"));
     format!("QUORATE_SEED={seed}{}", name.unwrap_or_default())
+}
+
+/// A label with its text beside it, in lines of up to 80 columns.
+pub(crate) fn paragraph(label: &str, text: &str) -> String {
+    let (mut lines, mut line) = (String::new(), format!("  {:9}", format!("{label}:")));
+    for word in text.split(' ') {
+        if line.len() + 1 + word.len() > 80 {
+            lines += &(std::mem::replace(&mut line, " ".repeat(11)) + "\n");
+        }
+        line = line + " " + word;
+    }
+    lines + &line + "\n"
 }
